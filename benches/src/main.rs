@@ -1,4 +1,5 @@
-//! Benchmarks the broker against raw disk performance and ActiveMQ, and prints a Markdown table.
+//! Benchmarks the broker, compares the results with ActiveMQ and with raw disk performance, and prints a
+//! Markdown table.
 
 mod arguments;
 mod benchmarks;

@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn slow_disk_invalidates_a_round_only_for_the_latency_benchmark() {
+    fn slow_disk_invalidates_latency_rounds_but_not_rounds_of_other_benchmarks() {
         assert!(invalid_reason(Target::AddedLatency(150.0), &[900.0, 1_100.0]).is_some());
         assert_eq!(invalid_reason(Target::NormalizedRatio(0.8), &[900.0, 1_100.0]), None);
         assert_eq!(invalid_reason(Target::Seconds(2.0), &[900.0, 9_000.0]), None);

@@ -341,7 +341,7 @@ mod tests {
     }
 
     #[test]
-    fn reserved_or_ambiguous_names_are_rejected() {
+    fn reserved_or_ambiguous_destination_names_are_invalid() {
         assert_eq!(Destination::queue(""), Err(DestinationError::Empty));
         assert_eq!("topic://".parse::<Destination>(), Err(DestinationError::Empty));
         assert_eq!(Destination::queue("?consumer.prefetchSize=1"), Err(DestinationError::Empty));
@@ -394,7 +394,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_constructor_always_creates_a_temporary_destination() {
+    fn temporary_destination_can_be_constructed_from_a_regular_or_temporary_kind() {
         let queue = Destination::temporary(DestinationKind::Queue, "ID:1-2-3:1:1").unwrap();
         assert_eq!(queue.to_string(), "temp-queue://ID:1-2-3:1:1");
         assert!(queue.is_temporary() && !queue.is_topic());

@@ -68,7 +68,7 @@ mod tests {
     ];
 
     #[test]
-    fn suggests_name_for_typo_in_any_segment() {
+    fn correct_name_is_suggested_for_a_typo_in_any_name_segment() {
         for (name, expected) in [
             ("jms.clientId", NAMES[0]),
             ("jms.prefetchPolicy.queuePrefech", NAMES[1]),

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn long_names_stay_within_header_line_limit() {
+    fn email_headers_stay_within_the_line_length_limit_even_with_long_names() {
         for c in ['x', '"', '\\', '\n', ' ', 'é', '雪', '.', ',', '@', '<', '('] {
             let name = c.to_string().repeat(320);
             let email =

@@ -1,7 +1,8 @@
 //! A crash-safe pipeline that turns orders from CSV files into confirmation e-mails.
 //!
-//! Without arguments, it processes a sample of 320 orders, 20 of which are invalid on purpose. Invalid orders go
-//! to a dead-letter queue. The exit code is 0 only if orders = e-mails + dead letters.
+//! When run without arguments, the program processes 320 sample orders, 20 of which are deliberately invalid.
+//! Invalid orders go to a dead-letter queue. The exit code is 0 only if the number of orders equals the
+//! number of e-mails plus the number of dead-lettered messages.
 
 mod arguments;
 mod data;

@@ -337,7 +337,7 @@ mod tests {
     }
 
     #[test]
-    fn out_of_range_amounts_are_rejected_not_rounded() {
+    fn out_of_range_amounts_fail_validation_instead_of_being_rounded() {
         let huge = "79228162514264337593543950335";
         let tiny = "0.0000000000000000000000000001";
         let set = |field: &mut String, value: &str| value.clone_into(field);
@@ -370,7 +370,7 @@ mod tests {
     }
 
     #[test]
-    fn dates_must_exist_and_use_yyyy_mm_dd() {
+    fn dates_must_be_valid_calendar_dates_in_yyyy_mm_dd_format() {
         for bad in
             ["2025-02-29", "1900-02-29", "2025-04-31", "2025-13-01", "2025-00-10", "2025-01-00", "20250101"]
         {

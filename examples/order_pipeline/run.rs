@@ -1,4 +1,4 @@
-//! Drives a run: publishes the orders, waits for the queues to drain and collects the statistics.
+//! Runs the pipeline: publishes the orders, waits for the queues to drain and collects statistics.
 
 use std::fmt::Write;
 use std::io;

@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_urls_report_the_cause() {
+    fn error_for_an_invalid_smtp_url_includes_the_cause() {
         for (url, cause) in [
             ("", "scheme must be `smtp`"),
             ("mail.example:25", "scheme must be `smtp`"),

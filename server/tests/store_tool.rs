@@ -114,7 +114,7 @@ fn all_commands_work_on_read_only_store() {
 }
 
 #[test]
-fn invalid_arguments_print_usage_error() {
+fn store_tool_prints_a_usage_error_for_invalid_arguments() {
     let directory = tempfile::tempdir().unwrap();
     let typo = run(&["verfy".as_ref(), directory.path()], 2);
     assert!(typo.contains("unrecognized subcommand 'verfy'") && typo.contains("'verify'"), "{typo}");

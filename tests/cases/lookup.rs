@@ -1,4 +1,4 @@
-//! Finds tests in the source by their `binary::module::test` path.
+//! Locates a test function in the source files, given its `binary::module::test` path.
 
 use std::path::{Path, PathBuf};
 

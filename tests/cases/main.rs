@@ -49,7 +49,7 @@ fn every_case_is_covered_or_skipped_with_reason() {
 }
 
 #[test]
-fn listed_tests_exist_and_mention_their_case_id() {
+fn tests_listed_in_the_coverage_table_exist_and_mention_their_case_id() {
     let mut errors = Vec::new();
     for case in CASES {
         let Coverage::Tests(tests) = case.coverage else { continue };

@@ -135,7 +135,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-07", "(a) a repeated ack", &["client::acknowledgement::acknowledging_a_message_twice_has_no_further_effect", "client::individual::acknowledging_a_message_twice_sends_only_one_ack_to_the_broker"]),
     covered("C-07", "(b) after consumer close", &["client::acknowledgement::message_can_be_acknowledged_after_its_consumer_is_closed"]),
-    covered("C-07", "(c) after session close", &["client::acknowledgement::after_session_close_an_unacked_message_is_redelivered_and_a_late_ack_fails"]),
+    covered("C-07", "(c) after session close", &["client::acknowledgement::closing_a_session_requeues_its_unacked_message_and_makes_a_late_ack_fail"]),
     covered("C-07", "(d) after a disconnect", &[
         "client::out_of_order::ack_from_other_thread_fails_after_connection_close",
         "client::individual::individual_ack_fails_after_connection_loss",
@@ -150,7 +150,7 @@ pub(crate) const CASES: &[Case] = &[
         "model::scenarios::consumers_may_ack_out_of_order",
     ]),
     covered("C-08", "(c) gaps within one consumer", &[
-        "client::individual::only_unacked_messages_are_redelivered_after_close_and_order_is_preserved",
+        "client::individual::only_unacked_messages_are_redelivered_in_order_after_close",
         "model::scenarios::messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order",
     ]),
     covered("C-09", "a clean restart", &[
@@ -158,7 +158,7 @@ pub(crate) const CASES: &[Case] = &[
         "durability::delivery_counts::graceful_stop_preserves_delivery_counts_and_the_redelivered_flag",
         "durability::delivery_counts::graceful_stop_increments_the_delivery_count_of_unacknowledged_messages",
     ]),
-    covered("C-09", "a crash", &["durability::delivery_counts::crash_preserves_stored_delivery_counts_and_never_inflates_them"]),
+    covered("C-09", "a crash", &["durability::delivery_counts::persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash"]),
     covered("C-10", "recover inside the listener", &[
         "client::acknowledgement::message_is_dead_lettered_if_its_listener_keeps_calling_recover",
         "listeners::acknowledgement::calling_recover_in_a_handler_redelivers_the_message_up_to_the_redelivery_limit",
@@ -197,7 +197,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-14", "a template outside the transaction", &[
         "application::templates_in_handlers::messages_sent_outside_the_listener_transaction_are_not_rolled_back",
-        "templates::transactions::template_does_not_join_the_transaction_if_it_is_detached_or_uses_another_factory",
+        "templates::transactions::detached_template_or_template_of_another_factory_does_not_join_the_transaction",
         "listeners::replies::sends_on_a_separate_session_are_not_rolled_back_when_the_handler_fails",
     ]),
     covered("C-16", "a template", &[
@@ -211,7 +211,7 @@ pub(crate) const CASES: &[Case] = &[
         "client::receive::receive_with_a_zero_timeout_returns_immediately",
         "client::receive::receive_times_out_exactly_at_deadline",
         "client::receive::maximum_timeout_does_not_overflow",
-        "client::receive::receive_no_wait_always_finds_available_message",
+        "client::receive::receive_no_wait_returns_a_message_whenever_the_queue_is_not_empty",
     ]),
     covered("C-17", "a broker restart and a longer outage", &[
         "remote::reconnect::template_and_container_resume_after_outages_without_duplicates",
@@ -225,8 +225,8 @@ pub(crate) const CASES: &[Case] = &[
         "remote::reconnect::container_with_durable_subscription_gets_each_message_once_across_outages",
     ]),
     skipped("C-17", "temporarily rejected tasks", NotExpressible("containers spawn on Tokio, which never rejects a task")),
-    covered("C-19", "(a) client acks", &["client::expiry::prefetched_messages_that_expire_free_space_in_the_prefetch_window"]),
-    covered("C-19", "(b) transacted", &["client::expiry::prefetched_messages_that_expire_free_space_in_the_prefetch_window"]),
+    covered("C-19", "(a) client acks", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
+    covered("C-19", "(b) transacted", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
     covered("C-19", "(c) every second message expires", &["client::expiry::expiry_frees_the_prefetch_window_when_expired_and_live_messages_alternate"]),
     covered("C-19", "(d) client clock skew", &["client::expiry::messages_that_only_the_client_considers_expired_do_not_stay_in_flight"]),
     covered("C-22", "resending an expired message", &[
@@ -241,7 +241,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-23", "(a) unacknowledged deliveries", &["client::window::prefetch_window_grows_by_at_most_half_in_client_ack_mode"]),
     covered("C-23", "(b) repeated rollbacks", &[
-        "client::window::rollbacks_do_not_change_window_size",
+        "client::window::rollbacks_do_not_change_the_size_of_the_prefetch_window",
         "model::scenarios::prefetch_window_keeps_its_size_across_rollbacks",
     ]),
     covered("C-23", "(c) a late consumer", &["client::window::consumer_that_joins_late_gets_a_fair_share_of_the_messages"]),
@@ -267,17 +267,17 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-33", "(a) an unknown subscription", &["client::unsubscribe::unsubscribe_fails_for_unknown_subscription"]),
     covered("C-33", "(b) a subscription in use", &[
         "client::unsubscribe::unsubscribe_fails_while_the_subscription_has_an_active_consumer",
-        "client::unsubscribe::unsubscribe_fails_with_open_transaction",
+        "client::unsubscribe::unsubscribe_fails_while_a_transaction_is_open",
     ]),
     covered("C-33", "(c) a restart after unsubscribe", &["durability::unsubscribe::unsubscribe_is_durable_and_frees_disk_space"]),
     covered("C-33", "(d) no client id", &["client::unsubscribe::durable_operations_fail_without_a_client_id_but_the_session_stays_usable"]),
     covered("C-33", "(e) rapid reconnects", &["remote::durable_reconnect::reconnecting_subscriber_gets_each_message_once_in_order"]),
     covered("C-34", "a second connection", &[
         "remote::connect::client_id_is_exclusive_to_one_connection",
-        "remote::network_failure::broker_releases_the_client_id_and_messages_of_a_dead_connection",
+        "remote::network_failure::broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_dies",
     ]),
     covered("C-34", "a half-open connection", &[
-        "remote::network_failure::broker_releases_the_client_id_and_messages_of_a_dead_connection",
+        "remote::network_failure::broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_dies",
         "remote::network_failure::broker_releases_the_durable_subscription_of_a_dead_connection",
     ]),
     skipped("C-34", "an id that is set late, or twice", NotExpressible("the client id is set only on the connection factory")),
@@ -302,7 +302,7 @@ pub(crate) const CASES: &[Case] = &[
         "durability::full_store::transacted_sender_can_close_cleanly_when_the_store_is_full",
         "durability::full_store::blocked_send_resumes_when_space_is_freed",
         "durability::full_disk::all_messages_can_be_consumed_when_a_real_disk_is_full",
-        "durability::failing_disk::io_error_fails_the_send_but_earlier_messages_survive_a_restart",
+        "durability::failing_disk::send_fails_on_an_io_error_but_earlier_messages_survive_a_restart",
     ]),
     covered("C-54", "", &["durability::paged_backlog::paged_backlog_stays_in_order_across_rollbacks_and_restarts"]),
     covered("C-55", "at every stage", &[
@@ -340,7 +340,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-57", "deletion and idle removal", &[
         "application::deletion::deleted_and_recreated_destination_contains_no_old_messages",
         "application::deletion::idle_queues_are_removed_from_memory_and_store",
-        "application::deletion::subscriber_offline_timer_survives_a_restart_and_is_reset_on_reconnect",
+        "application::deletion::offline_time_of_a_durable_subscriber_survives_a_restart_and_resets_on_reconnect",
     ]),
     covered("Spring 1", "", &[
         "application::templates_in_handlers::messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_after_commit",
@@ -369,7 +369,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("Spring 15", "", &[
         "templates::transactions::transaction_can_commit_after_an_indefinite_receive_is_cancelled",
-        "application::templates_in_handlers::shutdown_timeout_aborts_handler_blocked_in_receive",
+        "application::templates_in_handlers::handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires",
     ]),
     covered("Spring 16", "", &["listeners::broker_errors::container_does_not_reconnect_after_a_handler_error_or_an_observer_panic"]),
 ];

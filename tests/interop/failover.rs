@@ -1,4 +1,4 @@
-//! Tests of Java clients that use the failover transport while the broker restarts gracefully.
+//! Tests how Java clients that use the failover transport handle a graceful broker restart.
 
 use std::collections::BTreeMap;
 use std::net::TcpListener;

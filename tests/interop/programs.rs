@@ -217,7 +217,7 @@ async fn spring_jms_template_can_send_and_receive_messages() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn spring_application_runs() {
+async fn spring_application_runs_against_corriere() {
     let broker = TestBroker::start("spring-application", "").await;
     let output = run("SpringApp", &[broker.url()]).await.expect_success();
     let expected = "listener got hello\nreply re:hello\nbrowse app.browsed 1\nmap {k=1}\nOK\n";

@@ -1,4 +1,4 @@
-//! A Corriere broker started from application configuration.
+//! Test fixture that starts a Corriere broker from an application configuration.
 
 use std::time::{Duration, Instant};
 

@@ -1,5 +1,5 @@
-//! Checks that the generated histories exercise every behaviour. A generator that never produced a dead
-//! letter, for example, would miss all dead-lettering bugs.
+//! Checks that the random operation sequences exercise every broker behaviour. For example, if no sequence
+//! ever dead-lettered a message, the model tests would miss all dead-lettering bugs.
 
 use corriere_core::provider::{Confirmation, ProviderError};
 

@@ -114,7 +114,7 @@ fn non_blocking_redelivery_requeues_prefetched_messages() {
 }
 
 #[test]
-fn closing_connection_drops_blocked_send() {
+fn closing_a_connection_discards_its_blocked_send() {
     let history =
         [send(false, 3_500, false), send(false, 1_000, false), Operation::Close { connection: FIRST }];
     assert_no_violation(small_memory(), &history);
@@ -267,7 +267,7 @@ fn slow_consumer_is_reported_again_if_it_stalls_after_a_redelivery() {
 }
 
 #[test]
-fn reporting_a_message_as_undeliverable_keeps_its_delivery_count_if_the_store_is_full() {
+fn delivery_count_of_an_undeliverable_message_is_unchanged_if_the_store_is_full() {
     let history = [
         send(true, 10, false),
         subscribe(Credit::Window { prefetch: 1, extension: None }),

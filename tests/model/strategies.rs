@@ -1,4 +1,4 @@
-//! Proptest strategies for broker configurations and histories.
+//! Proptest strategies that generate broker configurations and random operation sequences.
 
 use std::time::Duration;
 

@@ -10,25 +10,27 @@ use crate::{dependencies, soak, source};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Skip the slow test binaries, doctests and docs, and run fewer random cases.
+    /// Skip the slow test binaries, the doctests and the documentation build, and run fewer cases in
+    /// randomised tests.
     #[arg(long)]
     quick: bool,
     /// Checks to run. Default: all.
     checks: Vec<Check>,
 }
 
-/// The checks in execution order, fastest first.
+/// A check that `cargo xtask test` can run. Variants are listed in execution order, fastest first.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
 enum Check {
     /// Check that Cargo.lock is up to date.
     Lockfile,
     /// Check source formatting.
     Fmt,
-    /// Crates depend only on lower layers, and the broker state machine does no I/O.
+    /// Check that each crate depends only on crates in lower layers, and that the broker state machine does
+    /// no I/O.
     Layering,
     /// Check that there is no unsafe code outside `linkme` registrations.
     Unsafe,
-    /// The number of dependencies of the `corriere` crate does not exceed the limit.
+    /// Check that the `corriere` crate does not exceed its maximum number of dependencies.
     CrateBudget,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
@@ -110,7 +112,7 @@ mod tests {
     }
 
     #[test]
-    fn checks_run_once_in_declaration_order() {
+    fn selected_checks_are_deduplicated_and_run_in_declaration_order() {
         assert_eq!(selected(false, &[]), Check::value_variants());
         assert_eq!(selected(false, &[Tests, Fmt, Tests]), [Fmt, Tests]);
     }

@@ -34,7 +34,7 @@ pub(crate) fn check_layers(workspace: &Workspace) -> Result<()> {
     report_violations("crates may depend only on lower layers", &violations)
 }
 
-/// Returns a violation for each workspace crate that `package` depends on against the layering rules.
+/// Returns an error message for each dependency of `package` that violates the workspace's layering rules.
 /// Dev-dependencies are exempt.
 fn layer_violations(package: &Package) -> Vec<String> {
     let name = package.name.as_str();
@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn container_dependencies_on_broker_and_transport_must_be_optional() {
+    fn container_crate_may_have_only_optional_dependencies_on_broker_and_transport_crates() {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);

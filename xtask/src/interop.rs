@@ -7,7 +7,8 @@ use xshell::{Cmd, Shell, cmd};
 
 use crate::workspace::Workspace;
 
-/// Required Debian packages, each with a shell command that succeeds if it is installed.
+/// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
+/// the package is installed.
 const PACKAGES: &[(&str, &str)] = &[
     ("default-jdk-headless", "javac -version"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),

@@ -21,10 +21,10 @@ pub(crate) struct Options {
     /// How long to run the chaos test, in minutes. Use 0 to skip the test.
     #[arg(long, default_value_t = 60)]
     chaos_minutes: u64,
-    /// Seed of the first round. Default: random.
+    /// Random seed for the first round of randomized tests. If omitted, a seed is generated.
     #[arg(long)]
     seed: Option<u64>,
-    /// Number of cases that each test runs in each round.
+    /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 2_000)]
     cases: u64,
 }
@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn soak_runs_with_consecutive_base_seeds_derive_different_seeds_for_their_rounds() {
+    fn consecutive_base_seeds_produce_distinct_seeds_for_soak_test_rounds() {
         let rounds = |first| (0..50).map(|round| round_seed(first, round)).collect::<Vec<_>>();
         assert!(rounds(1).iter().all(|seed| !rounds(2).contains(seed)));
     }

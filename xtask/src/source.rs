@@ -13,7 +13,7 @@ use crate::workspace::{Workspace, report_violations};
 const IO_IDENTIFIERS: &[&str] =
     &["tokio", "thread", "Instant", "SystemTime", "File", "TcpStream", "UdpSocket"];
 
-/// Identifiers with their 1-based line numbers.
+/// Identifiers found in a source file, as `(line, identifier)` pairs. Line numbers start at 1.
 type Identifiers = Vec<(usize, String)>;
 
 pub(crate) fn check_sans_io(workspace: &Workspace) -> Result<()> {
@@ -93,7 +93,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn io_check_ignores_comments_and_tests() {
+    fn check_for_forbidden_io_ignores_comments_and_test_code() {
         let source = "// tokio\nuse std::time::Instant;\n#[cfg(test)]\nmod tests { use tokio::test; }\n";
         assert_eq!(find_io(source).unwrap(), [(2, "Instant".to_owned())]);
     }
@@ -105,7 +105,7 @@ mod tests {
     }
 
     #[test]
-    fn only_linkme_registrations_may_allow_the_unsafe_code_lint() {
+    fn unsafe_code_lint_may_be_suppressed_only_for_linkme_registrations() {
         for (source, violations) in [
             ("#![forbid(unsafe_code)]\n#![deny(unsafe_code)]", 0),
             ("#[allow(unsafe_code)]\n#[distributed_slice(KEYS)]\nstatic KEY: Key = Key;", 0),

@@ -31,8 +31,8 @@ impl Workspace {
 
     /// Builds a `cargo test` command for the whole workspace.
     ///
-    /// To run fewer tests, add target flags such as `--test` rather than `-p`. Selecting packages changes the
-    /// enabled features and causes a rebuild.
+    /// To run fewer tests, add target flags such as `--test`. Avoid `-p`, because selecting packages changes
+    /// the enabled features and so forces a rebuild.
     pub(crate) fn cargo_test(&self) -> Cmd<'_> {
         self.cargo("test --workspace --no-fail-fast")
     }
@@ -43,7 +43,8 @@ impl Workspace {
         targets.map(|target| format!("--test={}", target.name))
     }
 
-    /// Returns a `--test=NAME` flag for every binary listed under `package.metadata.xtask.<group>`.
+    /// Returns a `--test=NAME` flag for every test binary that a `Cargo.toml` lists under
+    /// `package.metadata.xtask.<group>`.
     pub(crate) fn test_group_flags(&self, group: &str) -> Result<Vec<String>> {
         let mut flags = Vec::new();
         for package in &self.metadata.packages {
@@ -80,7 +81,8 @@ fn test_targets(package: &Package) -> impl Iterator<Item = &Target> {
     package.targets.iter().filter(|target| target.is_test())
 }
 
-/// Returns an error that lists the violations, one per line. Returns `Ok` if there are none.
+/// Returns an error that lists the `violations` of `rule`, one per line. Returns `Ok` if `violations` is
+/// empty.
 pub(crate) fn report_violations(rule: &str, violations: &[String]) -> Result<()> {
     ensure!(violations.is_empty(), "{rule}:\n  - {}", violations.join("\n  - "));
     Ok(())

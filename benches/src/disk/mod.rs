@@ -1,4 +1,5 @@
-//! Disk baselines: back-to-back fsync, fixed-rate fsync and group commit.
+//! Baseline benchmarks that measure the disk without a broker: back-to-back fsync, fixed-rate fsync and group
+//! commit.
 
 mod group_commit;
 mod raw;

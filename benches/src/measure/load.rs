@@ -1,4 +1,4 @@
-//! Throughput and latency with several producers and one consumer on a queue.
+//! Measures throughput and latency with several producers and one consumer on a single queue.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A broker process for external benchmark clients.
+//! Runs a broker that external benchmark clients can connect to.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Startup time of an application with many listeners and beans.
+//! Measures the startup time of an application with many listeners and beans.
 
 use std::fmt::Write;
 use std::time::Instant;

@@ -1,4 +1,4 @@
-//! The real file system.
+//! The `FileSystem` implementation backed by the operating system.
 
 use std::fs::{self, File, FileType, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};

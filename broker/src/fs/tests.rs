@@ -6,7 +6,7 @@ use std::path::Path;
 use super::{DataFile, Disk, FileEntry, FileSystem, LockError, OpenMode, SimFileSystem};
 
 #[test]
-fn simulated_file_system_behaves_like_the_real_one() {
+fn simulated_and_real_file_systems_behave_identically() {
     let directory = tempfile::tempdir().unwrap();
     let on_disk = script(&Disk, directory.path());
     let simulated = script(&SimFileSystem::new(), Path::new("/somewhere"));

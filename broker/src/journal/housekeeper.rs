@@ -1,4 +1,4 @@
-//! Scheduling of background maintenance.
+//! Schedules the journal's background maintenance.
 
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};

@@ -77,11 +77,11 @@ impl Maintenance {
     }
 
     /// Compacts sparse segments by copying their live records to the end of the journal. Each call copies at
-    /// most one segment's worth of data. Returns `true` if the next checkpoint can reclaim a segment as a
-    /// result.
+    /// most one segment's worth of data. Returns `true` if the compaction allows the next checkpoint to
+    /// reclaim a segment.
     ///
-    /// The `pace` callback receives each pending write. It must wait for the write to complete, and can
-    /// return `false` to stop the compaction.
+    /// `pace` is called for each queued write and must block until that write completes. If `pace` returns
+    /// `false`, compaction stops.
     pub(super) fn compact(&self, pace: impl Fn(PendingWrite) -> bool) -> bool {
         // Copies may not use the reserve, so they would be rejected.
         if self.segments.spares() < Segments::RESERVED_SPARES {

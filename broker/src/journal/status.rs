@@ -1,4 +1,4 @@
-//! The store's status (healthy, full or failed) and its watchers.
+//! Tracks the store's status (healthy, full or failed) and notifies watchers when the status changes.
 
 use std::collections::VecDeque;
 use std::fmt;

@@ -5,16 +5,18 @@
 //! the last message passed to the application. An in-process client writes its slot directly, using a token
 //! that comes with the delivery.
 //!
-//! A slot is not cleared on a normal acknowledgement, because recovery ignores slots of removed messages. A
-//! slot is cleared only when recovery would otherwise increment a delivery count by mistake:
+//! A slot is not cleared on a normal acknowledgement, because recovery ignores slots that refer to removed
+//! messages. A slot is cleared only when recovery would otherwise increment a delivery count by mistake:
 //!
 //! - The message is requeued with its delivery count unchanged.
 //! - A prepared transaction acknowledges the message.
 //!
-//! If a consumer has several unacknowledged messages, any of them may be the cause of a crash. While the
-//! consumer processes a redelivered message, a second slot therefore records its oldest unacknowledged
-//! message. The second slot is unused on a first delivery, so the oldest message's delivery count stays one
-//! behind. As a result, a message that crashes the process on receipt is dead-lettered first.
+//! A crash may also be caused by an earlier message that is still unacknowledged. Each consumer therefore has
+//! a second slot, which records its oldest unacknowledged message.
+//!
+//! The second slot is written only when the latest message is a redelivery. The first crash thus increments
+//! only the latest message's delivery count, and further crashes increment both counts. If the latest message
+//! is causing the crashes, it reaches the redelivery limit before the older message does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

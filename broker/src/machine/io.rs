@@ -234,7 +234,7 @@ pub enum AdminAction {
 /// A queued message returned by a browse query.
 #[derive(Clone, Debug)]
 pub struct BrowsedMessage {
-    /// The handle that identifies the message in an admin request.
+    /// The message's location in the broker. Admin requests use this value to refer to the message.
     pub location: Location,
     /// The message, or `None` if it is paged out.
     pub body: Option<Arc<Message>>,

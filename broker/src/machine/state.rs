@@ -23,21 +23,29 @@ use crate::stats::DestinationStats;
 use crate::store::LifetimeStats;
 use crate::subscriptions::DurableSubscription;
 
-/// The delivery state of a broker.
+/// The state machine that implements a broker's delivery logic.
 ///
 /// # Calling protocol
 ///
 /// The machine performs no I/O. Create it with [`Machine::new`] or [`Machine::recovered`], then repeat:
 ///
 /// 1. Pass the current time and an `Input` to [`Machine::step`], or several inputs to [`Machine::step_all`].
-/// 2. Perform the returned `Effects` in field order, and before the effects of any later step.
-/// 3. Report each batch of `Effects::store` with one `Input::Stored`, and each id of `Effects::load` in an
-///    `Input::Loaded`. Report each range of `Effects::scan` with an `Input::Scanned`, and `Effects::spill`
-///    with one `Input::Spilled`. Other inputs may be processed in the meantime.
-/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has replaced that time.
+/// 2. Execute the returned `Effects` in the order in which the fields are declared. Do so before executing
+///    the effects of any later step.
+/// 3. When an I/O effect completes, pass its result to the machine as listed below. Other inputs may be
+///    processed in the meantime.
+/// 4. Send `Input::Tick` at `Effects::wake_at`, unless a later step has returned a new wake-up time.
 ///
-/// A connection starts with `Input::Connect` and ends with `Command::Close` or `Input::Disconnected`. Each request
-/// that is not one-way gets one response, in the same step or a later one. Responses can be out of order.
+/// The machine expects these I/O results:
+///
+/// - One `Input::Stored` for each batch in `Effects::store`.
+/// - An `Input::Loaded` that covers each message id in `Effects::load`.
+/// - One `Input::Scanned` for each range in `Effects::scan`.
+/// - One `Input::Spilled` for all of `Effects::spill`.
+///
+/// A connection starts with `Input::Connect` and ends with `Command::Close` or `Input::Disconnected`. Except
+/// for one-way requests, each request gets exactly one response, in the same step or a later step. Responses
+/// can be out of order.
 ///
 /// Methods that take `&self` are queries and can be called between any two steps.
 #[derive(Debug)]

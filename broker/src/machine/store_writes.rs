@@ -1,9 +1,9 @@
-//! Groups store operations into batches and tracks the continuations of each batch.
+//! Collects store operations into batches, and tracks the continuations to run when each batch completes.
 //!
 //! - An operation that a full store could reject gets its own batch, so that a rejection does not affect
 //!   other operations.
-//! - The broker responds to a command once the command's own changes are stored. It does not wait for work
-//!   that the command unblocks, such as another connection's commit.
+//! - The broker responds to a command once the command's own changes are stored. A command may also unblock
+//!   other work, such as another connection's commit, but the response does not wait for that work.
 
 use std::collections::BTreeMap;
 use std::mem::take;

@@ -1,4 +1,5 @@
-//! Tracks confirmers, the handles through which the broker sends each command's result to the waiting client.
+//! Tracks the confirmers of pending commands. A confirmer is the handle through which the broker sends a
+//! command's result to the waiting client.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -48,7 +49,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn take_for_connection_does_not_affect_other_connections() {
+    fn removing_the_confirmers_of_a_connection_does_not_affect_other_connections() {
         let mut confirmers = Confirmers::default();
         for request_id in 1..=6 {
             let (confirmer, _receipt) = Receipt::pending();

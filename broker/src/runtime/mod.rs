@@ -1,12 +1,12 @@
 //! The broker runtime, which connects the state machine to the store, the delivery sinks and the clock.
 //!
 //! The runtime uses flat combining. Callers post inputs to a non-blocking inbox. If no thread is processing
-//! the inbox, the caller becomes the *combiner*: it steps the machine with the posted inputs and executes the
-//! resulting effects outside the lock. Effects therefore run one at a time, in order, and sinks and stores
-//! can safely call back into the broker.
+//! the inbox, the caller becomes the *combiner* and passes all posted inputs to the state machine. Only the
+//! combiner executes the resulting effects, so they run one at a time and in order. It does not hold the
+//! broker lock while executing effects, so sinks and stores can safely call back into the broker.
 //!
 //! A combiner does a bounded amount of work, so other threads cannot keep it busy indefinitely. The next
-//! caller or the timer task picks up the rest.
+//! caller or the timer task picks up the remaining work.
 
 mod combiner;
 mod confirmers;

@@ -115,7 +115,7 @@ fn runtime_with_blocked_combiner(
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timer_fires_once_while_the_thread_processing_the_inbox_is_blocked() {
+async fn timer_fires_only_once_while_inbox_processing_is_blocked() {
     let (runtime, _, release, combiner) = runtime_with_blocked_combiner("timed");
     tokio::spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
     let other = Destination::queue("other").unwrap();
@@ -133,7 +133,7 @@ async fn timer_fires_once_while_the_thread_processing_the_inbox_is_blocked() {
 }
 
 #[test]
-fn inbox_stays_bounded_while_the_thread_processing_it_is_blocked() {
+fn inbox_size_stays_bounded_while_inbox_processing_is_blocked() {
     let (runtime, connection, release, combiner) = runtime_with_blocked_combiner("backlog");
     let unknown = SubscriptionId(404);
     for number in 1..=20_000 {
@@ -166,7 +166,7 @@ impl DeliverySink for SubmitOnLossSink {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn broker_rejects_commands_submitted_after_it_has_failed() {
+async fn failed_broker_rejects_new_commands() {
     let runtime =
         BrokerRuntime::new("left", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
     tokio::spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));

@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers and processes any remaining inbox events and
-//! effects.
+//! The background task that fires the state machine's timers. The task also processes any inputs and effects
+//! that are left over when a calling thread reaches its work limit.
 
 use std::sync::{Arc, Weak};
 

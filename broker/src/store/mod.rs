@@ -22,12 +22,12 @@ pub use recovered::{
 
 /// Storage for persistent messages and their delivery state.
 ///
-/// Messages in a queue or durable subscription ([`Recipient`]) are ordered by priority and sequence number.
-/// The n-th message that becomes visible in a recipient has sequence number n. Transacted messages become
-/// visible at commit, in the order in which they were sent.
+/// Messages in a queue or durable subscription (a [`Recipient`]) are ordered by priority and sequence number.
+/// Each recipient numbers its messages consecutively as they become visible to consumers: the n-th message
+/// has sequence number n. Transacted messages become visible at commit, in the order in which they were sent.
 ///
-/// Only `open` and `close` may block. Every other method must invoke its callback exactly once. The callback
-/// may run on any thread, even before the method returns.
+/// Only `open` and `close` may block. A method that takes a completion callback must invoke the callback
+/// exactly once. The callback may run on any thread, even before the method returns.
 pub trait MessageStore: Debug + Send + Sync {
     /// Opens the store, returns its recovered state and registers `watcher` for status changes. The broker
     /// calls this method once, before any other method.
@@ -40,12 +40,15 @@ pub trait MessageStore: Debug + Send + Sync {
     /// or has failed.
     ///
     /// Batches are applied in submission order, and [`Durability::Durable`] batches also complete in that
-    /// order. A failed batch has no effect after a restart. The exception is [`StoreError::Failed`], which
-    /// leaves the batch's outcome unknown. A [`StoreOperation::Commit`] fails if an earlier operation in the
+    /// order.
+    ///
+    /// If a batch fails with [`StoreError::Failed`], its changes may or may not survive a restart. After any
+    /// other error, they do not survive. A [`StoreOperation::Commit`] fails if an earlier operation in the
     /// same transaction failed.
     ///
-    /// The store may write a non-transacted removal ahead of batches that are still queued. The caller must
-    /// therefore not remove a message until the batch that made the message visible has completed.
+    /// A non-transacted message removal may overtake batches that are still queued. Before removing a
+    /// message, the caller must therefore wait for the completion of the batch that enqueued or committed the
+    /// message.
     fn write(&self, batch: WriteBatch, completion: Completion);
 
     /// Loads messages by id and passes them to `completion` in the order of `ids`. The batches that wrote the
@@ -96,11 +99,12 @@ pub struct WriteBatch {
     pub operations: Vec<StoreOperation>,
     /// Whether a client is waiting for the result.
     pub is_awaited: bool,
-    /// Whether a store that was full may accept new messages again, starting with this batch.
+    /// Tells a store that was full to accept new messages again, starting with this batch.
     ///
-    /// After failing an append with [`StoreError::Full`], a store must keep rejecting new messages until it
-    /// sees this flag. Otherwise a producer's later message could overtake the rejected message. This rule
-    /// applies to appends whose reason is [`EnqueueReason::Sent`] or [`EnqueueReason::Copied`].
+    /// After rejecting an append with [`StoreError::Full`], a store must keep rejecting new messages until it
+    /// receives a batch with this flag set. Otherwise, a producer's later message could overtake the rejected
+    /// message. Only appends with [`EnqueueReason::Sent`] or [`EnqueueReason::Copied`] are considered new
+    /// messages.
     ///
     /// The broker sets the flag after it has processed every earlier rejection.
     pub resumes_appends: bool,

@@ -1,5 +1,5 @@
-//! Tests of the combiner, the calling thread that runs the broker's queued work on behalf of all callers.
-//! They cover re-entrant calls, the limit on work per call, and store panics.
+//! Tests how the combiner handles re-entrant calls, its per-call work limit and store panics. The combiner is
+//! the thread that is currently running the broker's queued work on behalf of all callers.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -123,7 +123,7 @@ async fn block_combiner(broker: &Broker) -> (mpsc::Sender<()>, std::thread::Join
 }
 
 #[tokio::test]
-async fn close_succeeds_even_if_the_connection_is_dropped_while_the_command_is_queued() {
+async fn queued_close_command_succeeds_even_if_the_connection_is_dropped() {
     let broker = start("closed_and_dropped");
     let (other, _sink) = connect_sender("closed_and_dropped").await;
     let (release, combiner) = block_combiner(&broker).await;

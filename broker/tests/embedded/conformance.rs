@@ -156,7 +156,7 @@ fn sequence_numbers_are_assigned_as_messages_become_visible_and_are_never_reused
 }
 
 #[test]
-fn only_prepared_transactions_survive_restart() {
+fn uncommitted_transactions_survive_a_restart_only_if_they_were_prepared() {
     for_each_persistent_store(|store| {
         store.write(vec![append(1, None), append(2, Some(xa(1))), append(3, Some(xa(2)))]);
         store.write(vec![remove(1, Some(xa(2))), Prepare(xid(2))]);

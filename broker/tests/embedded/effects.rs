@@ -1,5 +1,5 @@
-//! Tests of how the broker runs deliveries, confirmations and store writes: ordering, re-entrant callbacks
-//! and panics.
+//! Tests how the broker executes the state machine's effects (deliveries, command responses and store
+//! writes). Covers execution order, re-entrant callbacks and panics.
 
 use std::cell::Cell;
 use std::future::Future;
@@ -157,7 +157,7 @@ impl DeliverySink for Relay {
 }
 
 #[tokio::test]
-async fn submit_returns_without_running_every_delivery_that_it_triggers() {
+async fn each_submit_call_runs_a_bounded_number_of_delivery_callbacks() {
     let broker = start("relay");
     let (connection, sink) = Relay::connect(&broker, 10_000).await;
     DELIVERIES.set(0);
@@ -242,7 +242,7 @@ async fn close_succeeds_if_the_sink_holds_the_last_reference_to_the_connection()
 }
 
 #[tokio::test]
-async fn connection_is_dropped_and_its_messages_are_requeued_if_its_sink_panics() {
+async fn panic_in_a_delivery_sink_drops_the_connection_and_requeues_unacked_messages() {
     let broker = start("panicking_sink");
     let (bad, bad_sink) = connect("panicking_sink").await;
     let (good, sink) = connect("panicking_sink").await;

@@ -52,7 +52,7 @@ async fn broker_name_cannot_be_reused_until_the_broker_is_dropped() {
 }
 
 #[tokio::test]
-async fn duplicate_destination_policy_fails_startup_and_leaves_the_broker_name_free() {
+async fn duplicate_destination_policy_fails_startup_without_reserving_the_broker_name() {
     let queues = |names: &str| DestinationPolicy::new(DestinationPattern::queue(names).unwrap());
     let topics = DestinationPolicy::new(DestinationPattern::topic("shop.>").unwrap());
     let start = |policies| {
@@ -69,7 +69,7 @@ async fn duplicate_destination_policy_fails_startup_and_leaves_the_broker_name_f
 }
 
 #[tokio::test]
-async fn unknown_broker_error_lists_running_brokers() {
+async fn error_for_an_unknown_broker_name_lists_the_running_brokers() {
     let _broker = start("running");
     let error = provider_for("vm", "//runing").unwrap_err();
     let text = error.to_string();
@@ -105,7 +105,7 @@ async fn any_credentials_are_accepted_if_no_users_are_configured() {
 }
 
 #[tokio::test]
-async fn pending_and_later_commands_fail_when_the_broker_stops() {
+async fn stopping_the_broker_fails_all_pending_and_subsequent_commands() {
     let store = Arc::new(SlowStore::default());
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let broker = Broker::start("stopped", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();

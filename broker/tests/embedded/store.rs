@@ -1,4 +1,4 @@
-//! Tests of the broker's use of its store: failures, paging and shutdown.
+//! Tests how the broker interacts with its store during store failures, paging and shutdown.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};

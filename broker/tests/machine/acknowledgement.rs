@@ -68,7 +68,7 @@ fn messages_can_be_acknowledged_individually_in_any_order() {
 }
 
 #[test]
-fn ack_succeeds_after_consumer_close() {
+fn ack_succeeds_after_the_consumer_is_closed() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -81,7 +81,7 @@ fn ack_succeeds_after_consumer_close() {
 }
 
 #[test]
-fn ack_fails_after_session_close() {
+fn ack_fails_after_the_session_is_closed() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -95,7 +95,7 @@ fn ack_fails_after_session_close() {
 }
 
 #[test]
-fn stats_report_ack_type_unmatched_as_acknowledged_and_ack_type_expired_as_expired() {
+fn stats_count_unmatched_messages_as_acknowledged_and_expired_messages_as_expired() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -222,7 +222,7 @@ fn client_side_redelivery_increments_the_delivery_count_and_keeps_the_message_in
 }
 
 #[test]
-fn individual_ack_does_not_mark_earlier_messages_delivered() {
+fn individual_ack_does_not_mark_earlier_messages_as_delivered() {
     for in_transaction in [false, true] {
         let mut harness = Harness::new();
         let orders = queue("orders");

@@ -1,4 +1,4 @@
-//! Queue browsers see messages in order without consuming them.
+//! Tests that queue browsers see messages in order without consuming them.
 
 use std::time::Duration;
 
@@ -243,7 +243,7 @@ fn message_needed_by_both_a_consumer_and_a_browser_is_loaded_only_once() {
 }
 
 #[test]
-fn browser_skips_corrupt_message_and_reports_it_once() {
+fn corrupt_message_is_skipped_by_the_browser_and_reported_only_once() {
     let (mut harness, connection, orders) = paged_out_queue(100);
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 500);

@@ -1,4 +1,4 @@
-//! Dead-letter properties and routing.
+//! Tests where the broker routes dead-lettered messages and which properties it adds to them.
 
 use std::time::Duration;
 
@@ -159,7 +159,7 @@ fn dead_letter_strategy_determines_which_dlq_is_used() {
 }
 
 #[test]
-fn queue_with_maximum_name_length_gets_own_dlq() {
+fn queue_with_the_longest_allowed_name_still_gets_its_own_dlq() {
     let mut harness = Harness::new();
     let long = queue(&"q".repeat(Destination::MAXIMUM_NAME_BYTES));
     let connection = harness.connect();
@@ -217,7 +217,7 @@ fn dead_letter_is_addressed_to_the_dlq_and_records_its_original_destination() {
 }
 
 #[test]
-fn message_that_keeps_failing_in_a_dlq_is_not_dispatched_until_an_admin_retry() {
+fn message_that_keeps_failing_in_a_dlq_is_withheld_until_an_admin_retries_it() {
     for (kind, attempts) in [(failed(), 3), (poison(), 1)] {
         let mut harness = Harness::new();
         let (connection, orders, dlq) = (harness.connect(), queue("orders"), queue("DLQ.orders"));

@@ -1,4 +1,4 @@
-//! Dispatch order, round-robin distribution and credit.
+//! Tests dispatch order, round-robin distribution among consumers, and credit-based flow control.
 
 use corriere_broker::BrokerConfig;
 use corriere_core::Destination;
@@ -21,7 +21,7 @@ fn queue_dispatches_round_robin_to_consumers_with_credit() {
 }
 
 #[test]
-fn consumer_skipped_for_lack_of_credit_gets_the_next_message_once_it_has_credit() {
+fn consumer_skipped_for_lack_of_credit_is_served_first_after_regaining_credit() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let small = harness.consumer(connection, &orders, window(1));
@@ -130,7 +130,7 @@ fn delivered_messages_extend_the_prefetch_window_indefinitely_if_no_limit_is_set
 }
 
 #[test]
-fn each_message_uses_one_credit_and_a_drain_revokes_unused_credit() {
+fn each_message_uses_one_credit_and_draining_a_consumer_revokes_unused_credit() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let pull_consumer = harness.consumer(connection, &orders, Credit::Explicit);

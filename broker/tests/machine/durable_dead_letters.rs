@@ -111,7 +111,7 @@ fn pending_move_to_the_dlq_resumes_if_recreating_the_subscription_fails() {
 }
 
 #[test]
-fn failed_move_to_the_dlq_is_not_retried_while_the_subscription_is_recreated() {
+fn failed_move_to_the_dlq_is_not_retried_while_the_subscription_is_being_recreated() {
     let mut harness = Harness::new();
     harness.create_offline_durable("c", "d");
     let client = harness.connect_as(Some("c"));

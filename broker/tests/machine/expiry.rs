@@ -10,7 +10,7 @@ use super::harness::*;
 const SECOND: Duration = Duration::from_secs(1);
 
 #[test]
-fn expired_messages_leave_the_queue_and_are_dead_lettered_if_persistent() {
+fn expired_messages_are_removed_from_the_queue_and_dead_lettered_if_persistent() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let at = harness.now.0 + 1_000;

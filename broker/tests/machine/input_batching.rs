@@ -1,4 +1,5 @@
-//! A batch of inputs has the same effects as the same inputs applied one at a time.
+//! Tests that the state machine produces the same effects whether it receives inputs in a batch or one at a
+//! time.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! Tests for per-destination limits, the prefetch size limit in bytes, and the isolation of a full
-//! destination from other destinations.
+//! Tests per-destination limits and the byte limit on prefetched messages. Also checks that a full
+//! destination does not block other destinations.
 
 use std::time::Duration;
 
@@ -87,7 +87,7 @@ fn queue_length_limit_includes_messages_that_are_still_being_stored() {
 }
 
 #[test]
-fn consumers_forwarding_between_full_queues_in_a_cycle_do_not_deadlock() {
+fn cyclic_forwarding_between_full_queues_does_not_deadlock() {
     let mut harness = max_messages(1, FullPolicy::Block);
     let ([a, b], [producer, first, second]) = (["a", "b"].map(queue), [0; 3].map(|_| harness.connect()));
     for (sequence, to) in (1..).zip([&a, &b, &a, &a]) {
@@ -120,7 +120,7 @@ fn handler_can_send_even_if_its_prefetched_messages_far_exceed_the_memory_limit(
 }
 
 #[test]
-fn overflow_policy_fail_rejects_a_send_immediately_and_fails_its_transaction() {
+fn send_and_its_transaction_fail_immediately_if_the_overflow_policy_is_set_to_fail() {
     let mut harness = max_messages(1, FullPolicy::Fail);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.begin(connection, 1);
@@ -133,7 +133,7 @@ fn overflow_policy_fail_rejects_a_send_immediately_and_fails_its_transaction() {
 }
 
 #[test]
-fn drop_oldest_policy_skips_in_flight_messages_and_removes_dropped_ones_from_the_store() {
+fn drop_oldest_policy_keeps_in_flight_messages_and_deletes_evicted_messages_from_store() {
     let mut harness = max_messages(2, FullPolicy::DropOldest);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.consumer(connection, &orders, window(1));
@@ -188,7 +188,7 @@ fn send_bytes(harness: &mut Harness, to: &Destination, sequence: u64, bytes: usi
 }
 
 #[test]
-fn drop_oldest_does_not_evict_for_the_blocked_sends_of_other_destinations() {
+fn drop_oldest_policy_does_not_evict_messages_to_make_room_for_other_destinations() {
     let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
     (1..=10).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
     let blocked = send_bytes(&mut harness, &orders, 1, 10_000);
@@ -197,7 +197,7 @@ fn drop_oldest_does_not_evict_for_the_blocked_sends_of_other_destinations() {
 }
 
 #[test]
-fn drop_oldest_evicts_nothing_until_that_admits_the_send() {
+fn drop_oldest_policy_evicts_messages_only_if_eviction_makes_room_for_the_new_message() {
     let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
     (1..=8).for_each(|n| _ = send_bytes(&mut harness, &orders, n, 10_000));
     (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
@@ -210,7 +210,7 @@ fn drop_oldest_evicts_nothing_until_that_admits_the_send() {
 }
 
 #[test]
-fn drop_oldest_keeps_messages_that_another_subscriber_holds_in_memory() {
+fn drop_oldest_policy_keeps_messages_that_another_subscriber_holds_in_memory() {
     let (mut harness, prices) = (dropping_prices(), Destination::topic("prices").unwrap());
     let connection = harness.connect();
     let [slow, _] = [1, 3].map(|prefetch| harness.consumer(connection, &prices, window(prefetch)));
@@ -220,7 +220,7 @@ fn drop_oldest_keeps_messages_that_another_subscriber_holds_in_memory() {
 }
 
 #[test]
-fn drop_oldest_looks_past_persistent_messages_to_free_memory() {
+fn drop_oldest_policy_skips_persistent_messages_when_freeing_memory() {
     let (mut harness, prices) = (dropping_prices(), queue("prices"));
     let connection = harness.connect();
     harness.send(connection, message(&prices, 1));
@@ -231,7 +231,7 @@ fn drop_oldest_looks_past_persistent_messages_to_free_memory() {
 }
 
 #[test]
-fn queues_that_never_block_are_spilled_when_the_broker_is_short_of_memory() {
+fn queue_with_a_non_blocking_overflow_policy_spills_to_disk_under_memory_pressure() {
     for full_policy in [FullPolicy::Fail, FullPolicy::DropOldest] {
         let mut harness = Harness::with_paging(BrokerConfig {
             memory_limit: 109_000,
@@ -276,7 +276,7 @@ fn quarantined_messages_do_not_count_towards_the_length_limit() {
 }
 
 #[test]
-fn failed_read_by_a_browser_does_not_quarantine_a_dispatched_message() {
+fn dispatched_message_is_not_quarantined_when_a_browser_fails_to_load_it() {
     let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 4_000, ..BrokerConfig::default() });
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));

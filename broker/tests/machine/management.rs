@@ -165,7 +165,7 @@ fn dlq_retry_skips_messages_that_return_to_the_dlq_during_the_operation() {
 }
 
 #[test]
-fn retry_skips_dead_letters_without_a_valid_original_destination() {
+fn dlq_retry_skips_messages_without_a_valid_original_destination() {
     let mut harness = Harness::new();
     let dlq = queue("DLQ.orders");
     let connection = harness.connect();
@@ -327,7 +327,7 @@ fn message_that_expires_during_a_failed_move_is_dead_lettered() {
 }
 
 #[test]
-fn admin_request_reports_store_failure() {
+fn admin_request_returns_an_error_if_the_store_fails() {
     let mut harness = Harness::new();
     let orders = filled_queue(&mut harness, "orders", 1);
     for action in [AdminAction::Move(queue("away")), AdminAction::Purge] {
@@ -449,7 +449,7 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
 }
 
 #[test]
-fn copy_that_needs_no_store_write_succeeds_while_the_store_is_full() {
+fn copying_messages_succeeds_on_a_full_store_if_no_store_write_is_needed() {
     let mut harness = Harness::new();
     let orders = queue("orders");
     let sender = harness.connect();

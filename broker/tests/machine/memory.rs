@@ -124,7 +124,7 @@ fn blocked_send_resumes_when_the_oversized_send_ahead_of_it_times_out() {
 }
 
 #[test]
-fn transaction_that_consumes_messages_may_send_beyond_the_memory_limit() {
+fn transaction_that_has_consumed_messages_may_exceed_the_memory_limit_when_sending() {
     let mut harness = with_memory_limit(3);
     let [orders, mails] = ["orders", "mails"].map(queue);
     let [sender, worker] = [harness.connect(), harness.connect()];

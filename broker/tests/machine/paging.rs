@@ -168,7 +168,7 @@ fn memory_usage_stays_within_the_limit_with_a_large_backlog() {
 }
 
 #[test]
-fn transaction_larger_than_memory_commits_and_its_messages_arrive_in_order() {
+fn transaction_larger_than_the_memory_limit_is_committed_and_delivered_in_order() {
     let mut harness = with_memory_limit(10_000);
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(5));

@@ -1,5 +1,5 @@
-//! Destination policies. The most specific policy overrides the broker configuration, and a consumer's own
-//! settings override both.
+//! Tests the precedence of destination policies. The most specific policy overrides the broker configuration,
+//! and a consumer's own settings override both.
 
 use std::time::Duration;
 

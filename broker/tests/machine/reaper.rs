@@ -1,4 +1,5 @@
-//! Deleting a large backlog takes effect immediately, and its memory is freed incrementally.
+//! Tests that a queue with a large backlog disappears as soon as it is deleted, and that its messages are
+//! then freed incrementally.
 
 use std::time::Duration;
 
@@ -71,7 +72,7 @@ fn unsubscribe_frees_large_backlog_incrementally() {
 }
 
 #[test]
-fn recreated_subscription_frees_old_backlog_incrementally() {
+fn recreating_a_subscription_frees_the_old_backlog_incrementally() {
     let mut harness = Harness::new();
     harness.create_offline_durable("c", "d");
     let sender = harness.connect();
@@ -114,7 +115,7 @@ fn blocked_send_resumes_before_a_deleted_backlog_is_completely_freed() {
 }
 
 #[test]
-fn closing_lagging_subscriber_discards_undelivered_backlog() {
+fn closing_a_lagging_subscriber_discards_its_undelivered_backlog() {
     let mut harness = Harness::new();
     let sender = harness.connect();
     let consumer = harness.consumer(sender, &queue("orders"), window(10));

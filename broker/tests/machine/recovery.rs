@@ -1,4 +1,5 @@
-//! Recovery from the store, delivery attempt records and duplicate detection.
+//! Tests how the broker recovers its state from the store, records delivery attempts and detects duplicate
+//! sends.
 
 use std::collections::BTreeMap;
 
@@ -62,7 +63,7 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
 }
 
 #[test]
-fn recovery_restores_delivery_counts_delays_and_stats() {
+fn recovery_restores_statistics_and_delivery_counts_and_redelivery_delays() {
     let delayed = DeliveryState { not_before: Some(Timestamp(1_005_000)), ..failed_times(1) };
     let messages = vec![
         recovered_message(3, DeliveryState::default()),
@@ -266,7 +267,7 @@ fn duplicate_send_succeeds_but_the_message_is_dropped() {
 }
 
 #[test]
-fn retry_of_a_failed_send_is_not_a_duplicate_even_after_a_later_send_succeeded() {
+fn retried_send_is_not_treated_as_a_duplicate_even_if_a_later_send_succeeded() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |sequence: u64| {
@@ -320,7 +321,7 @@ fn delivery_attempt_slot_is_reused_after_its_consumer_closes() {
 }
 
 #[test]
-fn update_of_a_stored_delivery_attempt_includes_the_latest_delivery_number() {
+fn stored_delivery_attempt_is_updated_with_the_latest_delivery_number() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));

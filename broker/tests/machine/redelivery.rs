@@ -1,5 +1,5 @@
-//! Redelivery order, delivery counts and delays, and how a failed message is reserved for the consumer that
-//! received it.
+//! Tests redelivery order, redelivery delays and delivery counts. Also checks that a failed message is
+//! reserved for redelivery to the same consumer.
 
 use std::time::Duration;
 
@@ -238,7 +238,7 @@ fn backoff_is_tracked_per_message() {
 }
 
 #[test]
-fn failed_message_goes_to_another_consumer_after_its_delay_if_its_consumer_closes() {
+fn failed_message_of_a_closed_consumer_goes_to_another_consumer_after_the_backoff() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));
@@ -429,7 +429,7 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
 }
 
 #[test]
-fn delivery_that_fails_for_lack_of_resources_is_retried_without_backoff_or_limit() {
+fn delivery_that_fails_for_lack_of_resources_is_retried_indefinitely_without_backoff() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let exponential = RedeliveryPolicy { backoff_multiplier: Some(10.0), ..policy() };
@@ -450,7 +450,7 @@ fn delivery_that_fails_for_lack_of_resources_is_retried_without_backoff_or_limit
 }
 
 #[test]
-fn possibly_delivered_message_is_marked_redelivered_but_not_treated_as_failed() {
+fn message_that_may_have_been_delivered_is_marked_as_redelivered_but_not_as_failed() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, message(&orders, 1));

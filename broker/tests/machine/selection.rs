@@ -345,7 +345,7 @@ proptest! {
     #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_time: 5_000, ..ProptestConfig::default() })]
 
     #[test]
-    fn random_histories_keep_order_and_starve_no_message(
+    fn random_operation_sequences_never_reorder_or_starve_messages(
         history in prop::collection::vec((0..22_u8, any::<[u8; 3]>()), 0..300),
         spills in any::<bool>(),
     ) {

@@ -1,4 +1,5 @@
-//! A slow consumer is reported once per stall, and never while it has credit.
+//! Tests slow-consumer events. The broker emits one event each time a consumer stalls, and none while the
+//! consumer still has credit.
 
 use std::time::Duration;
 

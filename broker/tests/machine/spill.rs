@@ -1,5 +1,6 @@
-//! Randomized tests for spilling messages to temporary storage. The tests interleave spill writes with paging
-//! out in-flight messages, taking messages back from consumers, and dead-lettering.
+//! Randomized tests for spilling messages to temporary storage. While spill writes are in progress, the tests
+//! make the broker page out in-flight messages, requeue dispatched messages and move messages to the
+//! dead-letter queue.
 
 use std::time::Duration;
 

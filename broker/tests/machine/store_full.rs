@@ -1,4 +1,4 @@
-//! A full store blocks persistent sends while other operations continue.
+//! Tests that a full store blocks persistent sends but not other operations.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -48,7 +48,7 @@ fn blocked_transacted_send_times_out_and_does_not_delay_connection_close() {
 }
 
 #[test]
-fn consumers_continue_while_the_store_is_full_and_sends_resume_when_it_has_space() {
+fn full_store_blocks_sends_until_space_is_freed_but_does_not_block_consumers() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     for sequence in 1..=3 {
@@ -201,7 +201,7 @@ fn resent_message_is_stored_once_even_if_the_original_connection_is_lost() {
 }
 
 #[test]
-fn ack_succeeds_even_if_it_unblocks_a_send_that_the_full_store_then_rejects() {
+fn ack_succeeds_even_if_the_send_it_unblocks_is_rejected_by_a_full_store() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: size, ..BrokerConfig::default() });
@@ -219,7 +219,7 @@ fn ack_succeeds_even_if_it_unblocks_a_send_that_the_full_store_then_rejects() {
 }
 
 #[test]
-fn transaction_is_rolled_back_if_a_full_store_rejects_one_of_its_writes() {
+fn transaction_is_rolled_back_if_a_transacted_write_is_rejected_by_a_full_store() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, message(&orders, 100));

@@ -113,7 +113,7 @@ fn non_persistent_messages_are_never_stored() {
 }
 
 #[test]
-fn delivery_state_changes_and_moves_to_the_dlq_are_persisted() {
+fn delivery_state_updates_and_dead_lettering_are_persisted() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));
@@ -171,7 +171,7 @@ fn transacted_sends_and_acks_are_written_to_the_store_before_the_commit() {
 }
 
 #[test]
-fn store_records_why_each_message_was_removed() {
+fn removal_reason_is_stored_for_each_removed_message() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));

@@ -71,7 +71,7 @@ fn any_connection_can_send_to_a_temporary_queue_but_only_its_owner_can_consume()
 }
 
 #[test]
-fn using_a_missing_temporary_destination_fails_and_does_not_create_it() {
+fn using_a_missing_temporary_destination_fails_instead_of_creating_the_destination() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     for kind in [DestinationKind::Queue, DestinationKind::Topic] {
@@ -208,7 +208,7 @@ fn temporary_destination_cannot_be_deleted_while_it_has_consumers() {
 }
 
 #[test]
-fn browse_ends_when_its_temporary_queue_is_deleted() {
+fn browsing_a_temporary_queue_ends_when_the_queue_is_deleted() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     let replies = harness.temporary_queue(connection);
@@ -290,7 +290,7 @@ fn commit_discards_messages_sent_to_a_deleted_temporary_queue() {
 }
 
 #[test]
-fn prepared_transaction_can_commit_after_its_temporary_queue_is_deleted() {
+fn prepared_transaction_can_commit_after_a_temporary_queue_it_uses_is_deleted() {
     let mut harness = Harness::new();
     let (owner, other) = (harness.connect(), harness.connect());
     let replies = harness.temporary_queue(owner);
@@ -393,7 +393,7 @@ fn ten_thousand_temporary_reply_destinations_leak_no_memory() {
 }
 
 #[test]
-fn temporary_queue_deletion_completes_without_waiting_for_a_commit_that_it_unblocks() {
+fn deleting_a_temporary_queue_does_not_wait_for_a_commit_unblocked_by_the_deletion() {
     let size = message(&queue("orders"), 1).size() as u64;
     for close in [None, Some(Command::Close)] {
         let mut harness =

@@ -103,7 +103,7 @@ fn no_local_subscriber_does_not_receive_messages_from_its_own_connection() {
 }
 
 #[test]
-fn transacted_send_reaches_subscribers_at_commit() {
+fn transacted_message_is_delivered_to_subscribers_when_the_transaction_commits() {
     let mut harness = Harness::new();
     let (connection, prices) = (harness.connect(), prices());
     harness.begin(connection, 1);

@@ -51,7 +51,7 @@ fn rollback_discards_sent_messages_and_leaves_received_messages_in_flight() {
 }
 
 #[test]
-fn transaction_becomes_rollback_only_if_the_broker_rejects_a_send() {
+fn send_rejected_by_the_broker_marks_the_transaction_as_rollback_only() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, message(&orders, 100));
@@ -80,7 +80,7 @@ fn transaction_becomes_rollback_only_if_the_broker_rejects_a_send() {
 }
 
 #[test]
-fn transaction_becomes_rollback_only_if_the_broker_rejects_an_ack() {
+fn ack_rejected_by_the_broker_marks_the_transaction_as_rollback_only() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));
@@ -298,7 +298,7 @@ fn broker_rejects_a_two_phase_commit_of_an_unprepared_transaction() {
 }
 
 #[test]
-fn message_resent_during_its_commit_is_reported_as_in_doubt_and_stored_once() {
+fn message_resent_while_being_committed_is_reported_as_in_doubt_and_stored_only_once() {
     for commits in [true, false] {
         for transacted in [true, false] {
             let mut harness = Harness::new();

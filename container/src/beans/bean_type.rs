@@ -1,4 +1,4 @@
-//! Registry of the bean types available to `[beans.NAME] type = "…"`.
+//! Registry of the bean types that the `type` key of a `[beans.NAME]` configuration table can refer to.
 
 use std::marker::PhantomData;
 use std::sync::Arc;

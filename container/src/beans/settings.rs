@@ -25,13 +25,13 @@ impl BeanSettings {
     }
 
     /// Deserializes the settings into `C`. Unknown keys are rejected only if `C` has
-    /// `#[serde(deny_unknown_fields)]`. String values, such as environment variables, are converted to
-    /// numbers and booleans as needed.
+    /// `#[serde(deny_unknown_fields)]`. String values, such as those from environment variables, are
+    /// converted to numbers and booleans as needed.
     ///
     /// # Errors
     /// Fails if a setting is invalid, missing or unknown. The error names the key but omits the value, which
-    /// may be a secret. An error message from a custom deserializer may quote the value, so it is hidden if
-    /// the value came from the environment.
+    /// may be a secret. For values from the environment, the error also omits any message from a custom
+    /// deserializer, because that message could quote the value.
     pub fn read<C: DeserializeOwned>(self) -> Result<C, BeanBuildError> {
         let error = match C::deserialize(SettingsReader::new(self.value.clone())) {
             Ok(parsed) => return Ok(parsed),

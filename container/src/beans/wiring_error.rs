@@ -172,8 +172,8 @@ pub enum InjectionPoint {
     Key {
         /// The key name.
         name: &'static str,
-        /// Where the key is set. If a listener inherits the key from its container, the location is in the
-        /// `[listener_containers.NAME]` table.
+        /// Where the offending configuration key is set. If the listener inherits the setting from its
+        /// container, this location points to the `[listener_containers.NAME]` table.
         location: Location,
     },
 }

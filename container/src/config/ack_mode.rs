@@ -1,4 +1,4 @@
-//! Listener acknowledge modes.
+//! Acknowledgement modes for listeners.
 
 use std::fmt;
 use std::str::FromStr;

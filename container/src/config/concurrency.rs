@@ -1,4 +1,4 @@
-//! Listener concurrency bounds.
+//! The minimum and maximum number of concurrent consumers for a listener.
 
 use std::fmt;
 use std::str::FromStr;

@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn bare_destination_name_fails_to_resolve_if_missing_from_the_destinations_table() {
+    fn unqualified_name_fails_to_resolve_if_it_is_not_in_the_destinations_table() {
         let destinations =
             Destinations::from_table(vec![("orders".to_owned(), Destination::queue("shop.orders").unwrap())]);
         assert_eq!(destinations.resolve("orders").unwrap().name(), "shop.orders");

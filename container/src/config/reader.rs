@@ -19,7 +19,7 @@ use super::{key_path, value};
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct IgnoredKey {
-    /// The ignored key.
+    /// Where the ignored key is set in the configuration.
     pub location: Location,
     /// The reason the key has no effect.
     pub reason: &'static str,

@@ -1,4 +1,4 @@
-//! Records in a task-local variable which listener container is running the current handler.
+//! A task-local variable that identifies the listener container running the current handler.
 
 use std::sync::atomic::{AtomicU64, Ordering};
 

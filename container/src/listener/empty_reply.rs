@@ -16,11 +16,12 @@ pub(super) enum ReplyKind {
     Value,
 }
 
-/// Determines whether a handler's return value is empty, a `Result` or an ordinary reply.
+/// Classifies a handler's return value as empty (`()` or `None`), a `Result` or an ordinary reply.
 ///
 /// The check happens at runtime because the blanket `IntoReply` implementation for `Serialize` types cannot
-/// exclude `()`, `Option<T>` and `Result<T, E>`. It passes the value to a probe serializer and observes which
-/// method is called first. The value's contents are not serialized.
+/// exclude `()`, `Option<T>` and `Result<T, E>`. This function passes the value to a dummy serializer and
+/// infers the kind from the first `Serializer` method that is called. The value's contents are not
+/// serialized.
 pub(super) fn kind_of<T: Serialize + ?Sized>(value: &T) -> ReplyKind {
     match value.serialize(ProbeSerializer) {
         Ok(()) => ReplyKind::Empty,
@@ -138,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn return_values_of_unit_none_or_result_are_distinguished_from_reply_payloads() {
+    fn listener_return_value_is_classified_as_empty_or_as_a_payload_or_as_a_result() {
         assert_eq!(kind_of(&()), ReplyKind::Empty);
         assert_eq!(kind_of(&None::<u8>), ReplyKind::Empty);
         assert_eq!(kind_of(&Some(())), ReplyKind::Value);

@@ -12,12 +12,18 @@ use crate::beans::{Bean, BeanRequest};
 
 /// A type that can be an argument of a `#[jms_listener]` function.
 ///
-/// Any [`Deserialize`](serde::Deserialize) type is treated as the payload and decoded by the listener's
-/// converter ([`via::Body`]). Other types are extracted from the delivery context ([`via::Context`], the
-/// default for your own implementations). If a type supports both, wrap it in [`Payload`].
+/// An argument is extracted in one of two ways:
 ///
-/// If extraction fails, the handler is not called and the error's disposition applies. Use
-/// [`ListenerError::dead_letter`] for an invalid message, because redelivery would fail again.
+/// - [`via::Body`]: the listener's converter decodes the message body. This applies to every
+///   [`Deserialize`](serde::Deserialize) type.
+/// - [`via::Context`]: the value is taken from the delivery context. This is the default when you implement
+///   the trait yourself.
+///
+/// If a type supports both ways, wrap it in [`Payload`] to decode it from the body.
+///
+/// If extraction fails, the handler is not called, and the error's disposition determines what happens to the
+/// message. Return [`ListenerError::dead_letter`] for an invalid message, because extraction would fail again
+/// on every redelivery.
 ///
 /// ```
 /// use corriere_container::listener::{FromDelivery, Invocation, ListenerError, OrListenerError};

@@ -1,8 +1,9 @@
-//! Compile-time type probes used by `#[jms_listener]`.
+//! Compile-time probes that `#[jms_listener]` uses to test whether a type implements a trait.
 //!
-//! A probe must compile for any type, so that an unsupported type is reported only once. Each probe is an
-//! inherent constant with a trait bound, which falls back to a trait constant of the same name if the bound
-//! does not hold. Probes inspect types rather than names, so aliases work.
+//! Each probe is an inherent constant with a trait bound. If the bound does not hold, the compiler falls back
+//! to a trait constant of the same name. A probe therefore compiles for any type, and adds no duplicate
+//! compiler error for an unsupported type. Probes inspect types rather than names, so they also work with
+//! type aliases.
 
 use std::marker::PhantomData;
 

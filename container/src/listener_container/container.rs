@@ -22,12 +22,16 @@ pub struct ListenerContainer {
 struct Owner(Arc<Shared>);
 
 impl ListenerContainer {
-    /// Starts a container for `listener`. It connects in the background and retries indefinitely. Use
-    /// [`ListenerContainer::ready`] to wait until it has subscribed.
+    /// Starts a container for `listener`. The container connects to the broker in the background and retries
+    /// indefinitely. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
     ///
     /// # Errors
-    /// [`ContainerError::ConcurrentTopic`], [`ContainerError::SubscriptionWithoutTopic`],
-    /// [`ContainerError::NoClientId`], [`ContainerError::Bean`], [`ContainerError::NoRuntime`].
+    /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent consumers.
+    /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the destination is
+    ///   not a topic.
+    /// - [`ContainerError::NoClientId`] if a durable subscription has no client id.
+    /// - [`ContainerError::Bean`] if a bean argument of the handler cannot be resolved.
+    /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
     pub fn start(listener: ListenerDef, settings: ContainerSettings) -> Result<Self, ContainerError> {
         let id = || listener.id.to_owned();
         check_bounds(&listener, &settings, settings.concurrency)?;

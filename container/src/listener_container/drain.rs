@@ -1,4 +1,4 @@
-//! Container shutdown.
+//! Shuts a listener container down gracefully by waiting for its running handlers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;

@@ -80,11 +80,12 @@ impl RunningTestApp {
 
     /// Waits until the listener is idle and returns its statistics.
     ///
-    /// A listener is idle when it has settled every message that can currently be delivered. This excludes
-    /// messages that are waiting for a delayed redelivery, and any messages queued behind them.
+    /// A listener is idle when it has settled every message that can currently be delivered. This method does
+    /// not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind
+    /// them.
     ///
-    /// This method also waits for pending store writes, so that the listener's acks survive a simulated
-    /// crash.
+    /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
+    /// survive a simulated crash.
     ///
     /// # Panics
     /// Panics if the listener was not started or is not idle within 30 s.

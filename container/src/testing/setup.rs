@@ -1,4 +1,4 @@
-//! Starts a test application, initially and after each restart.
+//! Startup code for test applications, used for both the first start and simulated restarts.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -11,11 +11,11 @@ use crate::provider::{Command, Dispatch};
 
 /// Iterates over the messages in a queue, in delivery order, without consuming them.
 ///
-/// The browser sees the messages that were in the queue when it was created, including in-flight and delayed
-/// messages. It skips any message that has since been removed.
+/// The browser sees the messages that were in the queue when the browser was created, including in-flight and
+/// delayed messages. It skips any message that has since been removed.
 ///
-/// A browser prefetches a bounded number of messages and works without starting the connection. It keeps its
-/// session alive and closes when dropped.
+/// A browser prefetches a bounded number of messages. It works even if the connection has not been started.
+/// The browser keeps its session alive and closes when dropped.
 #[derive(Debug)]
 pub struct QueueBrowser {
     session: Session,

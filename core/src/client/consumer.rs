@@ -47,13 +47,14 @@ impl Consumer {
 
     /// Waits for the next message. Returns `None` if the consumer is closed while waiting.
     ///
-    /// In `Auto` and `DupsOk` mode, this method acknowledges the message, so a processing failure does not
-    /// cause redelivery (Jakarta Messaging 3.1, section 6.2.10).
+    /// In `Auto` and `DupsOk` mode, the message is acknowledged on receipt. It is therefore not redelivered
+    /// if the application then fails to process it (Jakarta Messaging 3.1, section 6.2.10).
     ///
-    /// Acks are batched for `DupsOk` topic consumers and when `jms.optimizeAcknowledge` is set. A crash
-    /// before a batch is flushed can cause redelivery.
+    /// Acks are sent in batches if this is a topic consumer in `DupsOk` mode, or if `jms.optimizeAcknowledge`
+    /// is set. If the client crashes before it sends a batch, the affected messages may be redelivered.
     ///
-    /// Cancel safe: dropping the future does not lose a message or increment its delivery count.
+    /// This method is cancel safe: dropping the future does not lose a message or increment its delivery
+    /// count.
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the consumer is already closed or has a message listener, or
@@ -226,13 +227,17 @@ impl Consumer {
         self.receiver.buffer.len() > 0
     }
 
-    /// Closes the consumer and waits for its listener to return. Does nothing if already closed.
+    /// Closes the consumer and waits for any running call to its message listener to return. Does nothing if
+    /// the consumer is already closed.
     ///
-    /// If the listener itself calls this method, the call does not wait, and the current message is settled
-    /// as usual. Messages that were already received can still be settled through the session.
+    /// When called from within the listener, this method does not wait, and the message being processed is
+    /// settled as usual.
+    ///
+    /// After the consumer is closed, the messages that it received can still be acknowledged or committed
+    /// through the session.
     ///
     /// # Errors
-    /// Fails if the broker does not confirm the close.
+    /// Fails if the broker does not confirm the close request.
     pub async fn close(&self) -> Result<(), Error> {
         let session = self.session.inner();
         let Some(receipt) = session.close_subscription(self.receiver.subscription) else {

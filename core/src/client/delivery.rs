@@ -149,11 +149,12 @@ impl Delivery {
         }
     }
 
-    /// Redelivers, dead-letters or discards the message, unless it is already settled.
+    /// Releases the message back to the broker. `release` specifies whether the message is redelivered,
+    /// dead-lettered or discarded. Does nothing if the message is already settled.
     ///
-    /// In a transacted session, this also rolls back the current transaction, even if the message was
-    /// received in an earlier transaction. The rollback discards uncommitted sends and redelivers the
-    /// transaction's other received messages.
+    /// In a transacted session, releasing a message also rolls back the current transaction, even if the
+    /// message was received in an earlier transaction. Uncommitted sends are discarded, and all other
+    /// messages received in the current transaction are redelivered.
     ///
     /// Once the future has been polled, dropping it does not cancel the release.
     ///

@@ -13,12 +13,15 @@ tokio::task_local! {
     static CURRENT_HANDLERS: Vec<u64>;
 }
 
-/// Runs `future` with `session` as the current session. A template uses the current session if both come from
-/// the same connection factory. Wrap a spawned task in this function to let the task join a handler's
-/// transaction.
+/// Runs `future` with `session` as the task's current session.
 ///
-/// If `future` calls [`Session::close`], `close` returns immediately, and the session closes after all of its
-/// handlers have returned. Waiting would deadlock if one of those handlers were awaiting `future`.
+/// A template uses the current session if the template and the session were created from the same connection
+/// factory. To let a spawned task join a message handler's transaction, wrap the task's future with this
+/// function.
+///
+/// Inside `future`, [`Session::close`] returns without waiting for the session's handlers. This avoids a
+/// deadlock when a handler is itself awaiting `future`. The session closes after all of its handlers have
+/// returned.
 pub fn with_session<F: Future>(session: Session, future: F) -> impl Future<Output = F::Output> {
     // Not an `async fn`, whose state would store `future` twice.
     let handlers = session.inner().handlers().with_enclosing();

@@ -23,7 +23,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn validation_rejects_blank_names_long_names_and_control_characters() {
+    fn name_is_invalid_if_it_is_blank_or_too_long_or_contains_control_characters() {
         let long = "n".repeat(1_024);
         for name in
             ["daily", "a b", "a.b", "*", ">", "a,b", "ünïcode 名前", "../x", "queue://x", "`'\"", &long]

@@ -64,7 +64,7 @@ mod tests {
     use crate::provider::{DeliverySink, Event};
 
     #[tokio::test]
-    async fn slow_consumer_hook_runs_on_a_separate_task_and_is_still_called_after_it_panics() {
+    async fn slow_consumer_hook_runs_on_a_separate_task_and_is_not_disabled_by_a_panic() {
         let sink = Sink::default();
         let destination = Destination::queue("q").unwrap();
         let slow = |unacknowledged| Event::SlowConsumer {

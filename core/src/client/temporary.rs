@@ -9,10 +9,11 @@ use crate::provider::Command;
 
 /// A temporary queue or topic, typically used for replies (Jakarta Messaging 3.1, sections 4.1.5 and 6.2.2).
 ///
-/// Any connection can send to the destination, but only the creating connection can consume from it. Its
-/// messages are never persisted or dead-lettered. It exists until it is deleted or its connection closes.
+/// Any connection can send to the destination, but only the connection that created it can consume from it.
+/// The destination exists until it is deleted or that connection closes. Messages sent to a temporary
+/// destination are never persisted or dead-lettered.
 ///
-/// The handle dereferences to [`Destination`] and keeps the connection alive. Dropping the handle does not
+/// This handle dereferences to [`Destination`] and keeps the connection alive. Dropping the handle does not
 /// delete the destination.
 #[derive(Clone, Debug)]
 pub struct TemporaryDestination {
@@ -31,12 +32,13 @@ impl TemporaryDestination {
         &self.destination
     }
 
-    /// Deletes the destination and its messages. Later sends to it are rejected. Dropping the future after
-    /// its first poll does not cancel the deletion.
+    /// Deletes the destination and its messages. The broker rejects any further sends to the destination.
+    /// Once the future has been polled, dropping it does not cancel the deletion.
     ///
     /// # Errors
     /// Returns [`ProviderError::InvalidDestination`](crate::provider::ProviderError::InvalidDestination) if
-    /// it has consumers or is already deleted, or [`Error::IllegalState`] if the connection is closed.
+    /// the destination has consumers or is already deleted, or [`Error::IllegalState`] if the connection is
+    /// closed.
     pub async fn delete(&self) -> Result<(), Error> {
         let connection = self.connection.inner();
         connection.check_open("delete")?;

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn invalid_value_error_describes_expected_value() {
+    fn error_for_an_invalid_option_value_describes_the_expected_value() {
         for (option, expected) in [
             ("jms.prefetchPolicy.queuePrefetch=-1", "a number from 0 to 32767"),
             ("jms.redeliveryPolicy.maximumRedeliveries=-2", "a number, -1 for no limit"),
@@ -320,7 +320,7 @@ mod tests {
     }
 
     #[test]
-    fn duplicate_option_or_malformed_escape_is_rejected() {
+    fn url_with_a_duplicate_option_or_a_malformed_escape_sequence_fails_to_parse() {
         let error = FactoryUrl::parse("vm://local?jms.clientID=a&jms.userName=u&jms.clientID=b").unwrap_err();
         assert_eq!(error.to_string(), "`vm://local`: duplicate option `jms.clientID`");
         for broken in ["%", "50%", "%zz", "%2", "%ff", "a%é9"] {

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn only_the_case_insensitive_string_true_converts_to_boolean_true() {
+    fn string_converts_to_true_only_if_it_equals_true_ignoring_case() {
         for (text, expected) in
             [("true", true), ("TRUE", true), ("12x", false), ("", false), ("1", false), (" true", false)]
         {
@@ -288,7 +288,7 @@ mod tests {
     }
 
     #[test]
-    fn char_round_trips_and_lone_surrogate_is_rejected() {
+    fn valid_char_round_trips_but_a_lone_surrogate_fails_to_convert() {
         for character in ['A', '\0', '名', '\u{ffff}', '😀'] {
             let value = Value::from(character);
             assert_eq!(char::from_value(&value), Ok(character));

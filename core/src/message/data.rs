@@ -1,4 +1,5 @@
-//! Bytes bodies, with a reader and writer compatible with Java's `DataInput` and `DataOutput`.
+//! The body of a JMS `BytesMessage`, with a reader and a writer that are compatible with Java's `DataInput`
+//! and `DataOutput`.
 
 use bytes::Bytes;
 

@@ -18,7 +18,8 @@ pub enum MessageError {
     /// A value cannot be converted to the requested type (`MessageFormatException`).
     #[error("{location} is of type {found} and cannot be read as {expected}")]
     Format {
-        /// The property, map entry, stream item or body being read.
+        /// Describes which part of the message could not be read: a property, a map entry, a stream item or
+        /// the body.
         location: String,
         /// The actual type.
         found: &'static str,
@@ -28,7 +29,7 @@ pub enum MessageError {
     /// A string cannot be parsed as the requested numeric type (`NumberFormatException`).
     #[error("{location} has the value `{text}`, which is not a valid {expected}")]
     Number {
-        /// The property, map entry or stream item being read.
+        /// Describes which property, map entry or stream item could not be read.
         location: String,
         /// The string that could not be parsed, possibly truncated.
         text: String,
@@ -49,7 +50,7 @@ pub enum MessageError {
     /// (`MessageFormatException`). Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]
     PartlyRead {
-        /// The stream item being read.
+        /// Describes which `StreamMessage` item was being read when the error occurred.
         location: String,
     },
     /// A read went past the end of a stream or bytes body (`MessageEOFException`).

@@ -145,7 +145,7 @@ mod tests {
     }
 
     #[test]
-    fn property_accepts_null_but_not_bytes_or_char() {
+    fn property_value_can_be_null_but_not_a_byte_array_or_a_char() {
         assert!(matches!(
             check_value("a", &Value::from(vec![1])),
             Err(MessageError::PropertyType { found: "byte[]", .. })

@@ -94,14 +94,15 @@ impl StreamReader {
         Ok(value)
     }
 
-    /// Reads the next chunk of a `byte[]` item into `buffer` and returns the number of bytes read
-    /// (`readBytes`).
+    /// Reads the next chunk of a `byte[]` item into `buffer` and returns the number of bytes read. Equivalent
+    /// to JMS `StreamMessage.readBytes`.
     ///
-    /// Call this repeatedly until it returns `None` or fewer bytes than `buffer.len()`. A null item returns
-    /// `None` immediately. If `buffer` is empty, no bytes are consumed.
+    /// To read the whole item, call this method until it returns `None` or a count smaller than
+    /// `buffer.len()`. If the item is null, the first call returns `None`. If `buffer` is empty, no bytes are
+    /// consumed.
     ///
     /// # Errors
-    /// Returns [`MessageError::EndOfStream`] after the last item, or [`MessageError::Format`] if the item is
+    /// Returns [`MessageError::EndOfStream`] if no items remain, or [`MessageError::Format`] if the item is
     /// not a `byte[]`.
     pub fn read_bytes(&mut self, buffer: &mut [u8]) -> Result<Option<usize>, MessageError> {
         let bytes = match self.item()? {
@@ -200,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn read_bytes_handles_empty_array_null_and_empty_buffer() {
+    fn read_bytes_handles_null_items_and_empty_arrays_and_empty_buffers() {
         let mut body = StreamBody::new();
         body.push(Vec::<u8>::new()).push(None::<Vec<u8>>).push(vec![1]);
         let mut reader = body.reader();
@@ -211,7 +212,7 @@ mod tests {
     }
 
     #[test]
-    fn reader_does_not_see_items_pushed_after_it_was_created() {
+    fn reader_does_not_see_items_appended_after_the_reader_was_created() {
         let mut body = StreamBody::new();
         body.push(1);
         let mut reader = body.reader();

@@ -1,4 +1,4 @@
-//! Acknowledgements and failure causes.
+//! The acknowledgements that a client sends to a provider, and the failure causes that they can carry.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,14 +57,15 @@ pub enum AckKind {
     /// A message without an expiration time cannot expire, so the provider requeues such a message with its
     /// delivery count unchanged.
     Expired,
-    /// The message cannot be encoded or decoded for this consumer.
+    /// Reports that the message could not be delivered because encoding or decoding it failed.
     ///
-    /// The provider dead-letters the message. A message that is already in a DLQ is retried after the initial
-    /// redelivery delay instead.
+    /// The provider dead-letters the message. If the message is already in a dead-letter queue, the provider
+    /// instead dispatches it again after the initial redelivery delay.
     ///
-    /// The application never saw the message, so the delivery count is unchanged and a pull consumer gets its
-    /// credit back. This ack is not cumulative: it does not imply that earlier messages reached the
-    /// application.
+    /// Because the application never saw the message, the delivery count is not incremented. A pull consumer
+    /// also regains the credit that it spent on the message.
+    ///
+    /// This ack is not cumulative: it does not imply that earlier messages reached the application.
     Undeliverable {
         /// The reason, stored in the `dlqDeliveryFailureCause` property.
         reason: Arc<str>,

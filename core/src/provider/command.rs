@@ -64,12 +64,12 @@ pub enum Command {
         /// The number of the last delivery that the application received, or 0 if none.
         last_delivered: u64,
     },
-    /// Closes a subscription and requeues all of its unsettled messages in one step, which preserves their
-    /// order.
+    /// Closes a subscription and requeues its unsettled messages. The messages are requeued atomically, so
+    /// that they keep their order.
     ///
-    /// The provider records a failed delivery attempt for each message that the application received.
-    /// Messages that were acknowledged in an open transaction are not requeued and remain part of that
-    /// transaction.
+    /// The provider records a failed delivery attempt for each requeued message that had reached the
+    /// application. Messages that were acknowledged in an open transaction are not requeued and remain part
+    /// of that transaction.
     ///
     /// Only the broker's protocol acceptors submit this command.
     AbortSubscription {
@@ -88,7 +88,8 @@ pub enum Command {
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
     /// Tells the provider that a message is being passed to the application. The provider records the
-    /// delivery attempt, so that the delivery count survives a crash, and extends the prefetch window.
+    /// delivery attempt, so that the delivery count survives a crash. The provider also extends the
+    /// consumer's prefetch window.
     ///
     /// For a persistent message, the client sends this command before the application sees the message. For a
     /// non-persistent message, the client may send the command later. The command is omitted for a message

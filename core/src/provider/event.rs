@@ -1,4 +1,4 @@
-//! Dispatches and events that a provider pushes to a connection.
+//! The message deliveries and events that a provider pushes to a client connection.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! Asynchronous command results.
+//! Receipts, through which a client awaits the result of a submitted command.
 
 use std::future::Future;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! The registry of providers by URL scheme.
+//! The registry that maps URL schemes to providers.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! `LIKE` patterns.
+//! Pattern matching for the `LIKE` operator in message selectors.
 
 /// A `LIKE` pattern, split into segments at its `%` wildcards.
 ///

@@ -167,7 +167,7 @@ fn like_supports_wildcards_and_escape_characters() {
 }
 
 #[test]
-fn errors_report_column_and_cause() {
+fn selector_parse_errors_include_the_column_and_the_cause() {
     for (source, column, cause) in [
         ("", 1, "expected an expression, found the end"),
         ("日本 = 'a''", 6, "unterminated string"),

@@ -10,8 +10,8 @@ use super::arguments::{Destination, Listener, constant_name};
 use super::function::Function;
 use crate::argument::Argument;
 
-/// Generates a type named after the handler function. The type holds the `ListenerDef` constants. Also
-/// generates the code that registers each listener.
+/// Generates a type that is named after the handler function and holds its `ListenerDef` constants, along
+/// with the code that registers each listener.
 ///
 /// The output avoids `#[allow]` attributes, because they would conflict with a `#![forbid]` in the user's
 /// crate. Helper items have a `__corriere` prefix to prevent name clashes, because macro hygiene does not

@@ -34,7 +34,7 @@ where
 }
 
 #[test]
-fn attribute_and_configuration_parse_concurrency_identically() {
+fn concurrency_is_parsed_identically_in_the_macro_attribute_and_the_configuration() {
     check::<Concurrency, ContainerConcurrency>(
         &["1", "8", "2-8", "3-3", "007", "1-18446744073709551615"],
         &[
@@ -62,7 +62,7 @@ fn attribute_and_configuration_parse_concurrency_identically() {
 }
 
 #[test]
-fn attribute_and_configuration_parse_ack_modes_identically() {
+fn ack_mode_is_parsed_identically_in_the_macro_attribute_and_the_configuration() {
     check::<AckMode, ContainerAcknowledge>(
         &["auto", "client", "dups_ok", "individual", "transacted", "manual"],
         &["", "Auto", "AUTO", " auto", "dupsok", "dups-ok", "session", "none"],

@@ -105,7 +105,7 @@ impl ConversionError {
         }
     }
 
-    /// Adds the path of the failing field to a deserialisation error.
+    /// Adds the path of the field that could not be deserialised to a deserialisation error.
     #[must_use]
     pub fn at(mut self, location: impl fmt::Display) -> Self {
         if let Self::Read { path, .. } = &mut self {

@@ -66,7 +66,7 @@ fn received(mut message: Message) -> Message {
 }
 
 #[test]
-fn json_round_trips_through_text_and_bytes() {
+fn json_round_trips_through_text_messages_and_bytes_messages() {
     let json = converter("json");
     let order = Order { id: 7, lines: vec![Line { sku: "A-17".into(), price: 0.1 }] };
     let message = json.encode(&order).unwrap();
@@ -106,7 +106,7 @@ fn read_error_includes_message_id_field_path_and_target_type() {
 }
 
 #[test]
-fn json_rejects_trailing_data() {
+fn json_converter_rejects_data_after_the_json_value() {
     let json = converter("json");
     assert!(json.decode::<u8>(&Message::text("1 2")).is_err());
     assert!(json.decode::<Option<u8>>(&Message::text("1 2")).is_err());

@@ -1,4 +1,4 @@
-//! Destination references and name resolution.
+//! Resolves the destination names passed to a template into queues and topics.
 
 use std::error::Error;
 use std::fmt::{self, Debug};

@@ -128,8 +128,8 @@ impl JmsTemplate {
     /// Sends a copy of `message` to the default destination and returns the assigned message id. A persistent
     /// send outside a transaction waits until the broker has stored the message.
     ///
-    /// If the future is dropped, the message may or may not be sent. Dropping it also marks any transaction
-    /// that the template joined as rollback-only.
+    /// If the future is dropped, the message may or may not be sent. If the template has joined a
+    /// transaction, dropping the future therefore marks that transaction as rollback-only.
     ///
     /// # Errors
     /// Fails if there is no default destination, or if the broker is unreachable or rejects the message.

@@ -120,7 +120,7 @@ async fn optimized_acks_are_flushed_at_65_percent_of_prefetch() {
 /// because the embedded broker dispatches stored messages with an `AttemptToken`, which makes the command
 /// cheap.
 #[tokio::test]
-async fn every_stored_message_is_marked_delivered_when_acks_are_batched() {
+async fn every_persistent_message_is_marked_as_delivered_when_acks_are_batched() {
     let fixture = Fixture::optimized(7).await;
     receive_summaries(&fixture.consumer, 7).await;
     let mut expected: Vec<_> = (1..=6).map(|number| format!("DELIVERED {number}")).collect();
@@ -345,7 +345,7 @@ async fn batched_acks_are_flushed_before_a_message_is_reported_as_expired() {
 }
 
 #[tokio::test]
-async fn consumer_does_not_stall_when_it_holds_both_unflushed_acks_and_unacked_messages() {
+async fn consumer_with_batched_acks_and_unacked_messages_does_not_stall() {
     for prefetch in 1..=10 {
         let broker = TestBroker::start();
         let q = queue("q");

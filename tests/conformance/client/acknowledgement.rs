@@ -1,5 +1,5 @@
-//! Tests the `Client` ack mode, `recover`, and manually acknowledging or releasing messages from
-//! `receive_unacked`.
+//! Tests the `Client` ack mode and `recover`. Also tests that messages returned by `receive_unacked` can be
+//! acknowledged or released manually.
 
 use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::provider::Cause;
@@ -99,7 +99,7 @@ async fn message_can_be_acknowledged_after_its_consumer_is_closed() {
 
 /// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn after_session_close_an_unacked_message_is_redelivered_and_a_late_ack_fails() {
+async fn closing_a_session_requeues_its_unacked_message_and_makes_a_late_ack_fail() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 1).await;

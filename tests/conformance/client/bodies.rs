@@ -1,4 +1,4 @@
-//! Message bodies of all types and sizes.
+//! Tests sending and receiving message bodies of all types and sizes.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Message, SendOptions};

@@ -1,4 +1,4 @@
-//! Queue browsers.
+//! Tests for queue browsers.
 
 use std::future::poll_fn;
 use std::task::Poll;

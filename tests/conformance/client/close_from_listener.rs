@@ -1,4 +1,4 @@
-//! A listener can close its own consumer, session or connection without deadlocking.
+//! Tests that a listener can close its own consumer, session or connection without deadlocking.
 
 use std::future::Future;
 use std::sync::Arc;
@@ -362,7 +362,7 @@ async fn aborted_handler_does_not_block_close() {
 }
 
 #[tokio::test]
-async fn nested_handler_can_close_outer_session() {
+async fn nested_handler_can_close_the_session_of_the_outer_handler() {
     let broker = TestBroker::start();
     let connection = broker.connect().await;
     let outer = connection.create_session(Auto).await.unwrap();

@@ -1,4 +1,4 @@
-//! The connection lifecycle: start, stop, close and cleanup.
+//! Tests the connection lifecycle: start, stop, close and cleanup.
 
 use std::time::{Duration, Instant};
 
@@ -26,7 +26,7 @@ async fn no_message_is_received_until_the_connection_is_started() {
 }
 
 #[tokio::test]
-async fn listener_is_not_called_before_start() {
+async fn listener_is_not_called_until_the_connection_is_started() {
     let broker = TestBroker::start();
     let q = queue("q");
     let connection = broker.factory("").create_connection().await.unwrap();
@@ -200,7 +200,7 @@ async fn url_with_an_unknown_option_unknown_broker_or_unknown_scheme_is_rejected
 }
 
 #[tokio::test]
-async fn factory_can_be_created_before_broker() {
+async fn connection_factory_can_be_created_before_the_broker_starts() {
     let factory = ConnectionFactory::from_url("vm://started-later").unwrap();
     assert!(factory.create_connection().await.is_err());
     let broker = corriere_broker::Broker::start(

@@ -1,4 +1,4 @@
-//! Durable subscriptions.
+//! Tests for durable topic subscriptions.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::ProviderError;

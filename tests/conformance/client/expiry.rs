@@ -26,7 +26,7 @@ async fn send_with_ttl(
 ///
 /// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn prefetched_messages_that_expire_free_space_in_the_prefetch_window() {
+async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
     for mode in [Client, Transacted] {
         check_expiry_in_buffer(mode, |number| number == 100).await;
     }

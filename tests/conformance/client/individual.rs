@@ -16,7 +16,7 @@ async fn receive_deliveries(consumer: &Consumer, count: usize) -> Vec<Delivery> 
 
 /// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn only_unacked_messages_are_redelivered_after_close_and_order_is_preserved() {
+async fn only_unacked_messages_are_redelivered_in_order_after_close() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 10).await;
@@ -116,7 +116,7 @@ async fn ack_mode_determines_which_messages_an_acknowledge_call_settles() {
 }
 
 #[tokio::test]
-async fn acknowledge_fails_on_a_closed_consumer_but_succeeds_on_its_session() {
+async fn after_a_consumer_closes_consumer_acknowledge_fails_but_session_acknowledge_succeeds() {
     for mode in [Client, Individual] {
         let broker = TestBroker::start();
         let q = queue("q");

@@ -1,4 +1,4 @@
-//! Producer flow control at the broker's memory limit.
+//! Tests producer flow control when the broker reaches its memory limit.
 
 use std::time::Duration;
 
@@ -88,7 +88,7 @@ async fn blocked_send_times_out_without_blocking_acks() {
 }
 
 #[tokio::test]
-async fn per_send_timeout_overrides_url_timeout_which_overrides_broker_default() {
+async fn send_timeout_precedence_is_send_option_then_url_then_broker_default() {
     let broker = TestBroker::with_config(corriere_broker::BrokerConfig {
         memory_limit: MEMORY_LIMIT_BYTES,
         send_timeout: Duration::from_secs(30),

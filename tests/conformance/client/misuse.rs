@@ -1,4 +1,4 @@
-//! API misuse returns a typed error and leaves the session usable.
+//! Tests that misusing the API returns a typed error and leaves the session usable.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::provider::{Capabilities, Capability, ProviderConnection, ProviderError, ProviderScheme};

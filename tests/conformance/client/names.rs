@@ -81,7 +81,7 @@ async fn queue_and_topic_with_same_name_are_independent() {
 }
 
 #[tokio::test]
-async fn topic_has_separate_dlq() {
+async fn topic_has_its_own_dead_letter_queue() {
     let broker = TestBroker::start();
     let t = Destination::topic("t").unwrap();
     let session = broker.session(Auto).await;

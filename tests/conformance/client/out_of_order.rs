@@ -1,4 +1,4 @@
-//! Late and out-of-order acknowledgement in `Individual` mode.
+//! Tests acknowledging messages late and out of order in the `Individual` ack mode.
 
 use std::sync::{Arc, Mutex};
 

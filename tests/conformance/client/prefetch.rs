@@ -1,4 +1,5 @@
-//! Tests for the precedence of prefetch settings and for changing the prefetch at run time.
+//! Tests which prefetch setting takes precedence when several apply, and tests changing the prefetch size at
+//! run time.
 
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};
@@ -13,7 +14,7 @@ fn destination(name: &str) -> Destination {
 }
 
 #[tokio::test]
-async fn consumer_prefetch_overrides_destination_prefetch_which_overrides_url_prefetch() {
+async fn prefetch_precedence_is_consumer_then_destination_then_url() {
     let broker = TestBroker::start();
     for (options, name, explicit, expected) in [
         ("", "queue://q", None, 100),
@@ -129,7 +130,7 @@ async fn browser_works_with_prefetch_of_one() {
 }
 
 #[tokio::test]
-async fn set_prefetch_grows_and_shrinks_window() {
+async fn set_prefetch_can_grow_or_shrink_the_prefetch_window() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 30).await;

@@ -1,4 +1,4 @@
-//! Message priorities.
+//! Tests for message priorities.
 
 use std::collections::HashMap;
 
@@ -27,7 +27,7 @@ fn parse(text: &str) -> (usize, u8) {
 }
 
 #[tokio::test]
-async fn existing_consumer_receives_in_priority_order() {
+async fn already_open_consumer_receives_messages_in_priority_order() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;

@@ -80,7 +80,7 @@ async fn maximum_timeout_does_not_overflow() {
 
 /// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn receive_no_wait_always_finds_available_message() {
+async fn receive_no_wait_returns_a_message_whenever_the_queue_is_not_empty() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;
@@ -255,7 +255,7 @@ async fn topic_delivers_to_all_active_subscribers() {
 }
 
 #[tokio::test]
-async fn received_message_is_read_only_copy() {
+async fn received_message_is_a_read_only_copy_of_the_sent_message() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;

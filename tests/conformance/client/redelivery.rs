@@ -1,4 +1,4 @@
-//! Delivery counting, redelivery order and redelivery policies.
+//! Tests for delivery counts, redelivery order and redelivery policies.
 
 use std::time::Duration;
 

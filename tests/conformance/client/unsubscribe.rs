@@ -1,4 +1,4 @@
-//! Deleting durable subscriptions.
+//! Tests for deleting durable subscriptions.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
@@ -93,7 +93,7 @@ async fn unsubscribe_fails_while_the_subscription_has_an_active_consumer() {
 
 /// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn unsubscribe_fails_with_open_transaction() {
+async fn unsubscribe_fails_while_a_transaction_is_open() {
     for commits in [true, false] {
         let broker = TestBroker::start();
         let session = reader(&broker, Transacted).await;

@@ -70,7 +70,7 @@ async fn in_flight_messages_never_exceed_the_prefetch_in_auto_mode() {
 
 /// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn rollbacks_do_not_change_window_size() {
+async fn rollbacks_do_not_change_the_size_of_the_prefetch_window() {
     let mut settings = crate::support::broker_config();
     settings.redelivery.maximum_redeliveries = None;
     let broker = TestBroker::with_config(settings);

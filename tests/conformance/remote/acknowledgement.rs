@@ -13,9 +13,9 @@ over_each_peer! {
     auto_mode_acknowledges_a_message_when_it_is_received,
     client_ack_acknowledges_all_messages_received_by_the_session,
     recover_redelivers_in_order,
-    individual_ack_covers_one_message,
+    individual_mode_acknowledges_only_the_specified_message,
     dups_ok_mode_acknowledges_received_messages,
-    topic_consumer_does_not_stall_in_any_mode,
+    topic_consumer_does_not_stall_in_any_ack_mode,
     close_flushes_batched_acks,
     transaction_is_atomic_with_non_blocking_redelivery,
 }
@@ -66,7 +66,7 @@ async fn recover_redelivers_in_order(peer: &Peer) {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-async fn individual_ack_covers_one_message(peer: &Peer) {
+async fn individual_mode_acknowledges_only_the_specified_message(peer: &Peer) {
     let connection = peer.connect(IMMEDIATE_REDELIVERY).await;
     let session = or_timeout(connection.create_session(Individual)).await;
     if !connection.capabilities().has(Capability::IndividualAcknowledge) {
@@ -105,7 +105,7 @@ async fn dups_ok_mode_acknowledges_received_messages(peer: &Peer) {
 /// Sends 40 messages to a consumer with a prefetch of 4. The broker stops dispatching when the prefetch
 /// window is full, so the consumer must flush its batched acks or mark messages as delivered to keep
 /// receiving.
-async fn topic_consumer_does_not_stall_in_any_mode(peer: &Peer) {
+async fn topic_consumer_does_not_stall_in_any_ack_mode(peer: &Peer) {
     let prices = peer.topic("prices");
     for mode in [Auto, Client, DupsOk, Individual, Transacted] {
         let session = peer.session(mode).await;

@@ -15,7 +15,7 @@ fn assert_lost<T: std::fmt::Debug>(outcome: Result<T, Error>) {
 
 #[tokio::test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn pending_and_later_calls_fail_when_the_broker_crashes() {
+async fn broker_crash_causes_pending_and_subsequent_client_calls_to_fail() {
     let (peer, broker) = Peer::dedicated_activemq();
     let q = peer.queue("q");
     peer.send_numbered(&q, 1).await;

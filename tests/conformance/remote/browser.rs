@@ -7,7 +7,7 @@ use crate::peer::{Peer, first_deliveries, or_timeout, receive_summaries, text};
 use crate::spi::{Client, SESSION, assert_unsupported};
 
 over_each_peer! {
-    browser_receives_messages_as_credit_allows_and_then_an_end_of_browse_event,
+    browsing_is_limited_by_credit_and_finishes_with_an_end_of_browse_event,
     browse_of_empty_queue_ends_immediately,
     closing_browser_early_leaves_queue_unchanged,
     browsing_topic_is_rejected,
@@ -33,7 +33,7 @@ fn texts(count: usize) -> Vec<String> {
     (1..=count).map(|number| format!("m{number}")).collect()
 }
 
-async fn browser_receives_messages_as_credit_allows_and_then_an_end_of_browse_event(peer: &Peer) {
+async fn browsing_is_limited_by_credit_and_finishes_with_an_end_of_browse_event(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 12).await;
     let client = Client::connect(peer).await;

@@ -12,7 +12,7 @@ over_each_peer! {
     closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unchanged,
     closing_a_session_increments_the_delivery_count_of_unacked_messages,
     session_can_acknowledge_or_recover_messages_of_a_closed_consumer,
-    dropped_connection_requeues_messages,
+    messages_are_requeued_when_the_connection_is_dropped,
     operations_fail_after_close,
     disconnecting_increments_the_delivery_count_of_a_received_message,
 }
@@ -60,7 +60,7 @@ async fn session_can_acknowledge_or_recover_messages_of_a_closed_consumer(peer: 
     assert_eq!(peer.drain(&q, 1).await, [nth("m1", 2)]);
 }
 
-async fn dropped_connection_requeues_messages(peer: &Peer) {
+async fn messages_are_requeued_when_the_connection_is_dropped(peer: &Peer) {
     let q = peer.queue("q");
     peer.send_numbered(&q, 3).await;
     let session = peer.session(Transacted).await;

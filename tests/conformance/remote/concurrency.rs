@@ -1,4 +1,4 @@
-//! Concurrent sessions on one connection must not lose or duplicate messages.
+//! Tests that concurrent sessions on one connection neither lose nor duplicate messages.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex};

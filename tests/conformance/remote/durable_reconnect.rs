@@ -1,4 +1,4 @@
-//! A durable subscriber that repeatedly disconnects and reconnects.
+//! Tests delivery to a durable subscriber that repeatedly disconnects and reconnects.
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::ProviderError;

@@ -1,5 +1,5 @@
-//! Consumers perform random sequences of actions. Each message must be settled exactly once, and the broker
-//! must not reject any command.
+//! Runs random sequences of consumer operations. Checks that each message is settled exactly once and that
+//! the broker rejects no command.
 
 use std::collections::BTreeMap;
 

@@ -96,7 +96,7 @@ async fn connect_with_retry(factory: &ConnectionFactory) -> Connection {
 ///
 /// Regression test for scenario C-34 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn broker_releases_the_client_id_and_messages_of_a_dead_connection() {
+async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_dies() {
     for closes_socket in [true, false] {
         let keep_alive =
             "wireFormat.maxInactivityDuration=2000&wireFormat.maxInactivityDurationInitalDelay=1";

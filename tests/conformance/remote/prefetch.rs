@@ -1,4 +1,4 @@
-//! Changing a consumer's prefetch at run time.
+//! Tests changing a consumer's prefetch size at run time.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 

@@ -1,4 +1,4 @@
-//! Receive timeouts, prefetch windows, listeners and topics.
+//! Tests for receiving messages: timeouts, prefetch windows, message listeners and topic subscriptions.
 
 use std::sync::Arc;
 use std::time::Duration;

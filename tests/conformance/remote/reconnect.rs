@@ -1,4 +1,4 @@
-//! Templates and listener containers recover from broker restarts and network failures.
+//! Tests that templates and listener containers recover from broker restarts and network failures.
 
 use std::path::PathBuf;
 use std::sync::Arc;

@@ -1,4 +1,4 @@
-//! The count, timing and order of redeliveries.
+//! Tests how often, when and in which order messages are redelivered.
 
 use std::time::Duration;
 

@@ -12,8 +12,8 @@ use crate::spi::{Client, SESSION, assert_unsupported};
 over_each_peer! {
     reply_reaches_temporary_queue,
     only_the_owning_connection_can_consume_from_a_temporary_queue,
-    temporary_queue_rejects_deletion_while_in_use_and_rejects_sends_after_deletion,
-    events_report_existing_new_and_deleted_temporary_destinations,
+    temporary_queue_cannot_be_deleted_while_in_use_and_rejects_sends_once_deleted,
+    client_is_notified_of_existing_new_and_deleted_temporary_destinations,
     message_sent_to_a_temporary_topic_reaches_all_consumers,
     temporary_reply_queue_can_be_reused_for_many_requests,
 }
@@ -73,7 +73,7 @@ async fn send(client: &Client, destination: &Destination) -> Result<Confirmation
     client.request(Command::Send(send)).await
 }
 
-async fn temporary_queue_rejects_deletion_while_in_use_and_rejects_sends_after_deletion(peer: &Peer) {
+async fn temporary_queue_cannot_be_deleted_while_in_use_and_rejects_sends_once_deleted(peer: &Peer) {
     let client = Client::connect(peer).await;
     let Some(queue) = temporary(&client, DestinationKind::TemporaryQueue).await else { return };
     client.consume(1, &queue).await.unwrap();
@@ -87,7 +87,7 @@ async fn temporary_queue_rejects_deletion_while_in_use_and_rejects_sends_after_d
     assert!(matches!(error, ProviderError::InvalidDestination { .. }), "{error}");
 }
 
-async fn events_report_existing_new_and_deleted_temporary_destinations(peer: &Peer) {
+async fn client_is_notified_of_existing_new_and_deleted_temporary_destinations(peer: &Peer) {
     let (owner, watcher) = (Client::connect(peer).await, Client::connect(peer).await);
     let Some(queue) = temporary(&owner, DestinationKind::TemporaryQueue).await else { return };
     watcher.request(Command::WatchEvents).await.unwrap();

@@ -1,4 +1,4 @@
-//! Local transactions: sends and receives commit or roll back together.
+//! Tests that the sends and receives of a local transaction commit or roll back together.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{DeliveryMode, Destination, Error, Message, SendOptions};
@@ -14,7 +14,7 @@ over_each_peer! {
     commit_acknowledges_messages_received_by_a_closed_consumer,
     consecutive_transactions_are_independent,
     commit_fails_and_rolls_back_if_a_send_was_cancelled,
-    only_activemq_rejects_a_commit_after_a_send_to_a_deleted_temporary_queue,
+    commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activemq,
     messages_are_dead_lettered_after_repeated_rollbacks,
     redelivery_limit_is_per_message,
     transaction_spans_multiple_destinations,
@@ -127,7 +127,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled(peer: &Peer) {
     or_timeout(session.commit()).await.unwrap();
 }
 
-async fn only_activemq_rejects_a_commit_after_a_send_to_a_deleted_temporary_queue(peer: &Peer) {
+async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activemq(peer: &Peer) {
     let (q, out) = (peer.queue("q"), peer.queue("out"));
     peer.send_numbered(&q, 1).await;
     let owner = peer.session(Auto).await;

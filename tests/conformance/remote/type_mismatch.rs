@@ -1,4 +1,4 @@
-//! Reading a message body as the wrong type.
+//! Tests what happens when a message body is read as the wrong type.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Transacted};
 use corriere_core::message::{MapBody, StreamBody};

@@ -1,4 +1,4 @@
-//! Reads dead letters from the data directory of a stopped example.
+//! Reads dead-lettered messages from an example program's data directory after the program has exited.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -9,13 +9,13 @@ use crate::expected::{Row, external_orders_dir, rows, sample_dir, valid_orders};
 use crate::program::{Output, Program};
 
 #[test]
-fn emails_match_sample_orders() {
+fn generated_emails_match_the_orders_in_the_sample_data() {
     let output = Program::start("order_pipeline", ["--outbox", "outbox"]).wait();
     check(&output, &valid_orders(), &sample_dir());
 }
 
 #[test]
-fn emails_match_external_orders() {
+fn generated_emails_match_the_orders_in_the_external_data_set() {
     let Some(folder) = external_orders_dir() else { return };
     let [orders, lines] = ["orders.csv", "order_lines.csv"].map(|file| folder.join(file));
     let arguments = [

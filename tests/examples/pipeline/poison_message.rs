@@ -1,5 +1,5 @@
-//! A message that crashes its listener's process is eventually dead-lettered, and the other messages are
-//! processed.
+//! Tests that a message that crashes the listener's process is eventually dead-lettered, and that the other
+//! messages are still processed.
 
 use corriere_templates::{JsonConverter, MessageConverter};
 

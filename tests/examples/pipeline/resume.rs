@@ -1,4 +1,5 @@
-//! Resuming the pipeline from its data directory after completion, shutdown or a crash.
+//! Tests that the pipeline resumes from its data directory after the previous run completed, was shut down or
+//! crashed.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -55,7 +56,7 @@ fn rerun_after_completion_publishes_nothing_and_reports_same_totals() {
 }
 
 #[test]
-fn data_directory_created_for_different_input_fails_startup_and_is_not_modified() {
+fn startup_fails_without_modifying_a_data_directory_created_for_different_input() {
     let first = run(tempfile::tempdir().unwrap(), &[]);
     assert_eq!(first.code, Some(0), "{first:?}");
     let other = run(first.directory, &["--repeat", "2"]);

@@ -51,7 +51,7 @@ fn broker_example_prints_its_url_and_stops_on_sigterm() {
 }
 
 #[test]
-fn rust_log_env_var_filters_by_module_and_causes_a_warning_if_invalid() {
+fn rust_log_filters_logs_by_module_and_an_invalid_value_causes_a_warning() {
     let log = |filter| {
         let directory = tempfile::tempdir().unwrap();
         Program::start_with(directory, "orders", ["--once"], &[("RUST_LOG", filter)]).wait().stderr

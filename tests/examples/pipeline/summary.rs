@@ -27,7 +27,7 @@ fn every_sample_order_becomes_an_email_or_a_dead_letter() {
 }
 
 #[test]
-fn dead_letter_categories_match_the_readme_of_the_sample_data() {
+fn dead_letter_categories_match_those_documented_for_the_sample_data() {
     assert_eq!(invalid_orders().len(), 20);
     let output = run(&["--sink", "count"]);
     assert_eq!(output.code, Some(0), "{output:?}");
@@ -59,7 +59,7 @@ fn counting_sink_writes_no_files() {
 }
 
 #[test]
-fn external_orders_are_all_processed() {
+fn every_order_in_the_external_data_set_is_processed() {
     let Some(folder) = external_orders_dir() else { return };
     let orders = folder.join("orders.csv").into_os_string().into_string().unwrap();
     let lines = folder.join("order_lines.csv").into_os_string().into_string().unwrap();

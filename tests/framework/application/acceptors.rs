@@ -29,7 +29,7 @@ async fn broker_on_port_zero_binds_a_free_port_and_releases_it_when_stopped() {
 }
 
 #[tokio::test]
-async fn broker_does_not_listen_by_default() {
+async fn embedded_broker_does_not_listen_on_a_port_by_default() {
     let app = application("[broker]\nname = \"silent\"").listeners([]).start().await.unwrap();
     assert!(app.listen_urls().is_empty());
     app.stop().await;

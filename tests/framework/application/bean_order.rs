@@ -1,4 +1,4 @@
-//! The order in which beans are created, closed and dropped, including after failures.
+//! Tests the order in which beans are created, closed and dropped, including after failures.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

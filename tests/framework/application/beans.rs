@@ -1,4 +1,4 @@
-//! Beans defined in the configuration.
+//! Tests for beans that are defined in the configuration.
 
 use std::collections::HashMap;
 use std::sync::Mutex;
@@ -237,7 +237,7 @@ async fn returns_no_reply(_text: String) -> Result<(), ListenerError> {
 }
 
 #[tokio::test]
-async fn startup_fails_if_send_to_is_set_on_a_listener_that_returns_no_reply() {
+async fn startup_fails_if_a_listener_has_a_reply_destination_but_returns_no_reply() {
     let errors =
         startup_errors(application("[broker]\nname = \"beans-nothing\"").listeners([returns_no_reply::DEF]))
             .await;

@@ -1,5 +1,5 @@
-//! Tests that deletions survive a power failure. Covers destinations, offline durable subscriptions, and
-//! messages dropped from a full destination.
+//! Tests that deleted data does not reappear after a power failure. Covers deleted destinations, deleted
+//! offline durable subscriptions, and messages dropped from a full destination.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -109,7 +109,7 @@ async fn idle_queues_are_removed_from_memory_and_store() {
 
 /// Regression test for scenario C-57 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn subscriber_offline_timer_survives_a_restart_and_is_reset_on_reconnect() {
+async fn offline_time_of_a_durable_subscriber_survives_a_restart_and_resets_on_reconnect() {
     let (fixture, prices) = (Fixture::new("deletion-offline").await, Destination::topic("prices").unwrap());
     fixture.subscribe(&prices, "abandoned").await;
     fixture.subscribe(&prices, "returning").await;

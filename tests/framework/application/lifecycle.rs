@@ -125,7 +125,7 @@ async fn template_resolves_configured_destination_names() {
 
 /// The `Debug` output must be readable because Rust uses it to print an error returned from `main`.
 #[test]
-fn error_debug_output_is_readable() {
+fn debug_format_of_an_error_is_human_readable() {
     #[corriere::main]
     async fn main() -> Result<(), Error> {
         Application::from_config("no/such/config.toml")?.start().await?.run_until_shutdown().await

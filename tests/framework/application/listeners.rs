@@ -1,4 +1,4 @@
-//! Listeners running in an application.
+//! Tests for listeners that run inside an `Application`.
 
 use std::sync::Mutex;
 
@@ -74,7 +74,7 @@ async fn returns_result_alias(_order: Order) -> Done {
 /// The handler's return type is an alias of `Result`. The framework must treat an `Err` as a failure instead
 /// of sending it as a reply.
 #[corriere::test]
-async fn delivery_fails_if_the_handler_returns_an_error_through_a_result_type_alias(app: TestApp) {
+async fn handler_error_is_detected_even_if_the_return_type_is_an_alias_of_result(app: TestApp) {
     let app = app.listeners([returns_result_alias::DEF]).start().await;
     app.send("aliased", &Order { id: 1 }).await;
     app.settled(returns_result_alias::DEF).await.acked().times(0).failed().times(1).dead_lettered().times(1);

@@ -1,4 +1,5 @@
-//! A remote broker is notified of a delivery even if the handler blocks its runtime thread.
+//! Tests that the client reports a message as delivered to a remote broker even if the message's handler
+//! blocks the tokio runtime thread.
 
 use std::sync::{Mutex, mpsc};
 

@@ -218,7 +218,7 @@ async fn receives_indefinitely(
 ///
 /// Regression test for scenario Spring 15 (described in `tests/cases/table.rs`).
 #[corriere::test]
-async fn shutdown_timeout_aborts_handler_blocked_in_receive(app: TestApp) {
+async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires(app: TestApp) {
     let started = StartSignal::default();
     let text = "[templates.endless]\nreceive_timeout = 0\n[listener_containers.default]\nshutdown_timeout = \"50ms\"";
     let app = app.config(text).bean(started.clone()).listeners([receives_indefinitely::DEF]).start().await;

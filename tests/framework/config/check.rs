@@ -60,7 +60,7 @@ required_listeners = ["on_checked_order"]
 const PROFILE: &str = "[broker]\nsend_timeout = \"5s\"\n[templates.\"order.template\"]\npriority = 7\n";
 
 #[test]
-fn check_report_shows_each_effective_value_and_where_it_was_set() {
+fn config_check_reports_each_effective_value_and_its_origin() {
     let directory = tempfile::tempdir().unwrap();
     let write = |name: &str, text: &str| std::fs::write(directory.path().join(name), text).unwrap();
     write("config.toml", FILE.trim());
@@ -121,7 +121,7 @@ fn report_shows_prefetch_defaults_from_the_connection_url_and_broker_preset() {
 }
 
 #[test]
-fn report_lists_factories_and_beans_without_secrets() {
+fn config_report_lists_factories_and_beans_but_does_not_reveal_secrets() {
     let text = "[broker]\nname = \"implied\"\n[templates.t]\nmessage_converter = \"c\"\n[message_converters.c]\ntype = \"text\"\n";
     let check = |text: &str, environment: &[(&str, &str)]| {
         let document = Document::from_text("config.toml", text).unwrap();
@@ -182,7 +182,7 @@ fn check_returns_error_for_invalid_configuration() {
 }
 
 #[tokio::test]
-async fn check_mode_env_var_validates_the_configuration_without_starting_the_app() {
+async fn in_check_mode_the_application_validates_its_configuration_but_does_not_start() {
     let document = Document::from_text("config.toml", "[broker]\nname = \"only-checked\"").unwrap();
     for (value, is_check) in [("1", true), ("true", true), ("0", false), ("", false)] {
         let document = document.clone().with_environment([("CORRIERE_CHECK", value)]);

@@ -1,4 +1,5 @@
-//! Environment overrides. The tests pass variables as a map and do not modify the process environment.
+//! Tests overriding settings with environment variables. The variables are passed as a map, so the process
+//! environment is not modified.
 
 use std::path::Path;
 use std::time::Duration;
@@ -46,7 +47,7 @@ fn receive_timeout(configuration: &Configuration, template: &str) -> Option<Rece
 }
 
 #[test]
-fn environment_variable_overrides_the_file_and_is_recorded_as_the_origin() {
+fn env_var_overrides_the_config_file_and_is_recorded_as_the_origin_of_the_value() {
     let configuration =
         read(&[("CORRIERE__DESTINATIONS__ORDERS__QUEUE", "other"), ("CORRIERE__BEANS__MAILER__TYPE", "t")]);
     assert_eq!(configuration.destinations.queue("orders").unwrap().name(), "other");
@@ -110,7 +111,7 @@ fn broker_preset_can_be_selected_through_an_environment_variable() {
 }
 
 #[test]
-fn env_var_can_configure_a_template_with_underscores_in_its_name_ignoring_case() {
+fn env_var_matches_a_template_name_that_has_underscores_and_a_different_case() {
     for variable in [
         "CORRIERE__TEMPLATES__ORDER_TEMPLATE__RECEIVE_TIMEOUT",
         "corriere__templates__order_template__receive_timeout",
@@ -146,7 +147,7 @@ fn env_var_can_configure_a_listener_that_is_absent_from_the_config_file() {
 }
 
 #[test]
-fn env_vars_can_add_keys_to_a_table_set_in_code_but_cannot_override_its_keys() {
+fn env_vars_can_extend_but_not_override_a_config_table_defined_in_code() {
     let mut document = document(&[
         ("CORRIERE__TEMPLATES__FROM_CODE__PRIORITY", "7"),
         ("CORRIERE__TEMPLATES__FROM_CODE__TIME_TO_LIVE", "1s"),
@@ -173,7 +174,7 @@ fn required_listeners_can_be_given_as_a_comma_separated_list() {
 }
 
 #[test]
-fn environment_override_matches_a_mixed_case_bean_key_and_preserves_leading_zeros() {
+fn env_var_overrides_a_mixed_case_bean_key_and_the_value_keeps_its_leading_zeros() {
     let configuration =
         read(&[("CORRIERE__BEANS__MAILER__PASSWORD", "007"), ("CORRIERE__BEANS__MAILER__PORT", "25")]);
     #[derive(Debug, PartialEq, serde::Deserialize)]

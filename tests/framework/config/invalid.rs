@@ -35,7 +35,7 @@ fn error_for_a_missing_file_shows_the_absolute_path() {
 }
 
 #[test]
-fn invalid_utf8_is_reported_with_position() {
+fn error_for_invalid_utf8_includes_the_position_in_the_config_file() {
     let directory = tempfile::tempdir().unwrap();
     let path = directory.path().join("config.toml");
     std::fs::write(&path, b"[broker]\nname = \"K\xf6ln\"\n").unwrap();

@@ -128,7 +128,7 @@ fn durable(text: &str) -> Result<Vec<String>, Vec<String>> {
 }
 
 #[test]
-fn durable_listener_uses_the_factory_client_id_unless_it_has_its_own() {
+fn client_id_of_a_durable_listener_defaults_to_the_connection_factory_client_id() {
     let rendered = durable("client_id = \"shop\"\n").unwrap();
     assert!(rendered[0].contains("subscription `audit` of client `auditor`"), "{rendered:?}");
     assert!(rendered[1].contains("subscription `other` of client `shop`"), "{rendered:?}");

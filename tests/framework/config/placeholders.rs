@@ -1,4 +1,4 @@
-//! Placeholder expansion.
+//! Tests the expansion of placeholders in configuration values.
 
 use corriere::config::Document;
 

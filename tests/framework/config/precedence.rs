@@ -90,7 +90,7 @@ fn prefetch_precedence_is_listener_then_destination_then_container() {
 }
 
 #[test]
-fn settings_in_code_override_the_environment_which_overrides_the_file() {
+fn config_precedence_is_code_then_environment_then_file() {
     let text = format!("{BASE}[listeners.on_order]\nprefetch = 1\n");
     let variable = [("CORRIERE__LISTENERS__ON_ORDER__PREFETCH", "2")];
     let prefetch = |builder: ApplicationBuilder| builder.check().unwrap().listeners[0].settings.prefetch;
@@ -263,7 +263,7 @@ fn error_for_a_missing_connection_factory_mentions_the_listener() {
 }
 
 #[test]
-fn invalid_url_is_reported_once() {
+fn invalid_url_produces_only_one_configuration_error() {
     let errors = check_errors(
         "[connection_factories.main]\nurl = \"vm://x?jms.redeliveryPolicy.maximumRedeliverie=6\"",
     );

@@ -1,4 +1,4 @@
-//! Errors and `Debug` output must not reveal secrets from placeholders or bean settings.
+//! Tests that errors and `Debug` output do not reveal secrets that come from placeholders or bean settings.
 
 use corriere::application::Application;
 use corriere::config::Document;
@@ -159,7 +159,7 @@ async fn error_shows_the_name_of_a_secret_variable_but_not_its_value() {
 }
 
 #[tokio::test]
-async fn value_substituted_from_a_secret_key_is_hidden_in_errors() {
+async fn errors_redact_a_value_whose_placeholder_refers_to_a_secret_key() {
     let nested =
         "[broker]\nname = \"${beans.b.password}\"\n[beans.b]\ntype = \"secrets_server\"\npassword = \"\"";
     let nested =
@@ -239,7 +239,7 @@ fn debug_output_shows_configuration_keys_but_not_their_values() {
 }
 
 #[tokio::test]
-async fn bean_settings_parse_numbers_and_booleans_from_strings() {
+async fn strings_in_bean_settings_can_be_parsed_as_numbers_and_booleans() {
     #[derive(Debug, PartialEq, Deserialize)]
     struct Settings {
         port: u16,

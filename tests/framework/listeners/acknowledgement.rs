@@ -1,4 +1,4 @@
-//! Acknowledgement timing: the container never acknowledges before the handler returns `Ok`.
+//! Tests that the listener container never acknowledges a message before the handler returns `Ok`.
 
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;

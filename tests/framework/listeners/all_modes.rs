@@ -1,4 +1,4 @@
-//! Guarantees that apply in every acknowledge mode.
+//! Tests the listener guarantees that hold in every acknowledgement mode.
 
 use corriere::listener_container::{ContainerState, DeliveryOutcome};
 use corriere::prelude::*;

@@ -1,4 +1,5 @@
-//! Handler errors that look like connection errors must not cause a reconnect.
+//! Tests that the listener container does not reconnect when a handler returns an error that merely looks
+//! like a connection failure.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};

@@ -1,4 +1,4 @@
-//! Tracing spans and delivery reports.
+//! Tests the tracing spans and delivery reports that listener containers emit.
 
 use corriere::core::with_session;
 use corriere::listener_container::DeliveryOutcome;

@@ -270,7 +270,7 @@ async fn sends_large_message(_text: String, session: Session) -> Result<(), List
 }
 
 #[tokio::test]
-async fn request_delivery_count_is_not_incremented_if_a_full_broker_rejects_the_reply() {
+async fn delivery_count_of_a_request_is_unchanged_if_a_full_broker_rejects_the_reply() {
     for listener in [returns_large_reply::DEF, sends_large_message::DEF] {
         let settings = corriere_broker::BrokerConfig {
             memory_limit: 4_000,

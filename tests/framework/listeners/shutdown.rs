@@ -71,7 +71,7 @@ async fn stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires
 }
 
 #[tokio::test]
-async fn stop_releases_prefetched_messages_immediately() {
+async fn stopping_the_container_immediately_requeues_prefetched_messages() {
     let fixture = Fixture::new().await;
     let container = fixture.start(gated::DEF).await;
     for text in ["one", "two", "three"] {
@@ -124,7 +124,7 @@ fn counts_invocations(_text: String) {
 }
 
 #[test]
-fn blocking_handler_still_waiting_for_a_thread_never_runs_after_the_container_stops() {
+fn stopping_the_container_cancels_a_blocking_handler_that_is_waiting_for_a_thread() {
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .max_blocking_threads(1)
@@ -191,7 +191,7 @@ async fn gated_concurrent(text: String, log: Bean<Log>) {
 }
 
 #[tokio::test]
-async fn shutdown_concurrently_releases_the_messages_of_timed_out_handlers() {
+async fn messages_of_timed_out_handlers_are_released_concurrently_during_shutdown() {
     // The test provider confirms nothing until six messages are being released, so releasing them one at a
     // time would time out.
     for (messages, outcome) in [(6, DeliveryOutcome::Redelivered), (5, DeliveryOutcome::Unsettled)] {

@@ -1,4 +1,4 @@
-//! Listeners on topics.
+//! Tests for listeners that subscribe to topics.
 
 use corriere::core::{Destination, SendOptions};
 use corriere::listener::Concurrency;

@@ -142,7 +142,7 @@ async fn cancelled_send_marks_transaction_rollback_only() {
 }
 
 #[tokio::test]
-async fn cancelling_execute_rolls_back_its_transaction() {
+async fn cancelling_a_template_execute_call_rolls_back_the_transaction() {
     let fixture = Fixture::start();
     let template = fixture.builder().transacted(true).build().unwrap();
     let orders = template.default_destination().unwrap().clone();

@@ -97,7 +97,7 @@ async fn template_reconnects_after_connection_loss() {
 }
 
 #[tokio::test]
-async fn template_connects_once_broker_starts() {
+async fn template_connects_after_the_broker_becomes_available() {
     let template = JmsTemplate::builder(ConnectionFactory::from_url("vm://templates-comes-later").unwrap())
         .default_destination("orders")
         .build()

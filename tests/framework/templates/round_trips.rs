@@ -48,7 +48,7 @@ proptest! {
     }
 
     #[test]
-    fn struct_list_round_trips(values in proptest::collection::vec(proptest::option::of(flat()), 0..4)) {
+    fn list_of_structs_survives_a_round_trip(values in proptest::collection::vec(proptest::option::of(flat()), 0..4)) {
         let json: Arc<dyn MessageConverter> = Arc::new(JsonConverter::new());
         let message = json.encode(&values).unwrap();
         prop_assert_eq!(json.decode::<Vec<Option<Flat>>>(&message).unwrap(), values);

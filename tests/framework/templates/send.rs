@@ -97,7 +97,7 @@ async fn message_creator_is_called_with_the_session_used_for_the_send() {
 }
 
 #[tokio::test]
-async fn missing_destination_is_reported() {
+async fn missing_destination_causes_an_error() {
     let fixture = Fixture::start();
     let template = JmsTemplate::builder(fixture.factory.clone()).build().unwrap();
     let error = template.convert_and_send("x").await.unwrap_err();

@@ -93,7 +93,7 @@ async fn sends_are_discarded_and_the_message_is_dead_lettered_if_the_handler_alw
 
 /// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn template_does_not_join_the_transaction_if_it_is_detached_or_uses_another_factory() {
+async fn detached_template_or_template_of_another_factory_does_not_join_the_transaction() {
     for detach in [false, true] {
         let fixture = Fixture::start();
         let template = if detach {

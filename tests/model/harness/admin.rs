@@ -1,4 +1,4 @@
-//! Harness commands for admin requests.
+//! Harness methods that send admin requests to the broker.
 
 use corriere_broker::machine::{AdminAction, AdminRequest, BrowsedMessage, Input, RequestId};
 use corriere_core::Destination;

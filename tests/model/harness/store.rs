@@ -1,4 +1,5 @@
-//! Simulates the message store: completes its pending requests, injects faults and restarts the broker.
+//! The harness's simulated message store. Lets tests complete pending store requests, inject store faults and
+//! restart the broker.
 
 use std::time::Duration;
 

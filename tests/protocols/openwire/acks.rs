@@ -1,4 +1,5 @@
-//! Tests each ack type by checking what a second consumer receives afterwards.
+//! Tests the effect of each OpenWire ack type. One consumer sends the ack, and the test then checks which
+//! messages a second consumer receives.
 
 use corriere_openwire::structures::{AckType, MessageAck, Throwable};
 
@@ -34,7 +35,7 @@ async fn redelivery_counters(server: &Server, texts: &[&str]) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn ack_without_first_message_id_starts_at_the_oldest_unacked_message() {
+async fn ack_range_starts_at_the_oldest_unacked_message_if_first_message_id_is_omitted() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_three_messages(&server).await;
     let ack = Peer::ack(AckType::Standard, &dispatches[0], &dispatches[1], None);
@@ -101,7 +102,7 @@ async fn ack_of_type_redelivered_increments_the_delivery_count_without_requeuing
 }
 
 #[tokio::test]
-async fn unexpired_message_is_consumed_by_ack_type_unmatched_but_requeued_by_ack_type_expired() {
+async fn ack_type_unmatched_removes_a_live_message_whereas_ack_type_expired_requeues_it() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_three_messages(&server).await;
     peer.request(Peer::ack(AckType::Unmatched, &dispatches[0], &dispatches[0], None)).await;

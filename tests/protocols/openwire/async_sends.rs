@@ -1,4 +1,4 @@
-//! Tests of asynchronous sends and acks on a closing connection.
+//! Tests how the broker handles asynchronous sends and acks while their connection is closing.
 
 use std::time::Duration;
 

@@ -163,7 +163,7 @@ async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
 }
 
 #[tokio::test]
-async fn messages_in_flight_are_limited_if_a_client_pulls_but_does_not_read() {
+async fn broker_limits_dispatch_to_a_client_that_pulls_but_never_reads_its_socket() {
     const COUNT: usize = 2_000;
     let limits = ConnectionLimits { max_queued_responses: 50, ..ConnectionLimits::default() };
     let server =
@@ -197,7 +197,7 @@ async fn messages_in_flight_are_limited_if_a_client_pulls_but_does_not_read() {
 }
 
 #[tokio::test]
-async fn messages_in_flight_are_limited_if_a_client_grants_credit_but_does_not_read() {
+async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_its_socket() {
     const COUNT: u64 = 2_000;
     let limits = ConnectionLimits { max_pulled_messages: 50, ..ConnectionLimits::default() };
     let server =

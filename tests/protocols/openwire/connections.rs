@@ -48,7 +48,7 @@ async fn commands_require_open_connection() {
 }
 
 #[tokio::test]
-async fn repeated_open_commands_are_idempotent() {
+async fn repeating_a_command_that_opens_a_resource_has_no_further_effect() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     let orders = queue("orders");

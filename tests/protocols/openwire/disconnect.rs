@@ -30,9 +30,9 @@ async fn redelivery_counters(server: &Server, texts: &[&str]) -> Vec<i32> {
 
 /// Returns the number of delivery attempts that the broker has recorded for each message.
 ///
-/// The OpenWire redelivery counter cannot be used directly, because it is also 1 for a message that is
-/// flagged as redelivered but has no recorded attempt. This helper therefore forces one more failed delivery
-/// and subtracts 1 from the resulting counter.
+/// An OpenWire redelivery counter of 1 is ambiguous: the message either has one recorded attempt or is merely
+/// flagged as redelivered. To get an exact number, this helper forces one more failed delivery and subtracts
+/// 1 from the resulting counter.
 pub(crate) async fn attempts(server: &Server, texts: &[&str]) -> Vec<i32> {
     let mut other = server.client().await;
     other.session(1).await;
@@ -162,7 +162,7 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
 }
 
 #[tokio::test]
-async fn messages_stay_marked_as_delivered_if_the_consumer_reports_no_deliveries_on_close() {
+async fn closing_a_consumer_that_reports_no_deliveries_does_not_clear_delivered_marks() {
     let server = Server::start().await;
     let (mut peer, consumer, dispatches) = client_with_three_messages(&server).await;
     peer.send_oneway(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[1], None)).await;

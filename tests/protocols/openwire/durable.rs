@@ -207,7 +207,7 @@ async fn unacked_messages_are_redelivered_after_disconnect() {
 }
 
 #[tokio::test]
-async fn subscription_survives_switch_from_pull_to_prefetch() {
+async fn durable_subscription_is_kept_when_its_consumer_switches_from_pull_to_prefetch() {
     let server = Server::start().await;
     let mut peer = subscriber(&server).await;
     let consumer = durable(&peer, 1, "audit").consumer_id;

@@ -1,4 +1,4 @@
-//! Tests of the handshake, inactivity monitoring and accept failures.
+//! Tests the handshake, inactivity monitoring and the handling of errors from the socket's `accept` call.
 
 use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::negotiation::WireFormatOptions;
@@ -69,7 +69,7 @@ async fn handshake_error_names_the_protocol_of_a_non_openwire_client() {
 }
 
 #[tokio::test]
-async fn tightly_encoded_command_is_rejected_with_an_error_that_names_the_field() {
+async fn command_that_uses_tight_encoding_fails_with_an_error_that_names_the_invalid_field() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     // A tightly encoded `SessionInfo`, which is not valid in the loose encoding.
@@ -82,7 +82,7 @@ async fn tightly_encoded_command_is_rejected_with_an_error_that_names_the_field(
 }
 
 #[tokio::test]
-async fn handshake_times_out() {
+async fn incomplete_handshake_times_out() {
     let options = "?wireFormat.maxInactivityDurationInitalDelay=20";
     let server = Server::start_with(options, broker_config(), AcceptorOptions::default()).await;
     let (_, message) = handshake_error(&server, b"").await;

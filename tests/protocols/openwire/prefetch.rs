@@ -103,7 +103,7 @@ async fn acceptor_detects_that_a_consumer_uses_the_activemq_default_prefetch() {
 }
 
 #[tokio::test]
-async fn client_is_notified_when_the_broker_changes_its_prefetch() {
+async fn client_is_notified_when_the_broker_changes_the_prefetch_of_a_consumer() {
     let (mock, _acceptor, mut peer) = MockProvider::start_with_client().await;
     peer.session(1).await;
     let orders = queue("orders");

@@ -36,7 +36,7 @@ async fn each_pull_dispatches_one_message() {
 }
 
 #[tokio::test]
-async fn timed_out_pull_returns_empty_dispatch() {
+async fn broker_sends_an_empty_dispatch_when_a_pull_request_times_out() {
     let server = Server::start().await;
     let orders = queue("orders");
     let (mut peer, consumer) = pull_consumer(&server).await;
@@ -52,7 +52,7 @@ async fn timed_out_pull_returns_empty_dispatch() {
 }
 
 #[tokio::test]
-async fn overlapping_pulls_yield_one_message() {
+async fn broker_dispatches_only_one_message_for_overlapping_pull_requests() {
     let server = Server::start().await;
     let orders = queue("orders");
     let (mut peer, consumer) = pull_consumer(&server).await;

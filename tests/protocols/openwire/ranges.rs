@@ -1,6 +1,6 @@
-//! Tests range acks whose message ids or message count do not match what the broker dispatched. Third-party
-//! clients can send such acks. To avoid losing messages, the broker must settle only the messages that the
-//! application has certainly received.
+//! Tests acks whose message id range or message count does not match what the broker dispatched. Third-party
+//! clients can send such acks. To avoid losing messages, the broker must apply the ack only to messages that
+//! the application is known to have received.
 
 use corriere_openwire::structures::{
     AckType, ConsumerInfo, MessageAck, MessageDispatch, TransactionOperation,
@@ -42,7 +42,7 @@ async fn assert_remaining(server: &Server, texts: &[&str]) {
 }
 
 #[tokio::test]
-async fn ack_with_too_low_a_message_count_settles_only_its_first_and_last_message() {
+async fn range_ack_settles_only_the_first_and_last_message_if_its_message_count_is_too_low() {
     for kind in [AckType::Standard, AckType::Poison] {
         let server = Server::start().await;
         let (mut peer, dispatches) = client_with_five_messages(&server).await;
@@ -54,7 +54,7 @@ async fn ack_with_too_low_a_message_count_settles_only_its_first_and_last_messag
 }
 
 #[tokio::test]
-async fn ack_with_too_high_a_message_count_settles_its_whole_range() {
+async fn range_ack_settles_the_whole_range_if_its_message_count_is_too_high() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     peer.settle(&dispatches[1]).await;
@@ -108,7 +108,7 @@ async fn ack_is_ignored_if_its_first_and_last_message_ids_are_both_unknown() {
 }
 
 #[tokio::test]
-async fn ack_of_type_redelivered_affects_only_the_ends_of_its_range_if_its_count_is_too_low() {
+async fn redelivery_ack_affects_only_the_first_and_last_message_if_message_count_is_too_low() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     peer.request(with_count(Peer::ack(AckType::Redelivered, &dispatches[1], &dispatches[3], None), 2)).await;

@@ -9,7 +9,7 @@ use crate::peer::{Peer, class_and_message, queue};
 use crate::server::Server;
 
 #[tokio::test]
-async fn stopping_acceptor_executes_received_commands_before_closing_connections() {
+async fn on_shutdown_the_acceptor_executes_received_commands_before_closing_connections() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = server.client().await;

@@ -10,12 +10,12 @@ use super::session::{Origin, PendingSend, TransactedSend};
 use super::{ExpectedResponse, Model};
 
 impl Model {
-    /// Checks whether `pending` duplicates an earlier send. If so, records the response that the broker must
-    /// give and returns `true`.
+    /// Checks whether `pending` duplicates an earlier send. If so, records the expected broker response and
+    /// returns `true`.
     ///
-    /// A duplicate normally gets the same response as the original send. However, the broker rejects the
-    /// duplicate if the original's transaction is prepared or still completing, because the outcome is not
-    /// yet known.
+    /// A duplicate normally gets the same response as the original send. However, the outcome of the original
+    /// send is unknown while its transaction is prepared or still completing. During that time, the broker
+    /// rejects duplicates.
     pub(super) fn handle_duplicate(&mut self, pending: &PendingSend) -> bool {
         let PendingSend { connection, request_id, message, .. } = pending;
         if !self.would_be_stored(*connection, message) {

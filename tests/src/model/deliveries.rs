@@ -14,8 +14,9 @@ impl Model {
     /// Checks the messages that the broker dispatched in one step.
     ///
     /// Each subscription must receive its messages in order, but the order across subscriptions is
-    /// unspecified. The check therefore repeatedly accepts any subscription's next dispatch that is valid. No
-    /// backtracking is needed, because each queue entry goes to only one subscription.
+    /// unspecified. The check is therefore greedy: it finds a subscription whose next dispatch is valid,
+    /// applies that dispatch to the model, and repeats. No backtracking is needed, because each queued
+    /// message goes to only one subscription.
     pub(super) fn check_deliveries(&mut self, effects: &Effects) -> CheckResult {
         let mut remaining: Vec<(SubscriptionKey, &Dispatch)> = effects
             .deliveries

@@ -1,4 +1,5 @@
-//! Checks the effects that the broker's state machine emits for one input against the model.
+//! After each input, compares the effects emitted by the broker's state machine with those that the reference
+//! model expects.
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
 use corriere_broker::store::{

@@ -1,4 +1,4 @@
-//! Invariants checked after every step.
+//! Broker invariants that are checked after every step of a model test.
 
 use corriere_broker::DestinationStats;
 use corriere_broker::machine::Input;

@@ -1,4 +1,4 @@
-//! Admin operations on queued messages: purge, move, copy and retry of dead letters.
+//! Models the admin operations that purge, move or copy queued messages, or retry dead-lettered messages.
 
 use std::sync::Arc;
 

@@ -51,12 +51,12 @@ impl Model {
         }
     }
 
-    /// Applies the broker's configured prefetch to subscription `key`, unless its client set a prefetch
-    /// explicitly. Returns `true` if the prefetch changed, in which case the broker must send a
-    /// `PrefetchChanged` event.
+    /// Applies the broker's configured prefetch size to subscription `key`, unless the client set a size
+    /// explicitly. Returns `true` if the size changed, in which case the broker must send a `PrefetchChanged`
+    /// event.
     ///
-    /// If the subscription allows prefetch extension up to a limit, that limit becomes half the new prefetch,
-    /// rounded up.
+    /// If the subscription has a limited prefetch extension (extra deliveries allowed beyond the prefetch
+    /// size), the extension limit is reset to half the new size, rounded up.
     pub(super) fn adopt_prefetch(&mut self, key: &SubscriptionKey) -> bool {
         let Some(subscription) = self.subscription(key).filter(|it| it.is_open && it.has_default_credit)
         else {

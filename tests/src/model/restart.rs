@@ -1,4 +1,4 @@
-//! Crash and recovery.
+//! Models a broker crash and the subsequent recovery.
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_broker::store::{Attempt, Recipient, Recovered};

@@ -1,4 +1,4 @@
-//! Applies the results of store batches to the model.
+//! Updates the reference model when the store reports that a batch has succeeded or failed.
 
 use corriere_broker::machine::BatchId;
 use corriere_broker::store::{EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};

@@ -1,4 +1,5 @@
-//! Checks that the histories exercise every behaviour, so that the tests cannot pass vacuously.
+//! Checks that the random operation sequences exercise every broker behaviour, so that the crash tests cannot
+//! pass vacuously.
 
 /// Coverage counters that record how often each event of interest occurred across all test runs.
 #[derive(Clone, Copy, Debug, Default)]

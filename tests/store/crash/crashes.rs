@@ -74,7 +74,7 @@ fn count_operations(seed: u64, length: usize) -> u64 {
 }
 
 #[test]
-fn crash_at_any_operation_neither_loses_nor_resurrects_messages() {
+fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages() {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
     let mut remaining = env_u64("CORRIERE_CASES").unwrap_or(900);
     let mut coverage = Coverage::default();

@@ -1,4 +1,4 @@
-//! Formats batches and deliveries for failure traces.
+//! Formats store batches and deliveries for the trace that is printed when a test fails.
 
 use corriere_broker::machine::ConnectionKey;
 use corriere_broker::store::StoreOperation;

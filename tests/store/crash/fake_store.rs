@@ -1,4 +1,4 @@
-//! An in-memory store with injectable bugs, used to prove that the oracles detect them.
+//! An in-memory store into which bugs can be injected, to verify that the test oracles detect each bug.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -124,7 +124,7 @@ fn full_disk_blocks_only_producers() {
 }
 
 #[test]
-fn producers_block_at_the_store_limit_until_the_backlog_is_consumed() {
+fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
     let mut coverage = Coverage::default();
     let seed = env_u64("CORRIERE_SEED").unwrap_or(1);
     for case in 0..env_u64("CORRIERE_CASES").map_or(30, |cases| cases.div_ceil(20)) {

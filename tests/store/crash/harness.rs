@@ -1,8 +1,8 @@
-//! Connects the state machine to a store, simulated clients and the oracle.
+//! Connects the broker's state machine to a store, simulated clients and the test oracle.
 //!
 //! The harness replaces the broker runtime. It submits batches, loads messages, records delivery attempts and
-//! passes store completions to the state machine. Runs are deterministic because the harness is
-//! single-threaded and the history drives every step.
+//! passes store completions to the state machine. Runs are deterministic, because the harness is
+//! single-threaded and takes every step from a pre-generated operation sequence.
 
 mod restart;
 

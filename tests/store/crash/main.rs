@@ -1,11 +1,12 @@
-//! Crash tests that inject a crash or an I/O error at every write and fsync of a random history.
+//! Crash tests that run random operation sequences and inject a crash or an I/O error at every write and
+//! fsync.
 //!
 //! Every operation that was reported as successful must survive recovery. The recovered store must contain a
 //! prefix of the submitted batches.
 //!
 //! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of crashes. By default, the
-//! tests crash at every operation of a few short histories. They also spend 20 seconds crashing long
-//! histories at random points.
+//! tests try every crash point in a few short sequences. They also spend 20 seconds trying random crash
+//! points in long sequences.
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 

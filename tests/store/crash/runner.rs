@@ -1,4 +1,4 @@
-//! Runs a history with injected crashes or faults and verifies the result.
+//! Runs an operation sequence while injecting crashes or I/O faults, and verifies the result.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Admin operations never lose or duplicate messages, despite restarts, crashes and low memory.
+//! Tests that admin operations never lose or duplicate messages, even if the broker restarts, crashes or runs
+//! low on memory.
 
 use corriere_broker::{OperationCounts, all};
 use corriere_core::AcknowledgeMode::{Auto, Client};

@@ -1,4 +1,4 @@
-//! Startup with a corrupt or incomplete journal.
+//! Tests broker startup with a corrupt or incomplete journal.
 
 use std::time::Duration;
 

@@ -47,7 +47,7 @@ async fn graceful_stop_increments_the_delivery_count_of_unacknowledged_messages(
 /// guaranteed to have its delivery count incremented.
 /// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn crash_preserves_stored_delivery_counts_and_never_inflates_them() {
+async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
     for shutdown in [Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2), Shutdown::PowerCut(3)] {
         let mut env = TestEnv::simulated();
         let q = queue("q");

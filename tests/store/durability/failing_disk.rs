@@ -30,7 +30,7 @@ async fn send_until_error(broker: &RunningBroker) -> (usize, Option<Error>) {
 
 /// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn io_error_fails_the_send_but_earlier_messages_survive_a_restart() {
+async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
     for operation in FAULTS {
         let mut failures = 0;
         for nth in 1..=8 {

@@ -1,4 +1,4 @@
-//! Messages are unchanged by a round trip through the store.
+//! Tests that messages are unchanged after being written to the store and read back.
 
 use std::time::Duration;
 

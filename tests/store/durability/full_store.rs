@@ -1,4 +1,4 @@
-//! Behaviour when the store is full.
+//! Tests how the broker behaves when the message store is full.
 
 use std::future::poll_fn;
 use std::task::Poll;
@@ -231,7 +231,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
 }
 
 #[tokio::test]
-async fn copying_messages_fails_when_the_store_is_full_and_sends_succeed_after_a_purge() {
+async fn full_store_rejects_copying_messages_but_accepts_sends_again_after_a_purge() {
     let env = small_store();
     let (q, target) = (queue("q"), queue("away"));
     let broker = env.start();
@@ -293,7 +293,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
 }
 
 #[tokio::test]
-async fn dead_letter_can_be_retried_to_a_durable_subscription_when_the_store_is_full() {
+async fn retrying_a_dead_letter_of_a_durable_subscription_succeeds_when_the_store_is_full() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let mut env = small_store();
         let (q, prices) = (queue("q"), Destination::topic("prices").unwrap());

@@ -1,4 +1,4 @@
-//! A backlog larger than the memory limit.
+//! Tests a message backlog that is larger than the broker's memory limit.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Message, SendOptions};

@@ -81,7 +81,7 @@ async fn paged_backlog_stays_in_order_across_rollbacks_and_restarts() {
 }
 
 #[tokio::test]
-async fn paged_out_messages_support_moves_expiry_browsing_and_selectors() {
+async fn paged_out_messages_can_be_moved_expired_browsed_and_matched_by_selectors() {
     for shutdown in [None, Some(Shutdown::Stop)] {
         let mut env = TestEnv::simulated();
         let (mut broker, order) = fill(&mut env).await;

@@ -1,4 +1,5 @@
-//! Tests that durable subscriptions survive a broker crash at any file operation.
+//! Tests that durable subscriptions survive a broker crash, regardless of which file operation the crash
+//! interrupts.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Durable subscriptions across restarts, crashes and power failures.
+//! Tests that durable subscriptions survive broker restarts, crashes and power failures.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -181,7 +181,7 @@ async fn duplicate_client_id_is_rejected_without_affecting_first_connection() {
 }
 
 #[tokio::test]
-async fn prepared_xa_send_committed_after_a_restart_reaches_subscriptions_that_still_exist() {
+async fn committing_a_recovered_xa_transaction_delivers_to_subscriptions_that_still_exist() {
     let mut env = TestEnv::simulated();
     let broker = env.start();
     create_subscriptions(&broker, "c", &["goes", "stays"]).await;
@@ -290,7 +290,7 @@ async fn message_bodies_of_inactive_subscriptions_are_paged_out() {
 }
 
 #[tokio::test]
-async fn dump_and_repair_output_lists_a_topic_message_once_per_subscription() {
+async fn dump_and_repair_tools_list_a_topic_message_once_per_subscription() {
     let mut env = TestEnv::simulated();
     let broker = env.start();
     create_subscriptions(&broker, "c", &["a", "b"]).await;

@@ -1,6 +1,6 @@
-//! The chaos workload for listener containers. The listener reports each delivery to the oracle, forwards
-//! messages, and fails at random. An observer reports the outcome of each listener call. Containers reconnect
-//! automatically.
+//! The chaos test workload for listener containers, which reconnect automatically. Each listener reports its
+//! deliveries to the test oracle, forwards messages, and fails at random. An observer attached to the
+//! container tells the oracle the outcome of each listener call.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};

@@ -1,5 +1,5 @@
-//! Generates the clients and destinations of a chaos run from a seed. The same seed always gives the same
-//! plan, but timing still varies between runs.
+//! Generates the plan for a chaos test run, which defines the clients and destinations. The same seed always
+//! gives the same plan, but timing still varies between runs.
 
 use corriere::core::AcknowledgeMode::{self, Auto, Client, DupsOk, Individual, Transacted};
 use corriere::listener::AckMode;

@@ -1,4 +1,4 @@
-//! The producer workload.
+//! The workload that producers run during a chaos test.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Helpers for seeded cases, random cancellation and broker setup.
+//! Helpers for running seeded random test cases, cancelling futures at random and starting brokers.
 
 use std::future::{Future, poll_fn};
 use std::pin::pin;

@@ -54,13 +54,14 @@ pub fn is_supported_by(properties: &PrimitiveMap) -> bool {
     properties.get(PEER_PROPERTY) == Some(&Primitive::from(true))
 }
 
-/// The delay and cause that a consumer sends when it releases messages for redelivery.
+/// The redelivery delay and failure cause that a consumer sends when it returns messages to the broker for
+/// redelivery.
 ///
-/// The request is encoded as an exception of class `corriere.Failure`, `corriere.Conversion` or
-/// `corriere.Resource`. The exception message contains:
+/// The request is encoded as a Java exception in the ack's `poison_cause` field. The exception class is
+/// `corriere.Failure`, `corriere.Conversion` or `corriere.Resource`. The exception message contains:
 /// - Line 1: the delay in milliseconds, or an empty line.
 /// - Line 2: the listener name, or an empty line.
-/// - The remaining lines: the cause, truncated to 16,000 bytes.
+/// - The remaining lines: the failure cause, truncated to 16,000 bytes.
 #[derive(Clone, Debug, PartialEq)]
 pub struct RedeliveryRequest {
     /// The redelivery delay to use instead of the delay from the redelivery policy. The value is rounded up

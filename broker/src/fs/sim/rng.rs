@@ -1,4 +1,4 @@
-//! Deterministic random numbers.
+//! A deterministic random number generator that makes simulations reproducible.
 
 /// A `SplitMix64` generator, which produces the same sequence on every platform.
 #[derive(Clone, Debug)]

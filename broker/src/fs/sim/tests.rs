@@ -62,7 +62,7 @@ fn any_unsynced_version_of_a_sector_can_survive_a_power_cut() {
 }
 
 #[test]
-fn power_cut_keeps_or_loses_each_sector_as_a_whole() {
+fn sector_writes_are_atomic_under_a_power_cut() {
     let (files, file) = synced_file(2);
     file.write_all_at(&[2; 1024], 0).unwrap();
     let mixed = |one: u8, other: u8| [[one; 512], [other; 512]].concat();
@@ -102,7 +102,7 @@ fn truncated_bytes_read_as_zeros_after_the_file_is_extended() {
 }
 
 #[test]
-fn failed_sync_requires_a_rewrite_to_make_data_durable() {
+fn data_must_be_rewritten_to_become_durable_after_a_failed_sync() {
     for (rewritten, expected) in [(false, 1), (true, 2)] {
         let (files, file) = synced_file(1);
         file.write_all_at(&[2; 512], 0).unwrap();
@@ -145,7 +145,7 @@ fn directory_sync_does_not_make_file_contents_durable() {
 }
 
 #[test]
-fn power_cut_persists_unsynced_directory_changes_in_order_without_gaps() {
+fn power_cut_persists_a_prefix_of_the_unsynced_directory_changes() {
     let (files, _) = synced_file(1);
     let path = |name: &str| Path::new(DIRECTORY).join(name);
     files.rename(Path::new(FILE), &path("a")).unwrap();

@@ -1,4 +1,5 @@
-//! A wrapper around the checkpoint file that preallocates disk space beyond the file length reported to redb.
+//! A wrapper that preallocates disk space for the checkpoint file. The file can therefore be longer on disk
+//! than the length that the wrapper reports to redb.
 
 use std::io;
 use std::sync::Arc;

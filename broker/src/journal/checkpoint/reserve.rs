@@ -67,11 +67,12 @@ impl CheckpointReserve {
 
     /// Reserves enough space in the checkpoint file for the index to grow by `added`.
     ///
-    /// If `is_send` is true, the file must also have headroom beyond that space. The headroom lets transacted
-    /// acknowledgements and dead-lettering continue after the disk fills up.
+    /// A send (`is_send`) is admitted only if the file also has extra headroom. Sends therefore fail first
+    /// when the disk fills up, while transacted acknowledgements and dead-lettering can continue by using the
+    /// headroom.
     ///
     /// # Errors
-    /// Returns [`io::ErrorKind::StorageFull`] if the file cannot grow, or another I/O error.
+    /// Returns [`io::ErrorKind::StorageFull`] if the file cannot grow. Other I/O errors are propagated.
     pub(crate) fn admit(&self, added: SizeEstimate, is_send: bool) -> io::Result<()> {
         let requested = max_growth(added);
         if requested == 0 {

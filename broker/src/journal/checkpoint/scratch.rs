@@ -1,4 +1,4 @@
-//! An in-memory copy of the checkpoint, for tools that must not modify the file.
+//! An in-memory copy of the checkpoint file, for offline tools that must not modify the original.
 
 use redb::backends::InMemoryBackend;
 use redb::{Database, ReadableDatabase, StorageBackend};

@@ -334,7 +334,7 @@ fn checkpoint_uses_reserved_space_when_the_disk_is_full() {
 }
 
 #[test]
-fn checkpoint_survives_a_power_cut_while_its_file_is_being_resized() {
+fn checkpoint_survives_a_power_cut_during_a_file_resize() {
     for operation in 1.. {
         let files = SimFileSystem::new();
         let (mut checkpoint, _) = checkpoint_with_one_message(&files);

@@ -1,4 +1,4 @@
-//! The owners of messages: queues and durable subscriptions.
+//! Message owners. An owner is the queue or durable subscription that a stored message belongs to.
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -1,13 +1,13 @@
 //! Moves index entries to disk in pages, to limit the size of the in-memory index and of the checkpoint.
 //!
 //! A committed message is either *resident* or *paged*. A resident message has an index entry in memory and
-//! in the checkpoint. A paged message instead has a row in an immutable [`IndexPage`] journal record. Only a
-//! [`Page`] summary of each such record stays in memory. Before the index updates a paged message, it makes
+//! in the checkpoint. A paged message instead has a row in an immutable [`IndexPage`] journal record. For
+//! each page, only a summary ([`Page`]) stays in memory. Before the index updates a paged message, it makes
 //! the message resident again.
 //!
-//! Messages become paged only when the page record is applied to the index. At that point, a row is ignored
-//! if its message has changed since the page was built. Pages can therefore be written concurrently with
-//! other records. If a page write is lost, the messages simply stay resident.
+//! Messages become paged only when the page record is applied to the index. The index ignores the row of any
+//! message that has changed since the page was built, so pages can safely be written concurrently with other
+//! records. If a page write is lost, the messages in that page stay resident.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

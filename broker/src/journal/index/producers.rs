@@ -1,4 +1,4 @@
-//! The last sequence numbers of recent producers, for duplicate detection.
+//! Tracks the last sequence number of each recently active producer, so that duplicate sends can be detected.
 
 use std::collections::HashSet;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! Recovers the entries of a corrupt index page by searching the journal for messages that match the page's
-//! summary.
+//! Recovers the entries of a corrupt index page. The index keeps a separate summary of every page, so the
+//! entries can be rebuilt by scanning the journal for messages that match the summary.
 
 use std::collections::BTreeMap;
 

@@ -1,6 +1,6 @@
-//! Shares the index between threads. The journal writer queues the records that it has written instead of
-//! updating the index directly. The index thread, or any other thread that locks the index, applies the
-//! queued records.
+//! Shares the index between threads. The journal writer does not update the index directly. Instead, it adds
+//! each written record to a queue. The queued records are applied by the index thread, or by any other thread
+//! that locks the index first.
 
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};

@@ -1,4 +1,4 @@
-//! Reports why each segment is retained.
+//! Reports why each journal segment cannot be reclaimed yet.
 
 use std::collections::BTreeMap;
 use std::io::{self, Write};

@@ -1,7 +1,9 @@
-//! Recovery: loads the checkpoint and replays the later journal records.
+//! Recovers the store at startup by loading the checkpoint and replaying the journal records written after
+//! it.
 //!
-//! Open transactions are rolled back and prepared transactions are kept. Interrupted deliveries are treated
-//! as failed. Finally, recovery increments the epoch (the startup counter) and writes a checkpoint.
+//! Open transactions are rolled back and prepared transactions are kept. A delivery that was in progress when
+//! the broker stopped is treated as a failed attempt. Finally, recovery increments the epoch (the startup
+//! counter) and writes a checkpoint.
 
 pub(super) mod read_buffer;
 pub(super) mod scan;

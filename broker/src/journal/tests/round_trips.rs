@@ -1,4 +1,5 @@
-//! Property tests that every operation is read back exactly as written.
+//! Property-based tests that check that every operation is read back from the journal exactly as it was
+//! written.
 
 use std::sync::Arc;
 
@@ -255,7 +256,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
 
     #[test]
-    fn every_operation_round_trips(
+    fn every_store_operation_survives_an_encode_decode_round_trip(
         parts in prop::collection::vec(prop::collection::vec(operation(), 0..6), 1..8),
         writes in 1_usize..4,
     ) {

@@ -1,4 +1,4 @@
-//! Batch layout across segments, archiving, and behaviour on a full disk.
+//! Tests how the journal lays out batches across segments, archives old segments and handles a full disk.
 
 use std::io;
 
@@ -25,7 +25,7 @@ fn transaction_spanning_segments_is_replayed() {
 }
 
 #[test]
-fn submission_that_fits_in_one_segment_is_not_split() {
+fn write_that_fits_in_one_segment_is_not_split_across_segments() {
     let mut journal = Journal::new(4_096);
     journal.write(&[vec![append(1, 600)], vec![append(2, 600)], vec![append(3, 600)]]).unwrap();
     assert_eq!(journal.segments.live().len(), 1, "the three submissions should share one batch");
@@ -128,7 +128,7 @@ fn encoding_fails_if_the_transaction_id_is_too_long() {
 }
 
 #[test]
-fn full_disk_rejects_sends_and_keeps_the_reserved_segments_for_acks() {
+fn sends_fail_on_a_full_disk_so_that_reserved_segments_stay_available_for_acks() {
     let mut journal = Journal::new(4_096);
     for _ in 0..3 {
         journal.segments.prepare_spare().unwrap();
@@ -225,7 +225,7 @@ fn journal_can_be_reopened_and_written_with_a_different_segment_size() {
 }
 
 #[test]
-fn any_segment_except_the_active_one_can_be_recycled_or_archived() {
+fn only_inactive_segments_can_be_recycled_or_archived() {
     let mut journal = Journal::new(4_096);
     for stored in 1..=12 {
         journal.write(&[vec![append(stored, 900)]]).unwrap();

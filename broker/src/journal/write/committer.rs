@@ -89,8 +89,9 @@ impl Committer {
     /// Submissions that do not fit on disk remain in `batch`. The caller must write a checkpoint to free
     /// space, and then retry those submissions before any newer ones.
     ///
-    /// If `is_last_try` is set, submissions that do not fit are rejected. Non-transacted removals still
-    /// remain in `batch`, because the broker cannot resubmit them.
+    /// If `is_last_try` is true, submissions that do not fit are rejected instead. The exception is
+    /// non-transacted message removals, such as acks: they remain in `batch`, because the broker cannot
+    /// resubmit them.
     pub(crate) fn commit(&mut self, batch: &mut WriteGroup, is_last_try: bool) -> CommitResult {
         self.writer.advance_durable(Lsn(self.context.status.durable.load(Ordering::Acquire)));
         if let Some(error) = self.context.status.failed() {

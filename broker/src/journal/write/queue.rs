@@ -25,11 +25,11 @@ const MAX_INLINE_BYTES: usize = 64 << 10;
 /// The queue of submissions waiting to be written to the journal.
 ///
 /// Most submissions go into the main queue. Only one thread at a time, the group-commit leader, takes
-/// submissions from that queue and writes them. The leader is normally the writer thread, but a submitting
-/// thread may lead when fsyncs are fast and uncontended.
+/// submissions from that queue and writes them. The leader is normally the writer thread. A submitting thread
+/// may become the leader if fsyncs are fast and no other thread is writing.
 ///
-/// Non-transacted acknowledgements go into a separate fast-path queue, so that a flush can write them without
-/// waiting for a running fsync.
+/// Non-transacted acknowledgements go into a separate fast-path queue, so that they can be flushed while an
+/// fsync is still in progress.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     state: Mutex<State>,
@@ -228,8 +228,9 @@ impl WriteQueue {
     /// Releases the group-commit leadership acquired by [`WriteQueue::try_lead`] or [`WriteQueue::next`].
     /// Wakes the writer thread if more submissions are queued.
     ///
-    /// `solo_sync_time` is the duration of the fsync, provided that the commit contained only one submission.
-    /// If that fsync was fast, the next submitting thread may commit inline.
+    /// If the finished commit contained a single submission, pass the duration of its fsync as
+    /// `solo_sync_time`. Otherwise, pass `None`. A short duration allows the next submitting thread to
+    /// perform its own write instead of handing the write to the writer thread.
     pub(crate) fn release_leader(&self, solo_sync_time: Option<Duration>) {
         let mut state = self.state.lock();
         state.has_leader = false;

@@ -1,10 +1,11 @@
-//! Duplicate detection for stored messages, based on each producer's sequence numbers.
+//! Detects duplicate sends of stored messages, based on each producer's sequence numbers.
 //!
 //! A resent message is a duplicate only if the original send succeeded. Duplicates are not stored again.
 //!
-//! If the original was sent in a transaction that is still in doubt, the resend fails with an error. Storing
-//! the resend would duplicate the message if the transaction commits. Silently dropping the resend would lose
-//! the message if the transaction rolls back.
+//! If the original send belongs to a transaction whose outcome is still unknown, the broker rejects the
+//! resend with an error, because neither alternative is safe. Storing the resend would duplicate the message
+//! if the transaction commits. Silently dropping the resend would lose the message if the transaction rolls
+//! back.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;

@@ -1,12 +1,12 @@
 //! Producer flow control and duplicate detection.
 //!
-//! While memory or the store is full, a send blocks until space is available or its timeout expires. Memory
-//! and the store each have their own wait queue. Sends from one producer stay in order. A blocked send delays
-//! the commit of its own transaction, but never delays acknowledgements or close requests.
+//! While memory or the store is full, a send blocks until space is available or the send times out. There is
+//! one wait queue for memory and another for store space. Sends from one producer stay in order. A blocked
+//! send delays the commit of its own transaction, but never delays acknowledgements or close requests.
 //!
-//! Once a full store has rejected an append, it rejects all further appends until the broker tells it to
-//! resume. The broker does so when the store has space again and no appends are in flight. This ensures that
-//! a rejected send is retried before any newer send is stored.
+//! A send that a full store has rejected must not be overtaken by newer sends. After rejecting one append,
+//! the store therefore rejects all further appends until the broker re-enables them. The broker re-enables
+//! appends when the store has space again and no appends are in flight.
 
 mod blocked_sends;
 mod dedup;

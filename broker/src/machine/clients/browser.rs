@@ -1,8 +1,8 @@
 //! Queue browsers, which read messages without consuming them.
 //!
-//! A browser sees the messages that were in the queue when it opened, including in-flight and delayed ones. It
-//! skips messages that have since been removed or quarantined. Paged-out messages are loaded into the browser's
-//! own bounded buffer and stay paged out in the queue.
+//! A browser sees the messages that were in the queue when the browser was opened, including in-flight and
+//! delayed messages. It skips messages that have since been removed or quarantined. Browsing does not page
+//! messages back into the queue: the browser reads paged-out messages into its own bounded buffer.
 
 use std::collections::VecDeque;
 use std::sync::Arc;

@@ -235,14 +235,14 @@ impl Consumer {
         })
     }
 
-    /// Returns `true` if a store read or selector scan that is still in progress may yield a message for this
-    /// consumer.
+    /// Returns `true` if this consumer is waiting for a store read or selector scan that may yield its next
+    /// message. The broker delays its reply to a subscribe or drain request during this wait.
     ///
-    /// A consumer with explicit credit waits for the whole scan. Completing its drain request earlier would
-    /// wrongly tell the client that no message matches.
+    /// A consumer with explicit credit waits for the whole scan, because an early reply to its drain request
+    /// would wrongly tell the client that no message matches.
     ///
-    /// A consumer with a prefetch window stops waiting after `SCAN_BUDGET` non-matching messages, so that its
-    /// subscribe request does not time out on a large backlog.
+    /// A consumer with a prefetch window stops waiting once the scan has skipped `SCAN_BUDGET` messages, so
+    /// that its subscribe request does not time out on a large backlog.
     pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Timestamp) -> bool {
         let max_skipped = match self.flow {
             _ if !self.can_receive() => return false,
@@ -308,11 +308,11 @@ impl Consumer {
         })
     }
 
-    /// Handles a client's redelivery request by incrementing the consumer's epoch. Returns `true` if the
-    /// unacknowledged messages must be redelivered to this consumer rather than returned to the queue.
+    /// Handles a client's redelivery request. Returns `true` if the unacknowledged messages must be
+    /// redelivered to this consumer rather than returned to the queue.
     ///
-    /// The epoch is incremented even if there is nothing to redeliver, because it must match the client's
-    /// epoch, which advances on every request.
+    /// The client and the broker each keep a counter of redelivery requests, called the epoch. To keep both
+    /// counters equal, this method increments the epoch even if there is nothing to redeliver.
     pub(crate) fn begin_redelivery(&mut self) -> bool {
         self.epoch = self.epoch.wrapping_add(1);
         !self.policy.non_blocking && !self.is_closed

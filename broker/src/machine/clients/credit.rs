@@ -1,4 +1,5 @@
-//! Credit that a client grants explicitly, instead of using a prefetch window.
+//! Credit-based flow control, an alternative to a prefetch window. The client explicitly tells the broker how
+//! many messages to dispatch.
 
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct ExplicitCredit {

@@ -1,4 +1,5 @@
-//! Ownership of temporary destinations, and notifications of their creation and deletion.
+//! Tracks which connection owns each temporary destination, and sends notifications when a temporary
+//! destination is created or deleted.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,4 +1,4 @@
-//! Opening producers, and closing consumers, sessions and connections.
+//! Handles requests to open a producer and requests to close a consumer, session or connection.
 
 use std::sync::Arc;
 

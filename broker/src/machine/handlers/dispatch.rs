@@ -1,8 +1,10 @@
-//! Dispatch of queued messages to consumers.
+//! Dispatches queued messages to consumers.
 //!
-//! Handlers do not dispatch directly; they add queues and consumers to a work list. The list is processed
-//! after the handlers return, so dispatch never sees a partly applied operation. Dispatch does not check for
-//! expired messages, because expiry timers fire at the start of each step.
+//! Command handlers do not dispatch directly. They add the affected queues and consumers to a work list. The
+//! list is processed after the handlers return, so the dispatcher never sees a partly applied operation.
+//!
+//! The dispatcher does not need to check for expired messages, because expiry timers fire at the start of
+//! each state machine step.
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 

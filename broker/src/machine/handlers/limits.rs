@@ -1,15 +1,15 @@
 //! Checks sends against the memory and destination limits, and applies the [`FullPolicy`] when a limit is
 //! reached.
 //!
-//! Most sends use the shared part of broker memory and are admitted in arrival order. Some sends get extra
-//! headroom, so that one full destination cannot block all other destinations:
+//! Broker memory is divided into a shared pool and a reserve. Most sends use the shared pool and are admitted
+//! in arrival order. Some sends get extra headroom, so that one full destination cannot block all others:
 //!
-//! - A send to a destination with low memory usage may also use the reserved part of broker memory.
-//! - A send from a message handler may exceed a blocking limit by 50%. The handler could otherwise deadlock,
-//!   because it acknowledges its input message only after the send completes.
-//! - A send to an empty destination may use up to twice the memory limit, if the sender is a message handler
-//!   or the destination has an idle consumer. This lets the final stage of a pipeline proceed after earlier
-//!   stages have used up all other headroom.
+//! - A send to a destination with low memory usage may also use the reserve.
+//! - A send from an application's message handler may exceed a limit by 50% before it blocks. The handler
+//!   could otherwise deadlock, because it acknowledges its input message only after the send completes.
+//! - A send to an empty destination may raise memory usage to twice the limit. This applies only if the
+//!   sender is a message handler or the destination has an idle consumer. The final stage of a pipeline can
+//!   thus proceed even if earlier stages have used up all other headroom.
 
 use std::collections::VecDeque;
 

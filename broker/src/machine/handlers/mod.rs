@@ -1,11 +1,13 @@
-//! The input handlers of `Machine`. They implement the operations that involve several of its components.
+//! The input handlers of `Machine`. Handlers implement the operations that span several components of the
+//! state machine.
 //!
 //! The `step` module routes each input to a handler. A message passes through the other modules in this
 //! order:
 //!
-//! 1. `send` accepts the message, after `flow_control` has delayed it if necessary.
-//! 2. `dispatch` passes the message to a consumer.
-//! 3. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
+//! 1. `flow_control` delays the message if the broker has no space for it.
+//! 2. `send` enqueues the message.
+//! 3. `dispatch` passes the message to a consumer.
+//! 4. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
 
 mod ack;
 mod admin;

@@ -1,8 +1,8 @@
 //! Rebuilds the state machine from the store after a restart.
 //!
 //! Recovery restores message order, delivery counts, delays, expirations, lifetime statistics, prepared
-//! transactions and producer sequence numbers. Unprepared transactions are rolled back. Pending redeliveries
-//! become available to any consumer.
+//! transactions and producer sequence numbers. Unprepared transactions are rolled back. Messages that were
+//! awaiting redelivery to a specific consumer become available to any consumer.
 
 use std::collections::BTreeMap;
 

@@ -1,9 +1,10 @@
-//! Validation, routing and enqueueing of sent messages.
+//! Validates, routes and enqueues sent messages.
 //!
 //! Non-persistent messages are enqueued immediately. Persistent messages are enqueued once they are stored.
 //! Transacted messages are enqueued on commit.
 //!
-//! Durable subscriptions are matched at send time. Non-durable subscriptions are matched at enqueue time.
+//! A topic message is matched against durable subscriptions when it is sent, and against non-durable
+//! subscriptions when it is enqueued.
 
 use std::sync::Arc;
 

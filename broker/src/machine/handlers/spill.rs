@@ -1,8 +1,8 @@
-//! Frees memory by *spilling* messages that are not in the store, which means writing them to a temporary
-//! file.
+//! Frees memory by writing messages to a temporary file (*spilling*). Only messages that have no copy in the
+//! store are spilled.
 //!
-//! The message stays in memory during the write, so a failed write loses no data. After the write succeeds,
-//! the message can be paged out (dropped from memory and reloaded on demand) like a persistent message.
+//! A message stays in memory during the write, so a failed write loses no data. After the write succeeds, the
+//! message can be paged out (dropped from memory and reloaded on demand) like a persistent message.
 //!
 //! Spilling starts at 75% of the memory limit, so that memory is freed before producers block.
 

@@ -1,6 +1,7 @@
-//! Commit, prepare and rollback.
+//! Handles requests to commit, prepare or roll back a transaction.
 //!
-//! Sends and acknowledgements are written to the store as they arrive, so a commit is one small record.
+//! Transacted sends and acknowledgements are written to the store as they arrive, so a commit needs to write
+//! only one small record.
 
 use std::sync::Arc;
 

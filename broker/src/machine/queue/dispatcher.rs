@@ -2,12 +2,13 @@
 //!
 //! Consumers with the same selector form a *lane* and share one cursor into the queue. The cursor skips
 //! messages that no consumer in the lane may receive, so each message is examined once per selector. Lanes
-//! advance independently, so a lane that is waiting for a page-in does not delay other lanes.
+//! advance independently, so a lane that is waiting for a message to be paged in does not delay other lanes.
 //!
-//! If the next message belongs to a message group whose owner has no credit, the whole lane would stall. The
-//! dispatcher therefore moves the owner to a private lane with a copy of the cursor, and the shared lane
-//! continues. The owner rejoins the shared lane after catching up. Copying the cursor avoids keeping a list
-//! of every skipped message.
+//! A message in a message group can go only to the consumer that owns the group. If that consumer has no
+//! credit, the message would block the whole lane. The dispatcher therefore moves the consumer to a private
+//! lane with a copy of the cursor, and the shared lane skips the message. The private cursor marks where the
+//! consumer must resume, so no list of skipped messages is needed. The consumer rejoins the shared lane after
+//! catching up.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};

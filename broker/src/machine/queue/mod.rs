@@ -1,7 +1,7 @@
 //! A queue: its backlog, dispatcher, policy and statistics.
 //!
-//! Messages enter and leave the backlog through [`Queue`], which keeps the statistics balanced: every message
-//! that entered has either left or is still pending.
+//! All additions to and removals from the backlog go through [`Queue`], so that the message counters always
+//! balance: messages added = messages removed + messages pending.
 
 mod backlog;
 mod cursor;

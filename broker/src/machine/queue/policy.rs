@@ -1,6 +1,7 @@
 //! The effective policy of a queue, resolved when the queue is created.
 //!
-//! The most specific matching destination policy overrides the broker configuration. Other matches are ignored.
+//! A destination policy overrides the broker-wide configuration. If several destination policies match the
+//! queue, only the most specific policy applies.
 
 use std::sync::Arc;
 

@@ -123,7 +123,7 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
 }
 
 #[test]
-fn reopening_a_new_subscription_waits_until_it_has_been_stored() {
+fn reopening_a_new_subscription_waits_until_the_subscription_is_persisted() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     let session = harness.session(client);

@@ -58,7 +58,7 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
 }
 
 #[test]
-fn disconnect_keeps_order_and_increments_delivery_count_only_for_delivered_messages() {
+fn disconnect_requeues_in_order_and_increments_delivery_count_only_if_delivered() {
     for disconnects in [false, true] {
         let mut harness = Harness::new();
         let sender = harness.connect();

@@ -1,6 +1,7 @@
-//! The embedded broker's acceptors for remote clients.
+//! The embedded broker's acceptors, which accept connections from remote clients.
 //!
-//! Acceptors bind after store recovery and before any listener starts. They stop before the broker does.
+//! Acceptors bind their ports after the store has recovered and before any message listener starts. At
+//! shutdown, they stop before the broker does.
 
 use std::sync::Arc;
 

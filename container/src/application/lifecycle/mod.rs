@@ -162,15 +162,17 @@ impl Application {
     /// 1. Listeners stop receiving messages. Running handlers have up to their container's `shutdown_timeout`
     ///    to finish.
     /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation order. A
-    ///    bean is closed even if a handler that timed out is still using the bean. The time limit for closing
-    ///    all beans is the longest `shutdown_timeout` of any container, but each bean gets at least 1 s.
+    ///    bean is closed even if a timed-out handler is still using it. All beans share one time budget,
+    ///    equal to the longest `shutdown_timeout` of any container. Each bean gets at least one second to
+    ///    close, even if that budget is used up.
     /// 3. Remote clients are disconnected, and the broker flushes its store and stops.
     ///
     /// The returned report lists the handlers that timed out and what happened to their messages. Cancelling
     /// the future stops the application immediately.
     ///
-    /// A handler cannot wait for its own shutdown. When called from a handler, this method therefore returns
-    /// immediately with `deferred` set in the report, and the shutdown continues in the background.
+    /// If called from a handler, this method returns immediately, because the handler would otherwise wait
+    /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
+    /// set.
     pub async fn stop(self) -> StopReport {
         for container in &self.containers {
             container.begin_stop();

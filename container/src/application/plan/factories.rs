@@ -18,7 +18,7 @@ use crate::config::{
 pub(crate) struct NamedFactory {
     pub(crate) name: String,
     pub(crate) factory: ConnectionFactory,
-    /// Location of the configured URL. `None` for a factory registered in code.
+    /// Where the factory's URL is set in the configuration. `None` if the factory was registered in code.
     pub(crate) location: Option<Location>,
 }
 

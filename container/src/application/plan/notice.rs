@@ -1,4 +1,4 @@
-//! Non-fatal configuration notices.
+//! Notices about configuration settings that deserve attention but do not prevent startup.
 
 use std::fmt;
 

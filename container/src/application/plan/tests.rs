@@ -179,7 +179,7 @@ fn notices(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn notice_about_a_disabled_listener_points_to_the_key_that_disables_it() {
+fn notice_about_a_disabled_listener_points_to_the_responsible_configuration_key() {
     assert_eq!(
         notices("[listeners.on_order]\nenabled = false"),
         ["listener `on_order` is disabled by `listeners.on_order.enabled` (config.toml:4:11)"]

@@ -49,7 +49,7 @@ fn wiring_errors(nodes: &[Node], dependents: &[Dependent]) -> Vec<String> {
 }
 
 #[test]
-fn beans_are_sorted_after_their_dependencies_and_otherwise_keep_their_order() {
+fn topological_sort_of_beans_is_stable() {
     let nodes = [
         node::<u8>("zebra", vec![]),
         node::<Mailer>("mailer", vec![argument::<Repository>("orders")]),

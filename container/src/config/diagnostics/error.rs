@@ -33,7 +33,8 @@ pub enum ConfigError {
     /// The file is not valid TOML.
     #[error("{} is not valid TOML: {message}{}", location.origin(), location.excerpt())]
     Syntax {
-        /// The position of the syntax error. This location has no configuration key.
+        /// The position of the syntax error in the file. No configuration key is included, because the file
+        /// could not be parsed.
         location: Location,
         /// The parser's error message.
         message: String,
@@ -98,7 +99,7 @@ pub enum ConfigError {
         location.key(), did_you_mean_inline(nearest.as_deref()), location.excerpt()
     )]
     UnknownVariable {
-        /// The location of the error. Its `key()` is the name of the environment variable.
+        /// Identifies the unrecognized environment variable. `location.key()` returns the variable's name.
         location: Location,
         /// An explanation of which part of the variable name is not recognized.
         reason: String,
@@ -116,7 +117,7 @@ pub enum ConfigError {
     /// A value is invalid.
     #[error("{location} is {found}; expected {expected}{}", location.excerpt())]
     Value {
-        /// The location of the value.
+        /// Where the invalid value is set.
         location: Location,
         /// The invalid value as shown in the error message, or a description of the value.
         found: String,
@@ -126,7 +127,7 @@ pub enum ConfigError {
     /// A required key is missing.
     #[error("{location} is missing; expected {expected}{}", location.excerpt())]
     Missing {
-        /// The missing key.
+        /// Where the missing key should be set.
         location: Location,
         /// A description of the valid values.
         expected: String,
@@ -137,7 +138,7 @@ pub enum ConfigError {
         did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
     UnknownName {
-        /// The location of the key whose value is the unknown name.
+        /// Where the configuration refers to the unknown name.
         location: Location,
         /// The kind of component, such as `"connection factory"`.
         kind: &'static str,
@@ -154,7 +155,7 @@ pub enum ConfigError {
         rust_types.join(" and "), location.excerpt()
     )]
     DuplicateTypeName {
-        /// The location of the key whose value is the ambiguous name.
+        /// Where the configuration refers to the duplicate type name.
         location: Location,
         /// What the name identifies, such as `"bean type"`.
         kind: &'static str,
@@ -173,7 +174,7 @@ pub enum ConfigError {
     NoConnectionFactory {
         /// The template or listener that needs a connection factory.
         dependent: String,
-        /// The key that the user must set to select a connection factory.
+        /// Where the connection factory should be specified in the configuration.
         location: Location,
         /// The names of the available connection factories.
         known: Vec<String>,
@@ -181,7 +182,7 @@ pub enum ConfigError {
     /// A destination name cannot be resolved.
     #[error("{location}: {source}{}", location.excerpt())]
     UnknownDestination {
-        /// The location of the key whose value is the unresolved destination name.
+        /// Where the configuration refers to the unknown destination.
         location: Location,
         /// The underlying error.
         source: UnknownDestination,
@@ -201,7 +202,7 @@ pub enum ConfigError {
         did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
     MissingListener {
-        /// The location of the key that lists the listener as required.
+        /// Where the configuration lists the listener as required.
         location: Location,
         /// The listener id.
         id: String,
@@ -216,7 +217,7 @@ pub enum ConfigError {
         location.excerpt(), definition.as_ref().map(should_be_defined).unwrap_or_default()
     )]
     Placeholder {
-        /// The key whose value contains the placeholder.
+        /// Where the unresolved placeholder appears in the configuration.
         location: Location,
         /// The location where the key that the placeholder refers to should be defined. `None` if the
         /// placeholder does not refer to a configuration key.
@@ -229,7 +230,7 @@ pub enum ConfigError {
     /// A connection factory URL is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
     ConnectionFactory {
-        /// The key that sets the URL.
+        /// Where the invalid URL is set in the configuration.
         location: Location,
         /// The underlying error.
         source: Box<corriere_core::Error>,
@@ -238,7 +239,7 @@ pub enum ConfigError {
     #[cfg(all(feature = "embedded", feature = "openwire"))]
     #[error("{location}{}{}", describe_bind_error(location, error), location.excerpt())]
     Listen {
-        /// The key that sets the address.
+        /// Where the invalid listen address is set in the configuration.
         location: Location,
         /// The bind error. It is not exposed through `Error::source`, because its message may contain a
         /// secret from an environment variable.
@@ -248,13 +249,13 @@ pub enum ConfigError {
     #[cfg(all(feature = "embedded", not(feature = "openwire")))]
     #[error("{location} requires the `openwire` feature, which is not enabled in this build{}", location.excerpt())]
     NoOpenWire {
-        /// The location of the key that sets the listen addresses.
+        /// Where `broker.listen` is set in the configuration.
         location: Location,
     },
     /// A physical destination name is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
     Destination {
-        /// The location of the key whose value is the invalid destination name.
+        /// Where the invalid destination name is set in the configuration.
         location: Location,
         /// The underlying error.
         source: corriere_core::DestinationError,
@@ -270,7 +271,8 @@ pub enum ConfigError {
     /// A bean could not be created.
     #[error("{location}: cannot create bean: {source}{}", location.excerpt())]
     Bean {
-        /// The location of the offending key if it is known, or otherwise of the bean's table.
+        /// The location of the setting that caused the failure. Falls back to the bean's `[beans.NAME]` table
+        /// if the setting cannot be identified.
         location: Location,
         /// The underlying `BeanBuildError`.
         source: Box<dyn StdError + Send + Sync>,

@@ -5,8 +5,8 @@ use corriere_openwire::acceptor::{self, BindError};
 
 use super::location::Location;
 
-/// Formats a bind error as the part of an error message that follows the configuration key. Omits the listen
-/// address if the address is secret.
+/// Formats a bind error as a suffix that the caller appends to the configuration key's location. The listen
+/// address is redacted if it may contain a secret.
 pub(crate) fn describe_bind_error(location: &Location, error: &BindError) -> String {
     match location.redaction() {
         None => format!(": {error}"),

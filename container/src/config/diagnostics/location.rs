@@ -45,7 +45,7 @@ pub enum Origin {
     Code,
     /// The key was set by an attribute in the application's source code.
     Attribute {
-        /// The attribute's position, as `file:line:column`.
+        /// The position of the attribute in the Rust source, as `file:line:column`.
         location: &'static str,
     },
 }
@@ -58,8 +58,7 @@ impl Location {
         Self::new(key.into(), Origin::Code)
     }
 
-    /// Creates the location of a setting that is given as an argument to an attribute such as
-    /// `#[jms_listener]`.
+    /// Creates a `Location` for a setting that is specified in a Rust attribute such as `#[jms_listener]`.
     pub(crate) fn in_attribute(key: impl Into<String>, location: &'static str) -> Self {
         Self::new(key.into(), Origin::Attribute { location })
     }

@@ -1,7 +1,8 @@
 //! Tracks where each configuration value came from.
 //!
-//! The `config` crate stores only one origin string per value, so both the source of the value and the
-//! sources of its placeholders are encoded in that string.
+//! A value can have several sources: the place where it was set, and the source of each placeholder in it.
+//! The `config` crate stores only one origin string per value, so this module encodes all sources in that
+//! string.
 
 use std::borrow::Cow;
 

@@ -121,7 +121,7 @@ mod tests {
     }
 
     #[test]
-    fn reports_all_syntax_errors() {
+    fn all_toml_syntax_errors_are_reported() {
         assert_eq!(Positions::parse("a = \nb = 1\nc = \"x\nd = 2\n").unwrap_err().len(), 2);
     }
 }

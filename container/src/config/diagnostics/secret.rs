@@ -287,7 +287,7 @@ mod tests {
     }
 
     #[test]
-    fn masks_url_passwords() {
+    fn passwords_in_urls_are_masked() {
         for (url, masked) in [
             ("vm://local", "vm://local"),
             ("vm://local?jms.clientID=a", "vm://local?jms.clientID=a"),

@@ -32,7 +32,7 @@ static SCHEMA: TableSchema = TableSchema {
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct BeanConfig {
-    /// The location of the table.
+    /// Where this bean's `[beans.NAME]` table is defined in the configuration.
     pub location: Location,
     /// The name under which `#[corriere::bean]` registered the bean's type.
     pub bean_type: Setting<String>,

@@ -1,4 +1,4 @@
-//! Parses tables that require exactly one of `queue` and `topic`.
+//! Parses configuration tables that must set either the `queue` key or the `topic` key, but not both.
 
 use crate::config::reader::TableReader;
 use crate::config::{ConfigError, Setting, value};

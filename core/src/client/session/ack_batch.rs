@@ -1,16 +1,17 @@
 //! Batches acknowledgements into ranges. Used for `DupsOk` topic consumers and for `jms.optimizeAcknowledge`.
 //!
 //! The application sees a message as settled once its ack is in the batch. The message is redelivered only if
-//! a crash or connection loss prevents the flush.
+//! a crash or connection loss prevents the batch from reaching the broker.
 //!
 //! Invariants:
 //!
 //! - A consumer flushes its batch before it sends any other ack and before it closes.
 //! - A range never includes an unsettled delivery.
 //! - The batch is flushed before the prefetch window fills up.
-//! - The ack for a redelivered message is sent immediately. Otherwise, repeated crashes could keep losing the
-//!   ack until the broker dead-letters a message that was processed successfully. This rule does not apply to
-//!   dispatches that carry an attempt token.
+//! - The ack for a redelivered message is sent immediately, unless the delivery has an attempt token (which
+//!   lets an in-process client record attempts directly in the store). If the ack were batched, repeated
+//!   crashes could lose it every time, and the broker would eventually dead-letter a successfully processed
+//!   message.
 
 use std::sync::Arc;
 use std::time::Duration;

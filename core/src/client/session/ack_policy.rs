@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn thresholds_based_on_half_the_prefetch_are_rounded_up() {
+    fn ack_thresholds_are_half_the_prefetch_limit_rounded_up() {
         for (prefetch, half) in [(1, 1), (2, 1), (3, 2), (5, 3), (10, 5), (32_767, 16_384)] {
             for mode in [Client, Individual] {
                 let policy = policy(mode, false, None);
@@ -123,7 +123,7 @@ mod tests {
     }
 
     #[test]
-    fn batch_size_never_exceeds_prefetch() {
+    fn ack_batch_size_never_exceeds_the_prefetch_limit() {
         for prefetch in (1..=100).chain([32_767, u32::MAX]) {
             for policy in [policy(Auto, false, OPTIMIZED), policy(DupsOk, true, None)] {
                 let batch_size = policy.batching(prefetch).unwrap().batch_size;

@@ -197,9 +197,9 @@ impl Session {
 
     /// Commits all sends and receives since the last commit or rollback.
     ///
-    /// If the future is dropped while waiting or the [connection is
-    /// lost](crate::provider::ProviderError::ends_connection), the commit is still atomic, but its outcome is
-    /// unknown to the caller.
+    /// The commit is always atomic. However, the caller cannot tell whether the commit succeeded if the
+    /// future is dropped or the [connection is lost](crate::provider::ProviderError::ends_connection) before
+    /// the broker responds.
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed or not transacted, or

@@ -89,10 +89,15 @@ impl DeliveryTracker {
     /// Returns whether the provider must record this delivery attempt before the application receives the
     /// message.
     ///
-    /// Normally, every attempt to deliver a persistent message is recorded. If the consumer batches acks and
-    /// the dispatch has no attempt token, only redeliveries and the first message of each batch are recorded.
-    /// A poison message still reaches the redelivery limit: after the first crash it comes back as a
-    /// redelivery, so every later attempt is recorded.
+    /// Normally, every attempt to deliver a persistent message is recorded. As an optimization, some first
+    /// deliveries are not recorded when the consumer batches its acks and `dispatch` has no attempt token.
+    /// Such a consumer records only:
+    ///
+    /// - the first message of each ack batch
+    /// - redelivered messages
+    ///
+    /// Because redeliveries are always recorded, a message that keeps crashing the application still reaches
+    /// the redelivery limit.
     fn must_record_attempt(&mut self, dispatch: &Dispatch) -> bool {
         if dispatch.token.is_some() || self.batching().is_none() {
             return dispatch.message.headers().is_persistent();

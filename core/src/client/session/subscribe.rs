@@ -125,13 +125,14 @@ impl Session {
         self.open_consumer(OPERATION, topic, Some(name.into()), options).await
     }
 
-    /// Deletes this client id's durable subscription `name` and its pending messages.
+    /// Deletes the durable subscription `name` and discards its pending messages. The name is scoped to the
+    /// connection's client id.
     ///
     /// # Errors
     /// - [`Error::IllegalState`] if the session is closed or the connection has no client id.
     /// - [`Error::Unsupported`] if the provider does not support durable subscriptions.
     /// - [`ProviderError::UnknownSubscription`] if the subscription does not exist.
-    /// - [`ProviderError::SubscriptionInUse`] if a consumer or an open transaction is using it.
+    /// - [`ProviderError::SubscriptionInUse`] if a consumer or an open transaction is using the subscription.
     pub async fn unsubscribe(&self, name: &str) -> Result<(), Error> {
         const OPERATION: &str = "unsubscribe";
         self.inner.check_open(OPERATION)?;
@@ -186,12 +187,13 @@ impl Session {
         Ok(consumer)
     }
 
-    /// Creates a browser over the messages currently in `queue`. A missing queue appears empty. Cancel safe.
+    /// Creates a browser over the messages currently in `queue`. If the queue does not exist, the browser
+    /// yields no messages. This method is cancel safe.
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed, or [`Error::Unsupported`] if the provider
-    /// cannot browse. Also fails for a topic, a deleted temporary queue or another connection's temporary
-    /// queue.
+    /// does not support browsing. Also fails if `queue` is a topic, a deleted temporary queue or another
+    /// connection's temporary queue.
     pub async fn create_browser(&self, queue: &Destination) -> Result<QueueBrowser, Error> {
         self.create_browser_with_selector(queue, "").await
     }

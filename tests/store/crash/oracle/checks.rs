@@ -363,8 +363,9 @@ impl Oracle {
     }
 }
 
-/// Returns whether `location` is one of the allowed `locations`. `None` means that the message was not
-/// recovered, and matches `NotEnqueued` or `Consumed`.
+/// Returns whether a message's `location` after recovery is one of the allowed `locations`. A `location` of
+/// `None` means that the message was not recovered, which is allowed if `locations` contains `NotEnqueued` or
+/// `Consumed`.
 fn is_allowed(location: Option<Location>, locations: super::location_set::LocationSet) -> bool {
     match location {
         Some(location) => locations.contains(location),

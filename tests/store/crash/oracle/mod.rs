@@ -1,7 +1,7 @@
 //! A black-box test oracle that sees only the clients' requests and the broker's responses.
 //!
-//! From these, the oracle derives where each message is allowed to be after a crash, and checks the recovered
-//! store accordingly. The recovered state then becomes the starting point for checking the next crash.
+//! The oracle uses this traffic to work out where each message may be after a crash, and checks that the
+//! recovered store agrees. The recovered state then becomes the baseline for the next crash.
 
 mod checks;
 mod durable;

@@ -1,4 +1,4 @@
-//! Formats message histories for violation reports.
+//! Formats the events recorded for a message, for inclusion in the report of a violated invariant.
 
 use std::fmt;
 

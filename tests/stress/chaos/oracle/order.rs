@@ -6,12 +6,12 @@ use super::state::State;
 use super::{MessageKey, Oracle};
 
 impl Oracle {
-    /// Checks that each producer's messages were first delivered in send order. Applies to queues and durable
-    /// subscriptions that have a single consumer.
+    /// Checks that the initial deliveries of each producer's messages happened in send order. Applies to
+    /// queues and durable subscriptions that have a single consumer.
     ///
-    /// This check ignores redeliveries. Each consumer verifies the order of its own redeliveries as they
-    /// arrive. Redeliveries to a different consumer have no guaranteed order, because new messages may
-    /// overtake them.
+    /// Redeliveries are not checked here. If a message is redelivered to the same consumer, that consumer
+    /// verifies the order on receipt. If a message is redelivered to a different consumer, no order is
+    /// guaranteed, because new messages may overtake it.
     pub(super) fn check_order(&self, state: &mut State) {
         let mut last = BTreeMap::<(usize, usize), (u64, MessageKey)>::new();
         let mut inversions = Vec::new();

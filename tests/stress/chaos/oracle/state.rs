@@ -1,4 +1,4 @@
-//! The oracle's per-message records and the queries on them.
+//! The records that the test oracle keeps for each message, and methods for querying those records.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

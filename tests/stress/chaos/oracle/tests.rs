@@ -1,4 +1,5 @@
-//! Feeds scripted histories to the oracle to check that it reports violations and accepts valid behaviour.
+//! Feeds scripted event sequences to the test oracle, to check that it reports violations and accepts valid
+//! behaviour.
 
 use std::sync::Arc;
 
@@ -361,7 +362,7 @@ fn detects_commit_that_applied_its_send_but_not_its_ack() {
 }
 
 #[test]
-fn in_doubt_commit_may_lose_non_persistent_message() {
+fn non_persistent_message_may_be_lost_if_the_outcome_of_its_commit_is_unknown() {
     let fixture = fixture();
     let transaction = fixture.oracle.begin();
     let [order, _transient] =
@@ -373,7 +374,7 @@ fn in_doubt_commit_may_lose_non_persistent_message() {
 }
 
 #[test]
-fn detects_in_doubt_commit_that_applied_only_its_non_persistent_send() {
+fn detects_partial_in_doubt_commit_in_which_only_the_non_persistent_send_took_effect() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let transaction = fixture.oracle.begin();
     let [_order, transient] =

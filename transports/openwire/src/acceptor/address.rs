@@ -318,7 +318,7 @@ mod tests {
     }
 
     #[test]
-    fn validate_reports_all_errors() {
+    fn address_validation_reports_all_errors_at_once() {
         let errors =
             |url| -> Vec<String> { ListenAddress::validate(url).iter().map(ToString::to_string).collect() };
         assert!(errors("tcp://127.0.0.1:0?maximumConnections=5").is_empty());

@@ -199,7 +199,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_gets_one_advisory_per_existing_destination_and_per_later_change() {
+    fn advisory_consumer_is_notified_once_of_each_existing_added_or_removed_destination() {
         let mut watchers = AdvisoryConsumers::default();
         let queue = Destination::temporary(DestinationKind::Queue, "ID:a:1").unwrap();
         let topic = Destination::temporary(DestinationKind::Topic, "ID:a:2").unwrap();

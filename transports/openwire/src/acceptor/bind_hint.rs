@@ -24,7 +24,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hint_is_added_only_to_known_bind_errors() {
+    fn troubleshooting_hint_is_added_only_to_recognized_bind_errors() {
         let describe = |kind: io::ErrorKind| describe_bind_error(&io::Error::from(kind));
         assert_eq!(
             describe(io::ErrorKind::AddrInUse),

@@ -1,4 +1,4 @@
-//! Logs asynchronous sends that fail when the client can no longer be notified.
+//! Logs the failure of an asynchronous send if the error can no longer be reported to the client.
 
 use std::fmt::Display;
 use std::net::SocketAddr;

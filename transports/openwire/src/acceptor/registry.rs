@@ -33,8 +33,8 @@ impl Registry {
     /// and waits for it to terminate.
     ///
     /// If the two connections have different credentials or client ids, returns `None` and leaves the
-    /// existing connection open. This prevents one client from evicting another: connection ids appear in
-    /// every message id, so they are not secret.
+    /// existing connection open. Without this check, any client could disconnect another client by reusing
+    /// its connection id, which is visible in every message id.
     pub(super) async fn register(
         self: &Arc<Self>,
         id: &Arc<str>,

@@ -1,7 +1,7 @@
 //! Connection shutdown.
 //!
-//! Asynchronous sends are never lost silently: a closing connection waits for its blocked sends, and logs any
-//! that it has to discard.
+//! Asynchronous sends are never lost silently. A closing connection waits for sends that are blocked by flow
+//! control, and logs the sends that it has to discard.
 
 use std::future::ready;
 use std::net::SocketAddr;
@@ -180,9 +180,9 @@ impl Connection {
         self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
     }
 
-    /// Winds down the connection when the acceptor stops. Executes the commands already received, sends their
-    /// responses and closes the write side. After the write side is closed, only sends and acks that need no
-    /// response are executed.
+    /// Closes the connection gracefully when the acceptor stops. Executes the commands already received,
+    /// writes their responses and closes the write half of the socket. From then on, an incoming command is
+    /// executed only if it is a send or an ack and requires no response.
     ///
     /// A command that has not completed by `deadline` gets no response, so a failover client will resend it.
     /// Sending an error instead would raise an exception in the application.
@@ -284,15 +284,15 @@ impl Connection {
         Arc::clone(&self.shared.orphaned_send_budget).try_acquire_many_owned(bytes).ok()
     }
 
-    /// Drops the provider connection. If sends are still blocked by flow control, only the sessions are
-    /// closed, so that the sends can still complete.
+    /// Drops the provider connection. If sends are still blocked by flow control, keeps the provider
+    /// connection open so that the sends can complete, and closes only its sessions.
     ///
     /// Unacknowledged messages are flagged as redelivered, because the application may already have seen
     /// them.
     ///
-    /// A third-party client does not report which messages reached the application. This method assumes that
-    /// each consumer was processing its oldest unacknowledged message, and increments that message's delivery
-    /// count.
+    /// A third-party client does not report which messages reached the application. For such a client, this
+    /// method assumes that each consumer was processing its oldest unacknowledged message, and increments
+    /// that message's delivery count.
     fn release_resources(&mut self, has_orphaned_sends: bool) {
         self.deliveries.stop_dispatch();
         let mut commands = Vec::new();

@@ -105,15 +105,15 @@ impl UnackedDeliveries {
         self.deliveries.insert(dispatch.number, entry);
     }
 
-    /// Records a REDELIVERED ack, with which a third-party client reports that it has rolled back the
-    /// deliveries `first..=last`. Returns `true` if the caller must increment their delivery count.
+    /// Records that a third-party client has rolled back the deliveries `first..=last`, as reported by an ack
+    /// of type `REDELIVERED`. Returns `true` if the caller must increment their delivery count.
     ///
-    /// The broker increments the count for the final attempt when the consumer releases the message. To avoid
-    /// counting that attempt twice, this method returns `true` only if there was a previous attempt on this
-    /// consumer. There was one in either of these cases:
+    /// The broker itself increments the delivery count once when the consumer releases a message, which
+    /// accounts for one rollback. This method therefore returns `true` only from a message's second rollback
+    /// on this consumer onwards. An earlier rollback is known to have happened in two cases:
     /// - The client has already reported a rollback of the message.
-    /// - The message was dispatched with a redelivery counter of zero. The ActiveMQ client does not report
-    ///   the first rollback of such a message, so this ack is for the second.
+    /// - The message was dispatched with a redelivery counter of zero. The ActiveMQ client never reports the
+    ///   first rollback of such a message.
     pub(super) fn record_rollback(&mut self, first: u64, last: u64) -> bool {
         let counts = self.deliveries.get(&last).is_some_and(|it| it.is_rolled_back || !it.is_redelivery);
         self.deliveries.range_mut(first..=last).for_each(|(_, it)| it.is_rolled_back = true);
@@ -128,10 +128,9 @@ impl UnackedDeliveries {
     /// `None`, the range starts at the oldest delivery. If only one of the two ids matches a tracked
     /// delivery, only that delivery is returned.
     ///
-    /// `count` is the number of messages that the ack claims to cover, or `None` if that number is
-    /// unreliable. If the range contains more messages than `count`, the application cannot have seen them
-    /// all. This can happen when the client reorders messages by priority. Only the first and last deliveries
-    /// are returned in that case.
+    /// `count` is the ack's message count, or `None` if that count is unreliable. The range can contain more
+    /// than `count` messages when the client reorders messages by priority. The application has then not seen
+    /// every message in the range, so only the first and last deliveries are returned, each as its own range.
     pub(super) fn ranges(
         &self,
         first: Option<&wire::MessageId>,

@@ -1,4 +1,4 @@
-//! The task that writes a connection's outbox to its socket.
+//! The writer task, which takes outgoing commands from a connection's outbox and writes them to the socket.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,12 +1,13 @@
 //! Emulates credit-based flow control on ActiveMQ by pulling one message at a time.
 //!
-//! Only one `MessagePull` can be outstanding, because ActiveMQ sets the consumer's credit to 1 on each pull
-//! instead of adding to it. The client requests a response to each pull. If a message is available, the
-//! broker dispatches the message before it responds.
+//! Only one `MessagePull` can be outstanding, because each pull resets the consumer's credit on ActiveMQ to 1
+//! rather than incrementing it. The client requests a response to each pull. The broker dispatches any
+//! available message before responding, so when the response arrives, the client knows whether the pull found
+//! a message.
 //!
 //! To drain a consumer, the client first waits for the response to the outstanding pull. The client then
-//! sends non-blocking pulls until its credit is used up or the broker signals an empty queue with an empty
-//! `MessageDispatch`.
+//! sends non-blocking pulls until the consumer's credit is used up or the broker signals an empty queue with
+//! an empty `MessageDispatch`.
 
 use std::collections::VecDeque;
 
@@ -159,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn pulls_one_message_at_a_time() {
+    fn consumer_pulls_one_message_at_a_time() {
         let mut pull = Pull::default();
         assert_eq!(next(&mut pull), (None, 0));
         pull.grant(2);

@@ -122,7 +122,7 @@ async fn pending_requests_fail_when_the_broker_stops() {
 }
 
 #[tokio::test]
-async fn closing_a_connection_sends_shutdown_info_but_dropping_it_does_not() {
+async fn shutdown_info_is_sent_when_a_connection_is_closed_but_not_when_it_is_dropped() {
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     drop(client);
@@ -421,7 +421,7 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn pending_requests_fail_when_closing_the_connection_times_out() {
+async fn pending_requests_fail_if_the_connection_times_out_while_closing() {
     let server = MockBroker::bind().await;
     let wire_options = WireFormatOptions { maximum_inactivity: None, ..WireFormatOptions::default() };
     let (client, peer) = server.connect_pair(&wire_options).await;

@@ -138,7 +138,7 @@ mod tests {
     }
 
     #[test]
-    fn buffer_grows_with_received_bytes_not_declared_size() {
+    fn buffer_grows_as_bytes_arrive_instead_of_preallocating_the_declared_frame_size() {
         let mut frames = FrameDecoder::new(usize::MAX);
         frames.buffer_mut().extend_from_slice(&0x4000_0000_u32.to_be_bytes());
         frames.reserve(16);

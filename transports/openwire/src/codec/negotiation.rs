@@ -1,7 +1,8 @@
 //! Wire format negotiation.
 //!
-//! Each peer first sends a [`WireFormatInfo`], encoded with [`WireFormat::default`]. Both then derive the
-//! same format from the two offers.
+//! Each peer first sends its preferred settings in a [`WireFormatInfo`], encoded with
+//! [`WireFormat::default`]. Each peer then combines its own settings with the settings it received, so both
+//! arrive at the same wire format.
 //!
 //! ```
 //! use std::time::Duration;

@@ -130,7 +130,7 @@ fn malformed_frames_report_specific_errors() {
 }
 
 #[test]
-fn structure_is_rejected_in_protocol_versions_that_predate_it() {
+fn data_structure_is_rejected_if_it_was_introduced_in_a_later_protocol_version() {
     let info = Structure::from(BrokerSubscriptionInfo::default());
     let newest = WireFormat::default();
     let frame = encoded(newest, &info);

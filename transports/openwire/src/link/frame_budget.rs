@@ -34,8 +34,8 @@ const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 ///
 /// Memory is reserved as bytes arrive, so a peer cannot exhaust the budget merely by declaring a large frame.
 ///
-/// If partial frames used up the whole budget, none of them could complete. To prevent this deadlock, one
-/// frame at a time may take the overflow slot, which exempts it from the budget.
+/// If partially received frames used up the whole budget, none of them could complete. To prevent this
+/// deadlock, one frame at a time may exceed the budget by acquiring a permit called the overflow slot.
 #[derive(Clone, Debug)]
 pub(crate) struct FrameBudget {
     permits: Arc<Semaphore>,

@@ -24,7 +24,7 @@ fn recorded_structures_decode_to_expected_values() {
 }
 
 #[test]
-fn recorded_frames_reencode_identically() {
+fn decoding_and_encoding_a_recorded_frame_reproduces_the_original_bytes() {
     for (file, format) in files::all() {
         for recording in files::frames(&file) {
             let structure = format.decode(&recording.frame).unwrap_or_else(|error| panic!("{file}: {error}"));

@@ -30,7 +30,7 @@ fn corrupt_record_after_checkpoint_fails_startup_and_is_skipped_by_repair() {
 /// Recovery does not read journal records that precede the checkpoint. A broker therefore detects corruption
 /// in such a record only when it loads the message.
 #[test]
-fn verify_reports_and_repair_skips_a_corrupt_message_older_than_the_checkpoint() {
+fn corrupt_message_before_the_checkpoint_is_reported_by_verify_and_skipped_by_repair() {
     let files = fifty_messages(true);
     let third = &segments(&files, DIRECTORY)[2];
     files.flip(third, 300, 4);

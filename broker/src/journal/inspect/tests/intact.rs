@@ -92,7 +92,7 @@ fn torn_tail_is_not_reported_as_corruption() {
 }
 
 #[test]
-fn inspecting_a_locked_directory_fails_and_names_the_lock_holder() {
+fn inspecting_a_locked_directory_fails_with_an_error_that_names_the_lock_holder() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
     let error = verify(&as_dyn(&files), Path::new(DIRECTORY)).unwrap_err().to_string();
@@ -103,7 +103,7 @@ fn inspecting_a_locked_directory_fails_and_names_the_lock_holder() {
 }
 
 #[test]
-fn tools_reject_an_invalid_source_or_target_directory() {
+fn inspection_tools_reject_an_invalid_source_or_target_directory() {
     let files = mixed_store();
     let no_journal = verify(&as_dyn(&files), Path::new("data")).unwrap_err().to_string();
     assert!(no_journal.contains("expected `<data_directory>/<broker name>`"), "{no_journal}");

@@ -1,4 +1,5 @@
-//! Tests of the offline tools on intact, torn, corrupt and incomplete directories.
+//! Tests the offline tools on intact data directories and on directories with torn writes, corrupt data or
+//! missing files.
 
 mod corrupt;
 mod intact;

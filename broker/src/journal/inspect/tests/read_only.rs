@@ -1,4 +1,4 @@
-//! Inspection of read-only directories.
+//! Tests the offline tools on read-only data directories.
 
 use super::*;
 
@@ -29,7 +29,7 @@ fn read_only_directory_can_be_inspected_and_repaired() {
 }
 
 #[test]
-fn read_only_directory_cannot_be_inspected_while_a_broker_holds_its_lock() {
+fn read_only_directory_cannot_be_inspected_while_locked_by_a_broker() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
     run(&store, vec![append(1, 10, None)]);

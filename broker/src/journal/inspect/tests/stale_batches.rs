@@ -1,8 +1,7 @@
-//! Tests that the offline tools ignore stale batches, which recovery has discarded but which are still on
-//! disk.
+//! Tests that the offline tools ignore stale batches.
 //!
-//! Recovery discards all batches that follow a torn write. New writes normally overwrite those batches, but
-//! not if the writer moves on to a new segment first.
+//! Recovery discards all batches that follow a torn write, but does not erase them. New writes normally
+//! overwrite these stale batches. If the writer starts a new segment first, the stale batches remain on disk.
 
 use super::*;
 
@@ -89,7 +88,7 @@ fn repair_without_a_checkpoint_ignores_an_incomplete_multi_batch_write() {
 /// Repair normally uses the header of a later batch to recognize that a batch is stale. This test corrupts
 /// that later header, so repair must recognize the stale batch by its outdated epoch.
 #[test]
-fn stale_batches_are_not_salvaged_from_corrupt_range() {
+fn repair_does_not_salvage_stale_batches_from_a_corrupt_byte_range() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
     send(&store, 1);

@@ -1,4 +1,4 @@
-//! Tests that the store detects removed or replaced files.
+//! Tests that a running store detects when its files are deleted or replaced externally.
 
 use super::*;
 use crate::fs::{Disk, OpenMode};
@@ -48,7 +48,7 @@ fn lock_is_reacquired_if_the_lock_file_is_removed() {
 }
 
 #[test]
-fn store_stops_writing_after_another_process_takes_lock() {
+fn store_stops_writing_after_another_process_takes_the_directory_lock() {
     for by_checkpoint in [true, false] {
         let store = TestStore::new();
         let events = watch(&store.store);

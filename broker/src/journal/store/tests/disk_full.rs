@@ -28,7 +28,7 @@ fn acknowledge_all(store: &TestStore, messages: &[u64]) {
 }
 
 #[test]
-fn full_disk_rejects_sends_but_accepts_acks() {
+fn store_rejects_sends_but_accepts_acks_when_the_disk_is_full() {
     let longer = JournalOptions { max_file_length: 128 << 10, ..options() };
     let store = TestStore::open(SimFileSystem::new(), longer.clone()).unwrap();
     store.store.housekeep();
@@ -130,7 +130,7 @@ fn startup_reports_disk_full_if_checkpoint_write_fails() {
 }
 
 #[test]
-fn reaching_the_store_limit_rejects_sends_until_space_is_freed() {
+fn store_at_its_size_limit_rejects_sends_until_space_is_freed() {
     let limited = limited(4_096, 3 * 4_096);
     let store = TestStore::open(SimFileSystem::new(), limited).unwrap();
     let events = watch(&store.store);
@@ -438,7 +438,7 @@ fn sends_cannot_use_reserved_checkpoint_space_even_after_a_message_removal() {
 }
 
 #[test]
-fn queue_removal_does_not_overtake_a_move_that_waits_for_space() {
+fn queue_removal_does_not_overtake_a_message_move_that_is_waiting_for_disk_space() {
     let store = TestStore::new();
     store.store.housekeep();
     store.ok(send(1));

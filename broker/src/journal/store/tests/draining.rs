@@ -255,7 +255,7 @@ impl Simulation {
 }
 
 #[test]
-fn full_disk_can_be_drained_and_refilled() {
+fn store_on_a_full_disk_can_be_drained_and_refilled() {
     let first = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     let cases = std::env::var("CORRIERE_CASES").map_or(12, |cases| cases.parse().unwrap());
     let started = Instant::now();

@@ -174,7 +174,7 @@ fn cached_files_are_closed_when_file_descriptors_run_out() {
 }
 
 #[test]
-fn load_is_retried_until_a_file_descriptor_is_available() {
+fn loading_a_message_is_retried_until_a_file_descriptor_is_available() {
     let limited = FdLimitedFs { files: SimFileSystem::new(), remaining: Arc::new(AtomicI64::new(UNLIMITED)) };
     let store = JournalStore::open(Arc::new(limited.clone()), options()).unwrap();
     let sent = submit(&store, vec![append_op(50, 5_000, None, EnqueueReason::Sent)]);
@@ -201,7 +201,7 @@ fn load_is_retried_until_a_file_descriptor_is_available() {
 }
 
 #[test]
-fn acks_and_scans_of_paged_messages_wait_for_a_file_descriptor() {
+fn acking_or_scanning_paged_out_messages_waits_for_a_free_file_descriptor() {
     let (limited, store) =
         open_limited(JournalOptions { resident_messages: 0, max_file_length: 64 << 10, ..options() });
     (1..=6).for_each(|stored| store.ok(send(stored)));

@@ -1,4 +1,5 @@
-//! Unexpected entries in the data directory must produce an actionable error, never a panic or a hang.
+//! Tests that an unexpected file or subdirectory in the data directory causes an actionable error instead of
+//! a panic or a hang.
 
 use std::fs;
 

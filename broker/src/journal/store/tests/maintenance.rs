@@ -1,4 +1,4 @@
-//! Compaction, index paging, and their effect on disk use.
+//! Tests journal compaction and index paging, including their effect on disk usage.
 
 use super::threads::wait_until;
 use super::*;
@@ -74,7 +74,7 @@ fn crash_during_compaction_neither_loses_nor_resurrects_messages() {
 /// Exercises stale maintenance records. Compaction and paging build their records while other writes are
 /// still queued, so the index has often changed by the time the records are applied.
 #[test]
-fn store_matches_model_under_interleaved_maintenance_updates_and_restarts() {
+fn store_matches_model_when_updates_and_restarts_are_interleaved_with_maintenance() {
     for seed in 1..=6 {
         let (mut rng, mut store) = (TestRng(seed), paged(SimFileSystem::new(), 4));
         let (mut expected, mut last) = (Vec::<(u64, u32)>::new(), 0);
@@ -177,7 +177,7 @@ fn repair_of_a_corrupt_page_keeps_the_rest_of_the_checkpoint() {
 }
 
 #[test]
-fn long_backlog_is_paged_in_the_background() {
+fn large_backlog_is_paged_out_in_the_background() {
     let options = JournalOptions { max_file_length: 1 << 20, resident_messages: 1_024, ..options() };
     let files = SimFileSystem::new();
     let store = JournalStore::open(Arc::new(files.clone()), options.clone()).unwrap();
@@ -195,7 +195,7 @@ fn long_backlog_is_paged_in_the_background() {
 }
 
 #[test]
-fn sparse_live_messages_do_not_block_sends_or_prevent_segment_reclamation() {
+fn scattered_live_messages_block_neither_sends_nor_segment_reclamation() {
     const SEGMENT: u64 = 512 << 10;
     let options =
         JournalOptions { cleanup_interval: Duration::from_millis(100), ..limited(SEGMENT, 3 * SEGMENT) };

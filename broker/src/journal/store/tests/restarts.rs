@@ -1,4 +1,4 @@
-//! Recovery after clean shutdowns, crashes and power failures.
+//! Tests recovery after clean shutdowns, crashes and power failures.
 
 use std::sync::Mutex;
 
@@ -388,7 +388,7 @@ fn error_for_a_missing_checkpoint_suggests_running_repair() {
 }
 
 #[test]
-fn store_opens_after_a_crash_interrupted_its_creation() {
+fn store_can_be_opened_after_a_crash_during_store_creation() {
     for operation in 1..40 {
         let files = SimFileSystem::new();
         files.crash_at(operation, operation);
@@ -476,7 +476,7 @@ fn dropping_the_store_fails_pending_batches_without_writing_them() {
 }
 
 #[test]
-fn loading_a_corrupt_message_reports_its_file_and_offset() {
+fn load_error_for_a_corrupt_message_includes_the_file_and_offset() {
     let store = TestStore::new();
     store.ok(send(1));
     store.ok(send(2));

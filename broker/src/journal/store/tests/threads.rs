@@ -185,7 +185,7 @@ fn automatic_checkpoints_reclaim_segments() {
 }
 
 #[test]
-fn fsync_error_fails_all_pending_writes_and_the_store_can_still_be_closed() {
+fn fsync_error_fails_all_pending_writes_but_does_not_prevent_closing_the_store() {
     let files = SimFileSystem::new();
     let store = JournalStore::open(Arc::new(files.clone()), options()).unwrap();
     wait(&submit(&store, send(1))).unwrap();

@@ -232,7 +232,7 @@ fn deliveries_with_the_same_id_can_be_acknowledged_in_order_after_rollback() {
 }
 
 #[test]
-fn disabled_tracker_records_nothing() {
+fn disabled_delivery_tracker_does_not_record_deliveries() {
     let mut unacked = UnackedDeliveries::disabled();
     for number in 1..=1_000 {
         unacked.record(&dispatch(number, number, 0), i64::try_from(number).unwrap());
@@ -257,7 +257,7 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
 }
 
 #[test]
-fn delivery_with_a_non_activemq_id_is_found_with_or_without_the_text_form_of_the_id() {
+fn lookup_of_a_non_activemq_message_id_succeeds_even_if_its_text_form_is_omitted() {
     let mut unacked = UnackedDeliveries::default();
     let mut message = Message::text("");
     message.headers_mut().message_id = Some(MessageId { producer: "ID:4711-18c2".into(), sequence: 7 });

@@ -1,10 +1,12 @@
 //! Client-side state of a subscription: unacknowledged messages, credit and local redelivery.
 //!
 //! ActiveMQ keeps a list of the messages it has dispatched to each consumer, and only accepts acks for a
-//! contiguous range of that list. The client keeps a copy of the list in `unacked`.
+//! contiguous range of that list. The client mirrors the list in `unacked` so that it can compute valid
+//! ranges.
 //!
-//! Each message has two numbers. The arrival number is assigned when the message arrives from the broker and
-//! never changes. A new delivery number is assigned each time the client delivers or redelivers the message.
+//! Each message has an arrival number and a delivery number. The arrival number is assigned when the message
+//! arrives from the broker and never changes. A new delivery number is assigned each time the client delivers
+//! or redelivers the message.
 
 mod entry;
 

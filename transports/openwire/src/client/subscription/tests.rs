@@ -117,7 +117,7 @@ fn message_over_the_redelivery_limit_is_not_delivered_again() {
 }
 
 #[test]
-fn redelivery_delay_that_overflows_postpones_the_message_indefinitely() {
+fn message_is_delayed_indefinitely_if_its_redelivery_deadline_overflows() {
     let mut subscription = windowed(5, None);
     arrive(&mut subscription, 1..=1);
     delivered(&mut subscription);

@@ -1,4 +1,5 @@
-//! Generates each structure's type, encoder, decoder and test samples from a single definition.
+//! The `describe!` macro, which generates the Rust type, encoder, decoder and test samples of an OpenWire
+//! structure from a single definition.
 
 /// Defines OpenWire structures. Each definition lists a type code, a name and the fields in wire order.
 ///

@@ -1,4 +1,4 @@
-//! The encoding of each field type.
+//! Encodes and decodes each type of field that occurs in OpenWire structures.
 
 use std::sync::Arc;
 

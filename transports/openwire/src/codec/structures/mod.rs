@@ -1,8 +1,9 @@
 //! OpenWire commands and data structures.
 //!
-//! Types and fields are named as in ActiveMQ, with Rust casing. Nullable fields are `Option`s. ActiveMQ has a
-//! separate class for each kind of destination, transaction id and message. Here, each of these groups is a
-//! single type, and the kind is derived from the type code on the wire.
+//! Types and fields are named as in ActiveMQ, with Rust casing. Nullable fields are `Option`s.
+//!
+//! ActiveMQ models destinations, transaction ids and messages as class hierarchies. This module uses a single
+//! Rust type for each hierarchy, and the type code on the wire identifies the subclass.
 
 mod broker;
 mod codes;

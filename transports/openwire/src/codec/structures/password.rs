@@ -1,4 +1,4 @@
-//! The OpenWire encoding of `corriere-core`'s `Password` type, which hides its value in `Debug` output.
+//! Implements OpenWire encoding for `Password`, the `corriere-core` type that is redacted in `Debug` output.
 
 use std::sync::Arc;
 
