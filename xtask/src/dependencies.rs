@@ -14,6 +14,8 @@ const MAX_CRATES: usize = 100;
 const CORE: &str = "corriere-core";
 const BROKER: &str = "corriere-broker";
 const TEMPLATES: &str = "corriere-templates";
+const NET: &str = "corriere-net";
+const ADMIN: &str = "corriere-admin";
 const OPENWIRE: &str = "corriere-openwire";
 const CONTAINER: &str = "corriere-container";
 const MACROS: &str = "corriere-macros";
@@ -41,13 +43,16 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let is_transport = package.manifest_path.iter().nth_back(2) == Some("transports");
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" => (&[], &[]),
-        BROKER | TEMPLATES => (&[CORE], &[]),
-        CONTAINER => (&[CORE, TEMPLATES], &[BROKER, OPENWIRE]),
-        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, OPENWIRE]),
-        "corriere-server" => (&[CORE, BROKER], &[]),
+        BROKER | TEMPLATES | NET => (&[CORE], &[]),
+        ADMIN => (&[CORE, BROKER, NET], &[]),
+        CONTAINER => (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN]),
+        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN]),
+        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
         "corriere-examples" | "corriere-benches" => (&[FACADE], &[]),
-        "corriere-tests" => (&[CORE, MACROS, BROKER, TEMPLATES, OPENWIRE, CONTAINER, FACADE], &[]),
-        _ if is_transport => (&[CORE], &[]),
+        "corriere-tests" => {
+            (&[CORE, MACROS, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])
+        }
+        _ if is_transport => (&[CORE, NET], &[]),
         _ => return vec![format!("`{name}` is not assigned to a layer: add it to {}", file!())],
     };
     package
@@ -125,7 +130,7 @@ mod tests {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);
-        assert_eq!(layer_violations(&package).len(), 2);
+        assert_eq!(layer_violations(&package).len(), 4);
     }
 
     #[test]

@@ -1,0 +1,1 @@
+//! The admin API and web console of the Corriere broker.

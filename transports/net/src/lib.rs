@@ -1,0 +1,1 @@
+//! Accept loop, TLS, connection limits and access control for network protocols.
