@@ -17,7 +17,11 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
+    ("npm", "npm --version"),
 ];
+
+/// The directory whose `package.json` pins the Node.js packages that the interop tests need.
+const NODE_DIRECTORY: &str = "tests/interop/node";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
@@ -30,6 +34,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         install(shell, &missing)
             .with_context(|| format!("install these Debian packages and try again: {}", missing.join(" ")))?;
     }
+    install_node_packages(shell)?;
     Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
 }
 
@@ -48,6 +53,13 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
         install.run()?;
     }
     Ok(())
+}
+
+fn install_node_packages(shell: &Shell) -> Result<()> {
+    let _directory = shell.push_dir(NODE_DIRECTORY);
+    cmd!(shell, "npm install --ignore-scripts --no-audit --no-fund --no-package-lock")
+        .run()
+        .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
 }
 
 fn succeeds(command: &Cmd<'_>) -> bool {
