@@ -3,22 +3,21 @@
 use std::fs;
 use std::path::Path;
 
+use anyhow::{Context, Result, bail};
 use tempfile::TempDir;
-
-use crate::error::BenchError;
 
 /// Creates a temporary directory under `parent`. Fails if `parent` is on tmpfs, because fsync is a no-op
 /// there.
-pub(crate) fn create_temp(parent: &Path) -> Result<TempDir, BenchError> {
-    let error = |source| BenchError::file(parent, source);
-    fs::create_dir_all(parent).map_err(error)?;
-    let parent = parent.canonicalize().map_err(error)?;
+pub(crate) fn create_temp(parent: &Path) -> Result<TempDir> {
+    let error = || format!("cannot create a directory in {}", parent.display());
+    fs::create_dir_all(parent).with_context(error)?;
+    let parent = parent.canonicalize().with_context(error)?;
     // On systems without /proc, the mount list is empty and tmpfs is not detected.
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     if file_system_type(&mounts, &parent) == Some("tmpfs") {
-        return Err(BenchError::InMemory(parent));
+        bail!("{} is on tmpfs; set --directory to a path on a real disk", parent.display());
     }
-    tempfile::Builder::new().prefix("corriere-bench-").tempdir_in(&parent).map_err(error)
+    tempfile::Builder::new().prefix("corriere-bench-").tempdir_in(&parent).with_context(error)
 }
 
 /// Returns the type of the file system that contains `directory`.

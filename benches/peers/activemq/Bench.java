@@ -1,297 +1,250 @@
 import java.io.File;
 import java.util.ArrayList;
-import java.util.LinkedHashMap;
+import java.util.HashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
+import java.util.Set;
+import java.util.concurrent.Callable;
+import java.util.concurrent.Executors;
+import java.util.concurrent.Future;
 import java.util.concurrent.Semaphore;
 import java.util.concurrent.TimeUnit;
-import java.util.concurrent.atomic.AtomicBoolean;
-import java.util.concurrent.atomic.AtomicInteger;
 import java.util.concurrent.atomic.AtomicLong;
 import java.util.concurrent.atomic.AtomicLongArray;
+import java.util.concurrent.locks.LockSupport;
 
 import javax.jms.Connection;
+import javax.jms.ConnectionFactory;
 import javax.jms.Destination;
 import javax.jms.JMSException;
 import javax.jms.Message;
 import javax.jms.MessageConsumer;
-import javax.jms.MessageListener;
 import javax.jms.Session;
 import javax.jms.TextMessage;
 
 import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.command.ActiveMQQueue;
+import org.apache.activemq.command.ActiveMQTopic;
 import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
 import org.springframework.jms.connection.CachingConnectionFactory;
 import org.springframework.jms.core.JmsTemplate;
 import org.springframework.jms.core.ProducerCallback;
 import org.springframework.jms.listener.DefaultMessageListenerContainer;
+import org.springframework.jms.listener.SessionAwareMessageListener;
 
 /**
- * Benchmarks Spring JMS (JmsTemplate and DefaultMessageListenerContainer) against an embedded ActiveMQ broker, or against
- * the broker at --url. Prints the result as cached JSON line; startup and warm-up are not measured.
- * With --serve, runs only an ActiveMQ broker on a free port, with an fsync for every persistent message.
+ * Benchmarks Spring's JmsTemplate and DefaultMessageListenerContainer against an embedded ActiveMQ broker, or against
+ * the broker at --url, and prints the result as JSON. The options are those of `corriere-bench load`.
+ * With --serve=URL, the program only runs an ActiveMQ broker.
  */
 public final class Bench {
-    static final Map<String, String> opt = new LinkedHashMap<>();
+    private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
+            "payload", "batch", "rate", "subscribers", "selectors", "connections");
+    private static final double WARM_UP_SECONDS = 4;
+    /** Maximum number of deliveries in flight. */
+    private static final int WINDOW = 10_000;
+    private static final int TIMESTAMP_DIGITS = 20;
 
-    static String s(String k, String d) { return opt.getOrDefault(k, d); }
-    static int i(String k, int d) { return Integer.parseInt(s(k, Integer.toString(d))); }
-    static double d(String k, double v) { return Double.parseDouble(s(k, Double.toString(v))); }
-    static boolean b(String k, boolean d) { return Boolean.parseBoolean(s(k, Boolean.toString(d))); }
-    static int payload;
+    private final Map<String, String> options = new HashMap<>();
+    private final Semaphore window = new Semaphore(WINDOW);
+    private final AtomicLong received = new AtomicLong();
+    private final boolean persistent;
+    private final int batch, fanOut, selectors;
+    private final Destination destination;
+    private final String padding;
+    private volatile Histogram latencies;
+    private volatile long lastReceivedAt;
 
-    // ---------------------------------------------------------------- histogram (about 1.5 % wide buckets)
-    static final class Hist {
-        final AtomicLongArray n = new AtomicLongArray(64 * 64);
-        void add(long ns) {
-            if (ns < 1) ns = 1;
-            int e = 63 - Long.numberOfLeadingZeros(ns);
-            int m = e >= 6 ? (int) ((ns >>> (e - 6)) & 63) : (int) ((ns << (6 - e)) & 63);
-            n.incrementAndGet(e * 64 + m);
+    private Bench(String[] arguments) {
+        for (String argument : arguments) {
+            String[] parts = argument.substring(2).split("=", 2);
+            if (!OPTIONS.contains(parts[0])) throw new IllegalArgumentException("unknown option " + argument);
+            options.put(parts[0], parts[parts.length - 1]);
         }
-        void clear() { for (int k = 0; k < n.length(); k++) n.set(k, 0); }
-        double us(double p) {
-            long t = 0;
-            for (int k = 0; k < n.length(); k++) t += n.get(k);
-            if (t == 0) return 0;
-            long want = (long) Math.ceil(t * p), c = 0;
-            for (int k = 0; k < n.length(); k++) {
-                c += n.get(k);
-                if (c >= want) {
-                    int e = k / 64, m = k % 64;
-                    double v = Math.pow(2, e) * (1 + (m + 0.5) / 64.0);
-                    return v / 1000.0;
-                }
-            }
-            return 0;
-        }
+        persistent = options.containsKey("persistent");
+        batch = (int) number("batch", 1);
+        fanOut = (int) number("subscribers", 1);
+        selectors = (int) number("selectors", 0);
+        destination = options.containsKey("subscribers") ? new ActiveMQTopic("bench") : new ActiveMQQueue("bench");
+        padding = "x".repeat((int) number("payload", 1024) - TIMESTAMP_DIGITS);
     }
 
-    // ---------------------------------------------------------------- broker
-    static BrokerService broker(String dir, boolean persistent, String connector) throws Exception {
-        BrokerService bs = new BrokerService();
-        bs.setBrokerName("bench");
-        bs.setUseJmx(false);
-        bs.setDataDirectory(dir);
-        bs.setPersistent(persistent);
+    public static void main(String[] arguments) throws Exception {
+        Thread.setDefaultUncaughtExceptionHandler((thread, error) -> fail(error));
+        new Bench(arguments).run();
+        Runtime.getRuntime().halt(0);
+    }
+
+    private static void fail(Throwable error) {
+        error.printStackTrace();
+        Runtime.getRuntime().halt(1);
+    }
+
+    private double number(String name, double fallback) {
+        return options.containsKey(name) ? Double.parseDouble(options.get(name)) : fallback;
+    }
+
+    private void run() throws Exception {
+        if (options.containsKey("serve")) {
+            startBroker().waitUntilStopped();
+            return;
+        }
+        if (!options.containsKey("url")) startBroker();
+        ConnectionFactory factory = new ActiveMQConnectionFactory(options.getOrDefault("url", "vm://bench?create=false"));
+        List<JmsTemplate> templates = new ArrayList<>();
+        while (templates.size() < number("connections", 1)) templates.add(template(factory));
+        if (batch > 1) startTransactedConsumer(factory);
+        else for (int index = 0; index < Math.max(fanOut, selectors); index++) startListener(factory, index);
+        runPhase(templates, WARM_UP_SECONDS);
+        System.out.println(runPhase(templates, number("seconds", 3)));
+    }
+
+    private BrokerService startBroker() throws Exception {
+        BrokerService broker = new BrokerService();
+        broker.setBrokerName("bench");
+        broker.setUseJmx(false);
+        broker.setDataDirectory(options.get("data"));
+        broker.setPersistent(persistent);
         if (persistent) {
-            KahaDBPersistenceAdapter k = new KahaDBPersistenceAdapter();
-            k.setDirectory(new File(dir, "kahadb"));
-            k.setJournalDiskSyncStrategy("always");
-            bs.setPersistenceAdapter(k);
+            KahaDBPersistenceAdapter store = new KahaDBPersistenceAdapter();
+            store.setDirectory(new File(options.get("data"), "kahadb"));
+            store.setJournalDiskSyncStrategy("always");
+            broker.setPersistenceAdapter(store);
         }
-        if (connector != null) bs.addConnector(connector);
-        bs.start();
-        bs.waitUntilStarted();
-        return bs;
+        broker.start();
+        broker.waitUntilStarted();
+        // Adding a connector opens its port, which tells the benchmark runner that the broker is ready.
+        if (options.containsKey("serve")) broker.startTransportConnector(broker.addConnector(options.get("serve")));
+        return broker;
     }
 
-    // ---------------------------------------------------------------- counters shared by one run
-    static final Hist e2e = new Hist(), sendLat = new Hist();
-    static final AtomicLong received = new AtomicLong(), lastAt = new AtomicLong();
-    static final AtomicBoolean corrupt = new AtomicBoolean();
-    // Limits the number of messages in flight.
-    static final Semaphore window = new Semaphore(10000);
+    private JmsTemplate template(ConnectionFactory factory) {
+        CachingConnectionFactory caching = new CachingConnectionFactory(factory);
+        caching.setSessionCacheSize((int) number("producers", 1));
+        JmsTemplate template = new JmsTemplate(caching);
+        template.setExplicitQosEnabled(true);
+        template.setDeliveryPersistent(persistent);
+        template.setSessionTransacted(batch > 1);
+        return template;
+    }
 
-    static void got(Message m) throws JMSException {
+    private void startListener(ConnectionFactory factory, int index) throws InterruptedException {
+        DefaultMessageListenerContainer container = new DefaultMessageListenerContainer();
+        container.setConnectionFactory(factory);
+        container.setDestination(destination);
+        if (selectors > 0) container.setMessageSelector("k = " + index);
+        container.setErrorHandler(Bench::fail);
+        container.setExceptionListener(Bench::fail);
+        container.setMessageListener((SessionAwareMessageListener<Message>) (message, session) -> record(message));
+        container.afterPropertiesSet();
+        container.start();
+        for (int waited = 0; !container.isRegisteredWithDestination(); waited++) {
+            if (waited == 30_000) throw new IllegalStateException("the listener did not subscribe within 30 s");
+            Thread.sleep(1);
+        }
+    }
+
+    /** Consumes in transactions with plain JMS, because Spring JMS has no batch listener. */
+    private void startTransactedConsumer(ConnectionFactory factory) throws JMSException {
+        Connection connection = factory.createConnection();
+        connection.start();
+        Session session = connection.createSession(true, Session.SESSION_TRANSACTED);
+        MessageConsumer consumer = session.createConsumer(destination);
+        new Thread(() -> {
+            try {
+                while (true) {
+                    for (int count = 0; count < batch; count++) record(consumer.receive());
+                    session.commit();
+                }
+            } catch (JMSException error) {
+                fail(error);
+            }
+        }).start();
+    }
+
+    private void record(Message message) throws JMSException {
+        String text = ((TextMessage) message).getText();
+        if (!text.substring(TIMESTAMP_DIGITS).equals(padding)) throw new IllegalStateException("corrupt payload");
         long now = System.nanoTime();
-        String t = ((TextMessage) m).getText();
-        if (!t.startsWith(pad, 20)) corrupt.set(true);
-        e2e.add(now - Long.parseLong(t, 0, 20, 10));
-        lastAt.set(now);
+        latencies.add(now - Long.parseLong(text, 0, TIMESTAMP_DIGITS, 10));
+        lastReceivedAt = now;
         received.incrementAndGet();
         window.release();
     }
 
-    static String pad;
-    static String text(long at) {
-        StringBuilder sb = new StringBuilder(pad.length() + 20);
-        String n = Long.toString(at);
-        for (int k = n.length(); k < 20; k++) sb.append('0');
-        return sb.append(n).append(pad).toString();
+    /** Sends for the given duration, waits for every message and returns the result as JSON. */
+    private String runPhase(List<JmsTemplate> templates, double seconds) throws Exception {
+        latencies = new Histogram();
+        received.set(0);
+        long start = System.nanoTime(), expected = 0;
+        List<Callable<Long>> producers = new ArrayList<>();
+        while (producers.size() < number("producers", 1)) {
+            JmsTemplate template = templates.get(producers.size() % templates.size());
+            producers.add(() -> produce(template, start + (long) (seconds * 1e9)));
+        }
+        for (Future<Long> sent : Executors.newCachedThreadPool().invokeAll(producers)) expected += sent.get() * fanOut;
+        reserve(WINDOW);
+        window.release(WINDOW);
+        if (received.get() != expected) throw new IllegalStateException("expected " + expected + ", received " + received);
+        return String.format(Locale.ROOT,
+                "{\"messages\":%d,\"msgs_per_s\":%.0f,\"p50_us\":%.1f,\"p99_us\":%.1f,\"p999_us\":%.1f}",
+                expected, expected * 1e9 / (lastReceivedAt - start), latencies.microsAtRank(expected * 0.5),
+                latencies.microsAtRank(expected * 0.99), latencies.microsAtRank(expected * 0.999));
     }
 
-    // ---------------------------------------------------------------- senders
-    interface Sender { void send(long stamp) throws Exception; default void done() throws Exception { } }
+    private void reserve(int deliveries) throws InterruptedException {
+        if (!window.tryAcquire(deliveries, 60, TimeUnit.SECONDS)) throw new IllegalStateException("delivery has stalled");
+    }
 
-    static ActiveMQConnectionFactory factory;
-    static CachingConnectionFactory[] caching;      // one per producer connection
-    static JmsTemplate[] templates;
-    static int batch;
-    static final Destination dest = new ActiveMQQueue("bench");
-
-    static Sender newSender(int producerIndex) {
-        JmsTemplate template = templates[producerIndex % templates.length];
-        if (batch == 0) return stamp -> template.convertAndSend(dest, text(stamp));
-        // one JmsTemplate call = one transaction of `batch` messages
-        return new Sender() {
-            final List<Long> pend = new ArrayList<>();
-            public void send(long stamp) { pend.add(stamp); if (pend.size() == batch) flush(); }
-            void flush() {
-                template.execute(dest, (ProducerCallback<Object>) (ss, p) -> {
-                    for (long at : pend) p.send(ss.createTextMessage(text(at)));
-                    ss.commit();
-                    return null;
-                });
-                pend.clear();
+    private long produce(JmsTemplate template, long end) throws InterruptedException {
+        double rate = number("rate", 0);
+        long start = System.nanoTime(), now = start, sent = 0;
+        for (; now < end; sent += batch) {
+            reserve(batch * fanOut);
+            now = System.nanoTime();
+            if (rate > 0) {
+                long due = start + (long) (sent * 1e9 / rate);
+                // A late send is timed from its scheduled start.
+                now = Math.min(now, due);
+                for (; now < due; now = System.nanoTime()) LockSupport.parkNanos(due - now);
             }
-            public void done() { if (!pend.isEmpty()) flush(); }
-        };
+            String timestamp = Long.toString(now);
+            send(template, "0".repeat(TIMESTAMP_DIGITS - timestamp.length()) + timestamp + padding, sent);
+        }
+        return sent;
     }
 
-    // ---------------------------------------------------------------- receivers
-    static AutoCloseable receiver;
-
-    static void startReceiver() throws Exception {
-        if (batch > 0) { batchReceiver(); return; }
-        DefaultMessageListenerContainer c = new DefaultMessageListenerContainer();
-        c.setConnectionFactory(factory);
-        c.setDestination(dest);
-        c.setErrorHandler(t -> { });
-        c.setMessageListener((MessageListener) m -> {
-            try { got(m); } catch (JMSException e) { throw new RuntimeException(e); }
-        });
-        c.afterPropertiesSet();
-        c.start();
-        receiver = c::shutdown;
-    }
-
-    // Consumes in transactions of the same size as the sender's.
-    static void batchReceiver() throws Exception {
-        Connection c = factory.createConnection();
-        c.start();
-        AtomicBoolean stop = new AtomicBoolean();
-        Thread t = new Thread(() -> {
-            try {
-                Session ss = c.createSession(true, Session.SESSION_TRANSACTED);
-                MessageConsumer mc = ss.createConsumer(dest);
-                int open = 0;
-                while (!stop.get()) {
-                    Message m = mc.receive(50);
-                    if (m != null) { got(m); open++; }
-                    if (open > 0 && (open == batch || m == null)) { ss.commit(); open = 0; }
-                }
-                if (open > 0) ss.commit();
-            } catch (JMSException e) { if (!stop.get()) e.printStackTrace(); }
-        });
-        t.start();
-        receiver = () -> { stop.set(true); t.join(2000); c.close(); };
-    }
-
-    // ---------------------------------------------------------------- one phase of sending
-    static final class Phase { long sent, got; double totalSecs; }
-
-    static Phase phase(double secs) throws Exception {
-        received.set(0); e2e.clear(); sendLat.clear();
-        int np = i("producers", 1);
-        AtomicLong sent = new AtomicLong();
-        AtomicInteger errors = new AtomicInteger();
-        Thread[] ts = new Thread[np];
-        long begin = System.nanoTime();
-        long end = begin + (long) (secs * 1e9);
-        for (int k = 0; k < np; k++) {
-            final int producerIndex = k;
-            ts[k] = new Thread(() -> {
-                try {
-                    Sender sn = newSender(producerIndex);
-                    long n = 0;
-                    while (System.nanoTime() < end) {
-                        if (!window.tryAcquire(1, 30, TimeUnit.SECONDS)) { errors.incrementAndGet(); break; }
-                        long stamp = System.nanoTime();
-                        sn.send(stamp);
-                        sendLat.add(System.nanoTime() - stamp);
-                        n++;
-                    }
-                    sn.done();
-                    sent.addAndGet(n);
-                } catch (Exception e) { e.printStackTrace(); errors.incrementAndGet(); }
+    private void send(JmsTemplate template, String text, long sequence) {
+        if (batch > 1) {
+            template.execute(destination, (ProducerCallback<Void>) (session, producer) -> {
+                for (int count = 0; count < batch; count++) producer.send(session.createTextMessage(text));
+                session.commit();
+                return null;
             });
-            ts[k].start();
+        } else {
+            template.convertAndSend(destination, text, message -> {
+                if (selectors > 0) message.setIntProperty("k", (int) (sequence % selectors));
+                return message;
+            });
         }
-        for (Thread t : ts) t.join();
-        Phase p = new Phase();
-        p.sent = sent.get();
-        long sendEnd = System.nanoTime(), deadline = sendEnd + 60_000_000_000L;
-        while (received.get() < p.sent && System.nanoTime() < deadline) Thread.sleep(1);
-        p.totalSecs = (Math.max(lastAt.get(), sendEnd) - begin) / 1e9;
-        p.got = received.get();
-        if (p.got != p.sent || errors.get() > 0 || corrupt.get()) {
-            System.err.println("sent " + p.sent + " received " + p.got + ", errors: " + errors.get()
-                    + (corrupt.get() ? ", corrupt payload" : ""));
-            System.exit(1);
-        }
-        return p;
     }
 
-    static void line(Phase p) {
-        Map<String, Object> m = new LinkedHashMap<>();
-        m.put("peer", s("peer", "activemq"));
-        m.put("scenario", s("name", "?"));
-        m.put("api", "spring");
-        m.put("transport", opt.containsKey("url") ? "tcp" : "vm");
-        m.put("persistent", b("persistent", true));
-        m.put("sync", b("persistent", true) ? "always" : "never");
-        m.put("payload", payload);
-        m.put("producers", i("producers", 1));
-        m.put("connections", i("connections", 1));
-        m.put("consumers", 1);
-        m.put("run", i("run", 1));
-        m.put("messages", p.got);
-        m.put("seconds", p.totalSecs);
-        m.put("msgs_per_s", p.got / p.totalSecs);
-        m.put("p50_us", e2e.us(0.50)); m.put("p99_us", e2e.us(0.99)); m.put("p999_us", e2e.us(0.999));
-        m.put("send_p50_us", sendLat.us(0.50)); m.put("send_p99_us", sendLat.us(0.99));
-        StringBuilder sb = new StringBuilder();
-        for (Map.Entry<String, Object> e : m.entrySet()) {
-            sb.append(sb.length() == 0 ? "{" : ",").append('"').append(e.getKey()).append("\":");
-            Object v = e.getValue();
-            if (v instanceof String) sb.append('"').append(v).append('"');
-            else if (v instanceof Double) sb.append(String.format(java.util.Locale.ROOT, "%.3f", (Double) v));
-            else sb.append(v);
-        }
-        System.out.println(sb.append('}'));
-        System.out.flush();
-    }
+    /** A latency histogram with 64 buckets per power of two. */
+    private static final class Histogram {
+        private final AtomicLongArray counts = new AtomicLongArray(64 * 64);
 
-    public static void main(String[] a) throws Exception {
-        for (int k = 0; k + 1 < a.length; k += 2) opt.put(a[k].replaceFirst("^--", ""), a[k + 1]);
-        boolean persistent = b("persistent", true);
-        if (b("serve", false)) {
-            BrokerService served = broker(s("data", "data"), persistent, "tcp://127.0.0.1:0");
-            System.out.println("READY " + served.getTransportConnectors().get(0).getPublishableConnectString());
-            System.out.flush();
-            served.waitUntilStopped();
-            return;
-        }
-        batch = i("batch", 0);
-        payload = i("payload", 1024);
-        StringBuilder sb = new StringBuilder();
-        while (sb.length() < payload - 20) sb.append((char) ('a' + sb.length() % 26));
-        pad = sb.toString();
-
-        BrokerService bs = opt.containsKey("url") ? null : broker(s("data", "data"), persistent, null);
-        factory = new ActiveMQConnectionFactory(s("url", "vm://bench?create=false"));
-        int connections = i("connections", 1);
-        caching = new CachingConnectionFactory[connections];
-        templates = new JmsTemplate[connections];
-        for (int k = 0; k < connections; k++) {
-            caching[k] = new CachingConnectionFactory(factory);
-            caching[k].setSessionCacheSize(i("producers", 1));
-            caching[k].setCacheConsumers(false);
-            templates[k] = new JmsTemplate(caching[k]);
-            templates[k].setExplicitQosEnabled(true);
-            templates[k].setDeliveryPersistent(persistent);
-            templates[k].setSessionTransacted(batch > 0);
+        void add(long nanos) {
+            long value = Math.max(nanos, 64);
+            int exponent = 63 - Long.numberOfLeadingZeros(value);
+            counts.incrementAndGet(exponent * 64 + (int) (value >>> (exponent - 6) & 63));
         }
 
-        startReceiver();
-        phase(d("warmup", 3));
-        line(phase(d("seconds", 5)));
-        receiver.close();
-        for (CachingConnectionFactory cached : caching) cached.destroy();
-        if (bs != null) bs.stop();
-        System.exit(0);
+        double microsAtRank(double rank) {
+            int bucket = 0;
+            for (long seen = 0; (seen += counts.get(bucket)) < rank; ) bucket++;
+            return Math.pow(2, bucket / 64) * (1 + (bucket % 64 + 0.5) / 64) / 1000;
+        }
     }
 }

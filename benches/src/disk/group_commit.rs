@@ -26,7 +26,7 @@ const SEGMENT_BYTES: usize = 32 << 20;
 const SEGMENTS: usize = 4;
 
 /// Selects which thread writes each batch.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, clap::ValueEnum)]
 pub(crate) enum WriterMode {
     /// A dedicated writer thread.
     Thread,

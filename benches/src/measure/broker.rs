@@ -3,16 +3,15 @@
 use std::path::Path;
 use std::sync::Arc;
 
+use anyhow::Result;
 use corriere::broker::fs::Disk;
 use corriere::broker::journal::{JournalOptions, JournalStore};
 use corriere::broker::{Broker, BrokerConfig};
 use corriere::core::{Clock, Connection, ConnectionFactory, Destination};
 
-use crate::error::BenchError;
-
 pub(super) const NAME: &str = "bench";
 
-pub(super) fn queue() -> Result<Destination, BenchError> {
+pub(super) fn queue() -> Result<Destination> {
     Ok(Destination::queue("bench")?)
 }
 
@@ -24,7 +23,7 @@ pub(super) struct BenchBroker {
 }
 
 impl BenchBroker {
-    pub(super) async fn start(directory: &Path) -> Result<Self, BenchError> {
+    pub(super) async fn start(directory: &Path) -> Result<Self> {
         let store = JournalStore::open(Arc::new(Disk), JournalOptions::new(directory.join(NAME)))?;
         let broker = Broker::start(NAME, BrokerConfig::default(), Arc::new(store), Clock::system())?;
         let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?.create_connection().await?;
@@ -36,7 +35,7 @@ impl BenchBroker {
         &self.broker
     }
 
-    pub(super) async fn stop(self) -> Result<(), BenchError> {
+    pub(super) async fn stop(self) -> Result<()> {
         self.connection.close().await?;
         self.broker.stop();
         Ok(())

@@ -1,122 +1,108 @@
-//! The `measure` subcommand: runs one workload and prints the result as a JSON line.
+//! The workloads. Each workload runs in its own process and prints its result as one JSON object.
 
 mod backlog;
 mod broker;
-mod disk;
+mod framework;
 mod load;
-mod payload;
-mod producers;
-mod receiver;
-mod restart;
-mod serve;
+mod options;
+mod programs;
 mod start;
 
-use clap::ValueEnum;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::Duration;
+
+use anyhow::Result;
+use clap::Subcommand;
 use serde_json::Value;
-use tokio::runtime::{Builder, Runtime};
 
-use crate::arguments::MeasureArgs;
-use crate::disk::WriterMode;
-use crate::error::BenchError;
-use crate::subjects::Record;
-use producers::SendMode;
+use crate::disk::{self, WriterMode};
+use crate::driver::{Shape, summarize};
+use crate::process::run_for_json;
+use options::Load;
 
-/// A workload that runs in its own process.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+#[derive(Debug, Subcommand)]
 pub(crate) enum Workload {
-    P1,
-    P64,
-    Transactions,
-    EndToEnd,
-    MemoryMillion,
-    MemoryTenMillion,
-    CleanRestart,
-    SelectEmpty,
-    SelectBacklog,
+    /// Measure throughput and latency from a template to a listener.
+    Load(Load),
+    /// Fill a queue, then drain it with one listener.
+    Drain {
+        messages: u32,
+        #[command(flatten)]
+        load: Load,
+    },
+    /// Measure a minimal group-commit journal without a broker.
+    GroupCommit {
+        writer: WriterMode,
+        #[command(flatten)]
+        shape: Shape,
+    },
+    /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
+    Fsync(Shape),
+    /// Measure the peak memory use while a backlog builds up, and the time of a clean restart.
+    Backlog { messages: u32 },
+    /// Measure a consumer whose selector matches none of the messages in a backlog.
+    Selective { backlog: u32 },
+    /// Measure one queue on an otherwise empty broker.
     QueueAlone,
+    /// Measure one queue while another queue is full.
     QueueBesideFull,
+    /// Measure one queue while the journal is being compacted.
     QueueDuringCompaction,
-    #[value(name = "baseline-p1-thread")]
-    BaselineP1Thread,
-    #[value(name = "baseline-p1-leader")]
-    BaselineP1Leader,
-    #[value(name = "baseline-p64-thread")]
-    BaselineP64Thread,
-    #[value(name = "baseline-p64-leader")]
-    BaselineP64Leader,
-    PacedSyncs,
-    /// Send messages to a queue that has a consumer, until the process is killed.
-    LoadConsumed,
-    /// Send messages to a queue that has no consumer, until the process is killed.
-    LoadBacklog,
-    /// Start a broker on an existing journal and report when the first message is delivered.
-    FirstMessage,
-    /// Accept OpenWire connections on a free port until killed.
-    Serve,
-    /// Start an application with many listeners and beans.
+    /// Measure the startup time of an application with many listeners and beans.
     Start,
+    /// Run the `order_pipeline` example.
+    Orders {
+        /// Directory that contains `orders.csv` and `order_lines.csv`. Default: the example's sample data.
+        #[arg(long, env = "CORRIERE_ORDERS_DIR")]
+        input: Option<PathBuf>,
+    },
+    /// Run a broker until the process is killed.
+    Serve { url: String },
 }
-
-/// The rate of the fixed-rate workloads, in operations per second.
-pub(crate) const FIXED_RATE: f64 = 1_000.0;
 
 impl Workload {
-    /// Returns the workload's name as written on the command line.
-    pub(crate) fn name(self) -> String {
-        self.to_possible_value().map(|value| value.get_name().to_owned()).unwrap_or_default()
+    /// Runs the workload, with its data files in the empty directory `directory`.
+    #[tokio::main]
+    pub(crate) async fn run(self, directory: &Path) -> Result<Value> {
+        match self {
+            Self::Load(load) => load::measure(load, directory).await,
+            Self::Drain { messages, load } => framework::drain(&load, directory, messages).await,
+            Self::GroupCommit { writer, shape } => {
+                let duration = Duration::from_secs_f64(shape.seconds);
+                let result = disk::group_commit(directory, shape.producers as usize, writer, duration)?;
+                let mut summary = summarize(result.latencies, result.elapsed);
+                summary["fsyncs"] = result.batches.into();
+                Ok(summary)
+            }
+            Self::Fsync(shape) => {
+                let duration = Duration::from_secs_f64(shape.seconds);
+                Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
+            }
+            Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
+            Self::Selective { backlog } => backlog::selective(directory, backlog).await,
+            Self::QueueAlone => backlog::isolation(directory, false).await,
+            Self::QueueBesideFull => backlog::isolation(directory, true).await,
+            Self::QueueDuringCompaction => backlog::compaction(directory).await,
+            Self::Start => start::measure().await,
+            Self::Orders { input } => order_pipeline(input.as_deref(), directory),
+            Self::Serve { url } => {
+                let config =
+                    format!("[broker]\nlisten = ['{url}']\ndata_directory = '{}'", directory.display());
+                let document = corriere::config::Document::from_text("config.toml", &config)?;
+                let _app = corriere::Application::from_document(document).listeners([]).start().await?;
+                std::future::pending().await
+            }
+        }
     }
+}
 
-    /// Returns whether the workload measures the disk rather than the broker.
-    pub(crate) fn is_disk_baseline(self) -> bool {
-        use Workload::{
-            BaselineP1Leader, BaselineP1Thread, BaselineP64Leader, BaselineP64Thread, PacedSyncs,
-        };
-        matches!(
-            self,
-            BaselineP1Thread | BaselineP1Leader | BaselineP64Thread | BaselineP64Leader | PacedSyncs
-        )
+fn order_pipeline(input: Option<&Path>, directory: &Path) -> Result<Value> {
+    let mut command = Command::new(programs::built("examples/order_pipeline")?);
+    command.args(["--repeat", "20", "--sink", "count", "--json", "--data"]).arg(directory.join("data"));
+    if let Some(input) = input {
+        command.arg("--orders").arg(input.join("orders.csv"));
+        command.arg("--lines").arg(input.join("order_lines.csv"));
     }
-}
-
-pub(crate) fn run(args: &MeasureArgs) -> Result<(), BenchError> {
-    let record = match args.workload {
-        Workload::BaselineP1Thread => disk::minimal_journal(args, 1, WriterMode::Thread)?,
-        Workload::BaselineP1Leader => disk::minimal_journal(args, 1, WriterMode::Leader)?,
-        Workload::BaselineP64Thread => disk::minimal_journal(args, 64, WriterMode::Thread)?,
-        Workload::BaselineP64Leader => disk::minimal_journal(args, 64, WriterMode::Leader)?,
-        Workload::PacedSyncs => disk::paced_syncs(args, FIXED_RATE)?,
-        Workload::P1 => load("vm-persistent-sync-p1", args, 1, SendMode::Synchronous)?,
-        Workload::P64 => load("vm-persistent-sync-p64", args, 64, SendMode::Synchronous)?,
-        Workload::Transactions => load("vm-transacted-100-sync", args, 1, SendMode::Transactions(100))?,
-        Workload::EndToEnd => load("latency-vm-persistent-sync-1000", args, 1, SendMode::Paced(FIXED_RATE))?,
-        Workload::LoadConsumed => return runtime()?.block_on(restart::load(args, true)),
-        Workload::LoadBacklog => return runtime()?.block_on(restart::load(args, false)),
-        Workload::FirstMessage => return runtime()?.block_on(restart::first_message(args)),
-        Workload::Start => runtime()?.block_on(start::measure())?,
-        Workload::MemoryMillion => runtime()?.block_on(backlog::memory(args, 1_000_000))?,
-        Workload::MemoryTenMillion => runtime()?.block_on(backlog::memory(args, 10_000_000))?,
-        Workload::CleanRestart => runtime()?.block_on(backlog::restart(args))?,
-        Workload::SelectEmpty => runtime()?.block_on(backlog::selective(args, 0))?,
-        Workload::SelectBacklog => runtime()?.block_on(backlog::selective(args, 1_000_000))?,
-        Workload::QueueAlone => runtime()?.block_on(backlog::isolation(args, false))?,
-        Workload::QueueBesideFull => runtime()?.block_on(backlog::isolation(args, true))?,
-        Workload::QueueDuringCompaction => runtime()?.block_on(backlog::compaction(args))?,
-        Workload::Serve => return runtime()?.block_on(serve::serve(args)),
-    };
-    println!("{}", Value::Object(record));
-    Ok(())
-}
-
-fn load(
-    scenario: &str,
-    args: &MeasureArgs,
-    producers: u32,
-    send_mode: SendMode,
-) -> Result<Record, BenchError> {
-    runtime()?.block_on(load::measure(scenario, args, producers, send_mode))
-}
-
-/// Builds a runtime with the same settings as `#[corriere::main]`.
-fn runtime() -> Result<Runtime, BenchError> {
-    Ok(Builder::new_multi_thread().enable_all().build()?)
+    run_for_json(&mut command)
 }

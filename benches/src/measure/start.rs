@@ -3,13 +3,11 @@
 use std::fmt::Write;
 use std::time::Instant;
 
+use anyhow::Result;
 use corriere::config::Document;
 use corriere::listener::{ListenerDef, ListenerDestination};
 use corriere::prelude::*;
-use serde_json::json;
-
-use crate::error::BenchError;
-use crate::subjects::Record;
+use serde_json::{Value, json};
 
 const LISTENERS: usize = 200;
 const BEANS: usize = 50;
@@ -50,7 +48,7 @@ impl Part {
 }
 
 /// Times configuration parsing and application startup with an in-memory broker.
-pub(super) async fn measure() -> Result<Record, BenchError> {
+pub(super) async fn measure() -> Result<Value> {
     let mut text = "[broker]\nname = \"start\"\n\n[beans.root]\ntype = \"root\"\n".to_owned();
     for number in 1..BEANS {
         _ = write!(text, "\n[beans.part_{number}]\ntype = \"part\"\nname = \"{number}\"\nsize = {BEANS}\n");
@@ -70,9 +68,5 @@ pub(super) async fn measure() -> Result<Record, BenchError> {
     let elapsed = start.elapsed();
     running.stop().await;
 
-    let mut record = Record::new();
-    record.insert("peer".to_owned(), json!("corriere"));
-    record.insert("scenario".to_owned(), json!(format!("start-{LISTENERS}-listeners-{BEANS}-beans")));
-    record.insert("start_s".to_owned(), json!(elapsed.as_secs_f64()));
-    Ok(record)
+    Ok(json!({ "startup_ms": elapsed.as_secs_f64() * 1e3 }))
 }

@@ -1,0 +1,198 @@
+//! Sends with `JmsTemplate` and receives with `#[jms_listener]`, at default settings.
+
+use std::fmt::Write;
+use std::path::Path;
+use std::time::{Duration, Instant};
+
+use anyhow::Result;
+use corriere::config::Document;
+use corriere::core::{AcknowledgeMode, Destination, SendOptions};
+use corriere::listener::{ListenerDef, ListenerDestination};
+use corriere::prelude::*;
+use serde_json::{Value, json};
+
+use super::options::Load;
+use crate::driver::{self, Meter, Order, Producer, Stamp};
+
+#[jms_listener(queue = "bench.0")]
+async fn on_text(text: String, meter: Bean<&'static Meter>) {
+    meter.record_text(&text);
+}
+
+#[jms_listener(queue = "bench.0")]
+async fn on_order(order: Order, meter: Bean<&'static Meter>) {
+    meter.record_order(&order);
+}
+
+#[jms_listener(queue = "bench.0")]
+async fn on_slow_job(text: String, meter: Bean<&'static Meter>) {
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    meter.record_text(&text);
+}
+
+struct TemplateProducer {
+    template: JmsTemplate,
+    /// The destinations, which receive messages in turn.
+    destinations: &'static [Destination],
+    load: Load,
+    padding: &'static str,
+    order: Order,
+}
+
+impl Producer for TemplateProducer {
+    async fn send(&mut self, stamp: Stamp) -> Result<()> {
+        let (padding, batch) = (self.padding, self.load.shape.batch);
+        let turn = stamp.sequence as usize * self.load.shape.producers as usize + stamp.producer as usize;
+        let destination = &self.destinations[turn % self.destinations.len()];
+        if batch > 1 {
+            let texts = (stamp.sequence..stamp.sequence + batch)
+                .map(move |sequence| Stamp { sequence, ..stamp }.to_text(padding));
+            self.template
+                .execute(|session| async move {
+                    for text in texts {
+                        session.send(destination, &Message::text(text), &SendOptions::default()).await?;
+                    }
+                    Ok(())
+                })
+                .await?;
+            return Ok(());
+        }
+        let mut send = self.template.to(destination.clone());
+        if let Some(selectors) = self.load.selectors {
+            send = send.property("k", i64::from(stamp.sequence % selectors));
+        }
+        if self.load.json {
+            self.order.set_stamp(stamp);
+            send.convert_and_send(&self.order).await?;
+        } else {
+            send.convert_and_send(&stamp.to_text(padding)).await?;
+        }
+        Ok(())
+    }
+}
+
+/// Measures throughput and latency.
+pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
+    let meter = Meter::leak(load.shape.payload, load.subscribers.unwrap_or(1));
+    let app = start(load, directory, meter, if load.shape.batch > 1 { Vec::new() } else { listeners(load) })
+        .await?;
+    let producers = producers(&app, load, meter)?;
+    if load.shape.batch > 1 {
+        let connection = producers[0].template.connection_factory().create_connection().await?;
+        let batch = load.shape.batch;
+        tokio::spawn(async move {
+            connection.start()?;
+            let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+            let consumer = session.create_consumer(&Destination::queue("bench.0")?).await?;
+            loop {
+                for _ in 0..batch {
+                    let Some(delivery) = consumer.receive().await? else { return anyhow::Ok(()) };
+                    meter.record_text(delivery.message().as_text()?.unwrap_or_default());
+                }
+                session.commit().await?;
+            }
+        });
+    }
+    let result = driver::run(&load.shape, meter, producers).await;
+    app.stop().await;
+    result
+}
+
+/// Fills a queue with `messages` messages, restarts the application and drains the queue with one listener.
+pub(super) async fn drain(load: &Load, directory: &Path, messages: u32) -> Result<Value> {
+    let meter = Meter::leak(load.shape.payload, 1);
+    let app = start(load, directory, meter, Vec::new()).await?;
+    let mut producer = producers(&app, load, meter)?.remove(0);
+    let begin = Instant::now();
+    for sequence in (0..messages).step_by(load.shape.batch as usize) {
+        producer.send(Stamp { sequence, ..Stamp::default() }).await?;
+    }
+    let fill_time = begin.elapsed();
+    app.stop().await;
+
+    let begin = Instant::now();
+    let app = start(load, directory, meter, vec![on_text::DEF]).await?;
+    let (_, end) = meter.wait_for(&[messages]).await?;
+    app.stop().await;
+    let rate = |time: Duration| (f64::from(messages) / time.as_secs_f64()).round();
+    Ok(json!({ "fill_per_s": rate(fill_time), "msgs_per_s": rate(end - begin) }))
+}
+
+async fn start(
+    load: &Load,
+    directory: &Path,
+    meter: &'static Meter,
+    listeners: Vec<ListenerDef>,
+) -> Result<Application> {
+    let converter = if load.json { "json" } else { "text" };
+    let mode = if load.shape.persistent { "persistent" } else { "non_persistent" };
+    let url = load.shape.url.as_deref().unwrap_or("vm://local");
+    let mut config = format!(
+        "[listener_containers.default]\nconnection_factory = 'factory_0'\nmessage_converter = '{converter}'\n\
+         concurrency = '{0}-{0}'\n",
+        load.workers
+    );
+    if let Some(prefetch) = load.prefetch {
+        writeln!(config, "prefetch = {prefetch}")?;
+    }
+    let query = load.url_options.as_ref().map(|options| format!("?{options}")).unwrap_or_default();
+    for number in 0..load.connections {
+        writeln!(
+            config,
+            "[connection_factories.factory_{number}]\nurl = '{url}{query}'\n\
+             [templates.template_{number}]\nconnection_factory = 'factory_{number}'\n\
+             message_converter = '{converter}'\ndelivery_mode = '{mode}'\ntransacted = {}",
+            load.shape.batch > 1
+        )?;
+    }
+    if load.shape.url.is_none() {
+        writeln!(config, "[broker]\nname = 'local'")?;
+        if load.shape.persistent {
+            writeln!(config, "data_directory = '{}'", directory.display())?;
+        }
+    }
+    let document = Document::from_text("config.toml", &config)?;
+    Ok(Application::from_document(document).bean(meter).listeners(listeners).start().await?)
+}
+
+/// Returns one listener for each topic subscriber, selector or queue.
+fn listeners(load: &Load) -> Vec<ListenerDef> {
+    let base = match load {
+        Load { json: true, .. } => on_order::DEF,
+        Load { slow_handler: true, .. } => on_slow_job::DEF,
+        _ => on_text::DEF,
+    };
+    let listener = |number| {
+        let id = format!("listener_{number}").leak();
+        if load.subscribers.is_some() {
+            ListenerDef { id, destination: ListenerDestination::Topic("bench.0"), ..base }
+        } else if load.selectors.is_some() {
+            ListenerDef { id, selector: Some(format!("k = {number}").leak()), ..base }
+        } else {
+            ListenerDef {
+                id,
+                destination: ListenerDestination::Queue(format!("bench.{number}").leak()),
+                ..base
+            }
+        }
+    };
+    (0..load.subscribers.or(load.selectors).unwrap_or(load.queues)).map(listener).collect()
+}
+
+fn producers(app: &Application, load: &Load, meter: &'static Meter) -> Result<Vec<TemplateProducer>> {
+    let destination = |number| match load.subscribers {
+        Some(_) => Destination::topic("bench.0"),
+        None => Destination::queue(format!("bench.{number}").as_str()),
+    };
+    let destinations = &*(0..load.queues).map(destination).collect::<Result<Vec<_>, _>>()?.leak();
+    let producer = |number| {
+        Ok(TemplateProducer {
+            template: app.bean(&format!("template_{}", number % load.connections))?,
+            destinations,
+            load: load.clone(),
+            padding: &meter.padding,
+            order: Order::new(&meter.padding),
+        })
+    };
+    (0..load.shape.producers).map(producer).collect()
+}

@@ -1,0 +1,59 @@
+//! The options of the `load` workload.
+
+use clap::{Args, ValueEnum};
+
+use crate::driver::Shape;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Client {
+    Corriere,
+    Spring,
+    Ramqp,
+    Ruststream,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum ServerKind {
+    Corriere,
+    Activemq,
+    Ramqp,
+}
+
+#[derive(Clone, Debug, Args)]
+pub(crate) struct Load {
+    #[command(flatten)]
+    pub(crate) shape: Shape,
+    /// The framework or library that sends and receives.
+    #[arg(long, value_enum, default_value_t = Client::Corriere)]
+    pub(crate) client: Client,
+    /// Start this broker in a separate process and connect over TCP. By default, the client embeds its broker.
+    #[arg(long, value_enum, conflicts_with = "url")]
+    pub(crate) server: Option<ServerKind>,
+    /// Publish to a topic with this many subscribers. The reported rate counts deliveries.
+    #[arg(long)]
+    pub(crate) subscribers: Option<u32>,
+    /// Divide the queue among this many listeners with different selectors.
+    #[arg(long)]
+    pub(crate) selectors: Option<u32>,
+    /// Number of connections that the producers share.
+    #[arg(long, default_value_t = 1)]
+    pub(crate) connections: u32,
+    /// Convert the payloads to and from JSON.
+    #[arg(long, conflicts_with = "client")]
+    pub(crate) json: bool,
+    /// Number of queues, each with its own listener.
+    #[arg(long, default_value_t = 1, conflicts_with = "client")]
+    pub(crate) queues: u32,
+    /// Number of workers per listener.
+    #[arg(long, default_value_t = 1, conflicts_with = "client")]
+    pub(crate) workers: u32,
+    /// Make the handler sleep for 1 ms per message.
+    #[arg(long, conflicts_with = "client")]
+    pub(crate) slow_handler: bool,
+    /// Use a fixed prefetch size.
+    #[arg(long, conflicts_with = "client")]
+    pub(crate) prefetch: Option<u32>,
+    /// Query parameters for the connection URL, such as `jms.optimizeAcknowledge=true`.
+    #[arg(long)]
+    pub(crate) url_options: Option<String>,
+}
