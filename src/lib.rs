@@ -43,7 +43,7 @@ pub mod prelude {
     pub use corriere_container::testing::TestApp;
     pub use corriere_core::{Delivery, Headers, Message, Properties, Selector, Session};
     pub use corriere_macros::jms_listener;
-    pub use corriere_templates::{JmsTemplate, ReceiveTimeout, TemplateError};
+    pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
     pub use serde::{Deserialize, Serialize};
 }
 

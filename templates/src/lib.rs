@@ -4,13 +4,18 @@
 pub mod converter;
 mod template;
 
+#[cfg(feature = "msgpack")]
+pub use converter::MessagePackConverter;
+#[cfg(feature = "xml")]
+pub use converter::XmlConverter;
 pub use converter::{
-    BytesConverter, ConversionError, ConverterType, JsonConverter, MapConverter, MessageConverter,
-    ObjectConverter, TextConverter,
+    BytesConverter, CompositeConverter, ConversionError, ConverterType, JsonConverter, MapConverter,
+    MessageConverter, ObjectConverter, TextConverter, TypeIdConverter, TypeIds,
 };
 pub use template::{
-    DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate, JmsTemplateBuilder,
-    ReceiveTimeout, SendBuilder, TemplateError,
+    Carries, DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate,
+    JmsTemplateBuilder, Queue, ReceiveTimeout, RepliesWith, SendBuilder, SendCompletion, TemplateError,
+    Topic,
 };
 
 // Re-exported so that `MessageConverter` implementations use a matching version.

@@ -3,7 +3,7 @@
 use std::error::Error;
 
 use corriere_core::nearest::{did_you_mean_inline, nearest};
-use corriere_core::{Destination, DestinationError};
+use corriere_core::{Destination, DestinationError, DestinationKind};
 use corriere_templates::DestinationResolver;
 
 /// Maps logical destination names to physical destinations.
@@ -97,6 +97,14 @@ impl Destinations {
 impl DestinationResolver for Destinations {
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>> {
         Ok(self.resolve(name)?)
+    }
+
+    fn resolve_as(
+        &self,
+        name: &str,
+        kind: DestinationKind,
+    ) -> Result<Destination, Box<dyn Error + Send + Sync>> {
+        Ok(if kind == DestinationKind::Topic { self.topic(name)? } else { self.queue(name)? })
     }
 }
 

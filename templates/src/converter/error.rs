@@ -40,17 +40,27 @@ pub enum ConversionError {
         /// The requested Rust type, if known.
         target: Option<&'static str>,
     },
-    /// The message's `_type` property does not match the requested type.
-    #[error("{message} has `_type` `{found}`; expected `{expected}`{}", as_type(.target))]
+    /// The message's type id does not match the requested type.
+    #[error("{message} has type id `{found}`; expected `{expected}`{}", as_type(.target))]
     Type {
         /// The message that failed to convert.
         message: Box<MessageContext>,
-        /// The type id found in the message's `_type` property.
+        /// The type id found in the message.
         found: String,
         /// The type id registered for the requested type.
         expected: String,
         /// The requested Rust type, if known.
         target: Option<&'static str>,
+    },
+    /// The converter has an allow-list, and the message's type id is missing or is not on that list.
+    #[error("{message} has {} in property `{property}`; expected one of `allowed_type_ids`", describe_id(.found))]
+    TypeNotAllowed {
+        /// The message that failed to convert.
+        message: Box<MessageContext>,
+        /// The name of the property that holds the type id.
+        property: String,
+        /// The type id found in the message, if any.
+        found: Option<String>,
     },
     /// The body cannot be deserialised as the requested type.
     #[error("{message}: {found} cannot be read{}{}: {reason}", as_type(.target), at(.path))]
@@ -169,6 +179,10 @@ fn body_kind(body: &Body) -> &'static str {
         Body::Stream(_) => "a stream body",
         Body::Object(_) => "an object body",
     }
+}
+
+fn describe_id(id: &Option<String>) -> String {
+    id.as_ref().map_or_else(|| "no type id".to_owned(), |id| format!("type id `{id}`"))
 }
 
 fn of_type(value: &Option<&'static str>) -> String {

@@ -2,12 +2,13 @@
 
 use std::cell::Cell;
 
-use corriere_core::{Body, Message, Properties};
+use corriere_core::{Body, Message};
 use serde::de::{Deserialize, Deserializer, Error as _, Visitor};
 use serde_json::Error;
 use serde_json::de::SliceRead;
 
 use super::ConversionError;
+use super::content_type::declares_format;
 
 /// A message body to be read as JSON.
 #[derive(Clone, Copy, Debug)]
@@ -38,7 +39,7 @@ impl<'de> JsonBody<'de> {
         };
         let shape = match text {
             _ if bytes.is_empty() => Shape::Empty,
-            Some(text) if !has_json_content_type(message) => Shape::Undeclared(text),
+            Some(text) if !declares_format(message, "json") => Shape::Undeclared(text),
             _ => Shape::Json,
         };
         Ok(Self { bytes, shape })
@@ -63,13 +64,6 @@ impl<'de> JsonBody<'de> {
         }
         Ok(value)
     }
-}
-
-fn has_json_content_type(message: &Message) -> bool {
-    let content_type =
-        message.property::<String>(Properties::CONTENT_TYPE).ok().flatten().unwrap_or_default();
-    let media_type = content_type.split(';').next().unwrap_or_default().trim();
-    media_type.eq_ignore_ascii_case("application/json") || media_type.to_ascii_lowercase().ends_with("+json")
 }
 
 /// A deserializer that reads a single JSON value from a [`JsonBody`].

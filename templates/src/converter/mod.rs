@@ -7,21 +7,32 @@
 //! | [`BytesConverter`] | bytes as a bytes message | a bytes message |
 //! | [`MapConverter`] | a flat struct or map as a map message | a map message |
 //! | [`ObjectConverter`] | any type as an object message | an object or bytes message with a JSON content type |
+//! | `XmlConverter` (feature `xml`) | XML in a text message | XML in a text or bytes message |
+//! | `MessagePackConverter` (feature `msgpack`) | MessagePack in a bytes message | a bytes message |
+//!
+//! [`CompositeConverter`] selects a converter by content type, and [`TypeIdConverter`] adds type ids.
 //!
 //! A missing body converts only to `None` or `()`. An empty text body converts to an empty `String`.
 
 mod bytes;
+mod composite;
+mod content_type;
 mod error;
 mod json;
 mod json_body;
 mod map;
+#[cfg(feature = "msgpack")]
+mod msgpack;
 mod object;
 mod read_value;
 #[cfg(test)]
 mod tests;
 mod text;
+mod type_id;
 mod type_name;
 mod write_value;
+#[cfg(feature = "xml")]
+mod xml;
 
 use std::any::{Any, type_name};
 use std::fmt::Debug;
@@ -32,11 +43,17 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::bytes::BytesConverter;
+pub use self::composite::CompositeConverter;
 pub use self::error::{ConversionError, MessageContext};
 pub use self::json::JsonConverter;
 pub use self::map::MapConverter;
+#[cfg(feature = "msgpack")]
+pub use self::msgpack::MessagePackConverter;
 pub use self::object::ObjectConverter;
 pub use self::text::TextConverter;
+pub use self::type_id::{TypeIdConverter, TypeIds};
+#[cfg(feature = "xml")]
+pub use self::xml::XmlConverter;
 
 /// A callback that deserialises the target type. [`MessageConverter::read`] calls it with a deserializer for
 /// the message body.
@@ -89,6 +106,30 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
     /// # Errors
     /// Fails if the converter does not support the body type, or if `visit` fails.
     fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError>;
+
+    /// Returns `true` if the `content_type` property of `message` names this converter's format.
+    /// [`CompositeConverter`] uses the result to select a converter. Default: `false`.
+    fn matches_content_type(&self, _message: &Message) -> bool {
+        false
+    }
+
+    /// Returns the type ids that this converter writes and checks. Default: `None`.
+    fn type_ids(&self) -> Option<&TypeIds> {
+        None
+    }
+}
+
+/// Calls `visit` with `deserializer`. Errors include the path of the failing field.
+#[cfg(any(feature = "xml", feature = "msgpack"))]
+fn read_tracked<'de>(
+    message: &Message,
+    deserializer: impl serde::Deserializer<'de>,
+    visit: Visit<'_>,
+) -> Result<(), ConversionError> {
+    let mut track = serde_path_to_error::Track::new();
+    let tracked = serde_path_to_error::Deserializer::new(deserializer, &mut track);
+    let result = visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(tracked));
+    result.map_err(|error| ConversionError::read(message, error).at(track.path()))
 }
 
 impl dyn MessageConverter {
@@ -138,7 +179,7 @@ impl dyn MessageConverter {
 /// use corriere_templates::{ConverterType, JsonConverter};
 ///
 /// inventory::submit! {
-///     ConverterType::new::<JsonConverter>("orders", || Arc::new(JsonConverter::new().type_id("Order", "shop.order")))
+///     ConverterType::new::<JsonConverter>("orders", || Arc::new(JsonConverter::new()))
 /// }
 ///
 /// assert_eq!(ConverterType::named("orders").count(), 1);
@@ -160,6 +201,13 @@ inventory::submit!(ConverterType::new::<TextConverter>("text", || Arc::new(TextC
 inventory::submit!(ConverterType::new::<BytesConverter>("bytes", || Arc::new(BytesConverter)));
 inventory::submit!(ConverterType::new::<MapConverter>("map", || Arc::new(MapConverter)));
 inventory::submit!(ConverterType::new::<ObjectConverter>("object", || Arc::new(ObjectConverter::new())));
+inventory::submit!(ConverterType::new::<CompositeConverter>("composite", || Arc::new(
+    CompositeConverter::default()
+)));
+#[cfg(feature = "xml")]
+inventory::submit!(ConverterType::new::<XmlConverter>("xml", || Arc::new(XmlConverter)));
+#[cfg(feature = "msgpack")]
+inventory::submit!(ConverterType::new::<MessagePackConverter>("msgpack", || Arc::new(MessagePackConverter)));
 
 impl ConverterType {
     /// Creates a registration for the converter `C`.

@@ -3,7 +3,7 @@
 use corriere_core::message::ObjectBody;
 use corriere_core::{Body, Message, Properties};
 
-use super::json::{APPLICATION_JSON, TypeIds, read_body, visited_type_name};
+use super::json::{APPLICATION_JSON, read_body};
 use super::json_body::JsonBody;
 use super::read_value::read_null;
 use super::type_name::serialized_name;
@@ -15,23 +15,14 @@ use super::{ConversionError, MessageConverter, Visit};
 /// Reads object and bytes messages that have a JSON content type. Java-serialised objects are rejected. The
 /// caller always chooses the target type; it is never taken from `_type`.
 #[derive(Clone, Debug, Default)]
-pub struct ObjectConverter {
-    type_ids: TypeIds,
-}
+#[non_exhaustive]
+pub struct ObjectConverter;
 
 impl ObjectConverter {
-    /// Creates a converter with no registered type ids. It stores each value's serde type name in the `_type`
-    /// property and ignores that property when reading.
+    /// Creates an object converter.
     #[must_use]
     pub fn new() -> Self {
-        Self::default()
-    }
-
-    /// Maps a serde type name to a type id, like [`JsonConverter::type_id`](super::JsonConverter::type_id).
-    #[must_use]
-    pub fn type_id(mut self, name: &str, id: &str) -> Self {
-        self.type_ids.insert(name, id);
-        self
+        Self
     }
 }
 
@@ -41,7 +32,7 @@ impl MessageConverter for ObjectConverter {
         let mut message = Message::new(Body::Object(ObjectBody::new(bytes)));
         message.set_property(Properties::CONTENT_TYPE, APPLICATION_JSON)?;
         if let Some(name) = serialized_name(value) {
-            message.set_property(Properties::TYPE_NAME, self.type_ids.get(|| Some(name)).unwrap_or(name))?;
+            message.set_property(Properties::TYPE_NAME, name)?;
         }
         Ok(message)
     }
@@ -58,7 +49,6 @@ impl MessageConverter for ObjectConverter {
         if content_type.as_deref() != Some(APPLICATION_JSON) {
             return Err(ConversionError::unexpected_body(message, EXPECTED));
         }
-        self.type_ids.check(message, || visited_type_name(visit))?;
         read_body(message, JsonBody::declared(bytes), visit)
     }
 }

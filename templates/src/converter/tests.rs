@@ -54,6 +54,12 @@ fn converter(name: &str) -> Arc<dyn MessageConverter> {
     (ConverterType::named(name).next().unwrap().build)()
 }
 
+/// Returns a JSON converter that maps `Order` to `shop.order`.
+fn with_type_ids(mut ids: TypeIds) -> Arc<dyn MessageConverter> {
+    ids.mappings.insert("Order".into(), "shop.order".into());
+    Arc::new(TypeIdConverter::new(converter("json"), ids))
+}
+
 fn text_property(message: &Message, name: &str) -> Option<String> {
     message.property(name).unwrap()
 }
@@ -80,7 +86,7 @@ fn json_round_trips_through_text_messages_and_bytes_messages() {
 
 #[test]
 fn json_converter_gives_same_result_with_and_without_type_erasure() {
-    let json = JsonConverter::new().type_id("Order", "shop.order");
+    let json = JsonConverter::new();
     let order = Order { id: 7, lines: Vec::new() };
     let message = json.to_message(&order).unwrap();
     assert_eq!(message, json.encode(&order).unwrap());
@@ -158,7 +164,7 @@ fn missing_body_decodes_as_none_and_empty_text_decodes_as_an_empty_string() {
 
 #[test]
 fn registered_type_id_is_set_on_encode_and_checked_on_decode() {
-    let json: Arc<dyn MessageConverter> = Arc::new(JsonConverter::new().type_id("Order", "shop.order"));
+    let json = with_type_ids(TypeIds::default());
     let order = Order { id: 1, lines: Vec::new() };
     let message = json.encode(&order).unwrap();
     assert_eq!(text_property(&message, Properties::TYPE_NAME).as_deref(), Some("shop.order"));
@@ -263,5 +269,85 @@ fn built_in_converters_are_registered() {
     for name in ["json", "text", "bytes", "map", "object"] {
         assert_eq!(ConverterType::named(name).count(), 1, "{name}");
     }
-    assert!(ConverterType::named("xml").next().is_none());
+    assert!(ConverterType::named("yaml").next().is_none());
+}
+
+#[test]
+fn type_id_is_the_mapped_id_or_the_serde_name_or_the_fallback() {
+    let json = with_type_ids(TypeIds {
+        property: "kind".into(),
+        fallback: Some("any".into()),
+        ..TypeIds::default()
+    });
+    let order = json.encode(&Order { id: 1, lines: Vec::new() }).unwrap();
+    assert!(json.matches_type::<Order>(&order) && !json.matches_type::<Parcel>(&order));
+    let messages = [order, json.encode(&parcel()).unwrap(), json.encode(&[1]).unwrap()];
+    assert_eq!(
+        messages.map(|message| text_property(&message, "kind").unwrap()),
+        ["shop.order", "Parcel", "any"]
+    );
+}
+
+#[test]
+fn allow_list_accepts_only_mapped_and_listed_type_ids() {
+    let json =
+        with_type_ids(TypeIds { allowed: Some(vec!["acme.*".into(), "exact".into()]), ..TypeIds::default() });
+    let composite: &dyn MessageConverter = &CompositeConverter::new(vec![json, converter("text")]);
+    for (id, is_allowed) in
+        [("shop.order", true), ("acme.a.B", true), ("exact", true), ("exactly", false), ("acme", false)]
+    {
+        let mut message = Message::text("1");
+        message.set_property(Properties::TYPE_NAME, id).unwrap();
+        assert_eq!(composite.decode::<u8>(&message).is_ok(), is_allowed, "{id}");
+    }
+    let error = composite.decode::<u8>(&Message::text("1")).unwrap_err().to_string();
+    assert!(error.contains("no type id in property `_type`"), "{error}");
+}
+
+#[test]
+fn composite_converter_tries_its_converters_in_order() {
+    let simple: &dyn MessageConverter =
+        &CompositeConverter::new(["text", "bytes", "map"].map(converter).into());
+    assert_eq!(simple.encode("a").unwrap().as_text().unwrap(), Some("a"));
+    let map = simple.encode(&parcel()).unwrap();
+    assert_eq!(simple.decode::<Parcel>(&map).unwrap(), parcel());
+    let error = simple.decode::<Order>(&map).unwrap_err().to_string();
+    assert!(error.contains("missing field `lines`"), "{error}");
+}
+
+#[test]
+#[cfg(all(feature = "xml", feature = "msgpack"))]
+fn composite_converter_selects_the_format_by_content_type() {
+    let composite = converter("composite");
+    let order = Order { id: 7, lines: vec![Line { sku: "<ß&>".into(), price: 0.1 }] };
+    for name in ["json", "xml", "msgpack"] {
+        assert_eq!(composite.decode::<Order>(&converter(name).encode(&order).unwrap()).unwrap(), order);
+    }
+    // The MessagePack encoding of 49 is also the JSON text `1`.
+    assert_eq!(composite.decode::<u8>(&converter("msgpack").encode(&49).unwrap()).unwrap(), 49);
+
+    let mut invalid = Message::bytes("<Order><id>seven</id></Order>");
+    invalid.set_property(Properties::CONTENT_TYPE, "application/soap+XML; charset=utf-8").unwrap();
+    let error = composite.decode::<Order>(&invalid).unwrap_err().to_string();
+    assert!(error.contains("at `id`"), "{error}");
+}
+
+#[test]
+#[cfg(all(feature = "xml", feature = "msgpack"))]
+fn xml_and_msgpack_converters_reject_malicious_input() {
+    #[derive(Debug, Serialize, Deserialize)]
+    enum Chain {
+        A(Box<Chain>),
+    }
+    #[derive(Debug, Serialize, Deserialize)]
+    struct Tree {
+        a: Vec<Tree>,
+    }
+    let (xml, msgpack) = (converter("xml"), converter("msgpack"));
+    assert!(msgpack.decode::<Chain>(&Message::bytes(b"\x81\xa1A".repeat(100_000))).is_err());
+    assert!(msgpack.decode::<String>(&Message::bytes(b"\xdb\xff\xff\xff\xff".to_vec())).is_err());
+    assert!(msgpack.decode::<u8>(&Message::bytes(vec![1, 2])).is_err());
+    assert!(xml.decode::<Tree>(&Message::text("<a>".repeat(100_000))).is_err());
+    let entity = r#"<!DOCTYPE Line [<!ENTITY e "x">]><Line><sku>&e;</sku><price>1</price></Line>"#;
+    assert!(xml.decode::<Line>(&Message::text(entity)).is_err());
 }

@@ -16,6 +16,8 @@ pub enum DestinationRef {
     Destination(Destination),
     /// A destination name that has not been resolved to a queue or topic yet.
     Name(Arc<str>),
+    /// The name of a [`Queue`](super::Queue) or [`Topic`](super::Topic), which must resolve to the given kind.
+    Typed(DestinationKind, &'static str),
 }
 
 /// Resolves names to destinations.
@@ -25,6 +27,19 @@ pub trait DestinationResolver: Debug + Send + Sync {
     /// # Errors
     /// Fails if the name is unknown. The error should list the valid names.
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>>;
+
+    /// Returns the destination for a name that is declared as a queue or a topic. The template rejects a result
+    /// of another kind. The default implementation calls [`resolve`](Self::resolve).
+    ///
+    /// # Errors
+    /// Fails if the name is unknown.
+    fn resolve_as(
+        &self,
+        name: &str,
+        _kind: DestinationKind,
+    ) -> Result<Destination, Box<dyn Error + Send + Sync>> {
+        self.resolve(name)
+    }
 }
 
 /// The default resolver. Parses `queue://NAME` and `topic://NAME`, and treats a bare name as a queue.
@@ -33,7 +48,15 @@ pub struct DynamicDestinationResolver;
 
 impl DestinationResolver for DynamicDestinationResolver {
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>> {
-        Ok(Destination::parse(name, DestinationKind::Queue)?)
+        self.resolve_as(name, DestinationKind::Queue)
+    }
+
+    fn resolve_as(
+        &self,
+        name: &str,
+        kind: DestinationKind,
+    ) -> Result<Destination, Box<dyn Error + Send + Sync>> {
+        Ok(Destination::parse(name, kind)?)
     }
 }
 
@@ -72,6 +95,7 @@ impl fmt::Display for DestinationRef {
         match self {
             Self::Destination(destination) => fmt::Display::fmt(destination, f),
             Self::Name(name) => f.write_str(name),
+            Self::Typed(_, name) => f.write_str(name),
         }
     }
 }

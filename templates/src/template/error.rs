@@ -1,8 +1,9 @@
 //! The template error type.
 
 use std::error::Error as StdError;
+use std::time::Duration;
 
-use corriere_core::{Error, MessageError};
+use corriere_core::{Destination, Error, MessageError, MessageId};
 use thiserror::Error;
 
 use crate::converter::ConversionError;
@@ -34,6 +35,29 @@ pub enum TemplateError {
     /// A message creator, a post-processor or a session callback failed.
     #[error("template callback failed: {0}")]
     Callback(#[source] Box<dyn StdError + Send + Sync>),
+    /// No reply arrived in time. The responder may still process the request.
+    #[error("no reply from {destination} within {timeout:?} (`reply_timeout`)")]
+    ReplyTimeout {
+        /// The destination of the request.
+        destination: Destination,
+        /// The reply timeout that elapsed.
+        timeout: Duration,
+    },
+    /// The temporary reply queue was lost after the request was sent. The responder may still process the
+    /// request. The next request creates a new queue.
+    #[error("the temporary reply queue was lost before the reply arrived: {0}")]
+    ReplyQueueLost(#[source] Error),
+    /// `reply_to` was set on a request whose reply the template has to receive.
+    #[error("`reply_to` cannot be combined with `send_and_receive`: set `reply_destination` on the template")]
+    ReplyToOnRequest,
+    /// A send failed in a batch that was not part of a transaction.
+    #[error("only {} of {} messages in the batch were confirmed: {source}", .confirmed.iter().flatten().count(), .confirmed.len())]
+    Batch {
+        /// The id of each message in the batch, or `None` if its send failed or was not attempted.
+        confirmed: Vec<Option<MessageId>>,
+        /// The first failure.
+        source: Box<Error>,
+    },
     /// The client or the broker reported an error.
     #[error(transparent)]
     Client(#[from] Error),

@@ -2,23 +2,31 @@
 
 mod destination;
 mod error;
+mod pipelining;
 mod receive;
+mod replies;
+mod request;
 mod send;
 mod session_pool;
 mod settings;
+mod typed;
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use corriere_core::{ConnectionFactory, Destination, Message, MessageId, Session};
+use corriere_core::{ConnectionFactory, Destination, Message, MessageId, Producer, QueueBrowser, Session};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
 pub use self::destination::{DestinationRef, DestinationResolver, DynamicDestinationResolver};
 pub use self::error::TemplateError;
+pub use self::pipelining::SendCompletion;
+use self::replies::ReplyRouter;
 pub use self::send::SendBuilder;
 use self::session_pool::{Purpose, SessionPool};
 use self::settings::Settings;
 pub use self::settings::{JmsTemplateBuilder, ReceiveTimeout};
+pub use self::typed::{Carries, Queue, RepliesWith, Topic};
 use crate::converter::MessageConverter;
 
 /// Sends and receives messages, managing the connection, sessions, conversion and transactions.
@@ -40,6 +48,7 @@ use crate::converter::MessageConverter;
 #[derive(Clone, Debug)]
 pub struct JmsTemplate {
     sessions: Arc<SessionPool>,
+    replies: Arc<ReplyRouter>,
     settings: Arc<Settings>,
     propagation: Propagation,
 }
@@ -61,8 +70,9 @@ impl JmsTemplate {
         JmsTemplateBuilder::new(factory)
     }
 
-    fn new(sessions: Arc<SessionPool>, settings: Settings) -> Self {
-        Self { sessions, settings: Arc::new(settings), propagation: Propagation::Join }
+    fn new(sessions: Arc<SessionPool>, settings: Settings, reply_queue: Option<Destination>) -> Self {
+        let replies = Arc::new(ReplyRouter::new(Arc::clone(&sessions), reply_queue));
+        Self { sessions, replies, settings: Arc::new(settings), propagation: Propagation::Join }
     }
 
     /// Returns a clone that never joins the caller's transaction, so its sends survive a rollback.
@@ -87,7 +97,31 @@ impl JmsTemplate {
     /// Returns a clone with a different receive timeout.
     #[must_use]
     pub fn with_receive_timeout(&self, timeout: impl Into<ReceiveTimeout>) -> Self {
-        let settings = Settings { receive_timeout: timeout.into(), ..(*self.settings).clone() };
+        self.with_settings(|settings| settings.receive_timeout = timeout.into())
+    }
+
+    /// Returns a clone with a different [reply timeout](JmsTemplateBuilder::reply_timeout).
+    #[must_use]
+    pub fn with_reply_timeout(&self, timeout: Duration) -> Self {
+        self.with_settings(|settings| settings.reply_timeout = timeout)
+    }
+
+    /// Returns a clone with a different message converter.
+    #[must_use]
+    pub fn with_message_converter(&self, converter: Arc<dyn MessageConverter>) -> Self {
+        self.with_settings(|settings| settings.converter = converter)
+    }
+
+    /// Returns a clone that resolves destination names with `resolver`. The default destination and the reply
+    /// destination are already resolved and do not change.
+    #[must_use]
+    pub fn with_destination_resolver(&self, resolver: Arc<dyn DestinationResolver>) -> Self {
+        self.with_settings(|settings| settings.resolver = resolver)
+    }
+
+    fn with_settings(&self, change: impl FnOnce(&mut Settings)) -> Self {
+        let mut settings = (*self.settings).clone();
+        change(&mut settings);
         Self { settings: Arc::new(settings), ..self.clone() }
     }
 
@@ -116,7 +150,7 @@ impl JmsTemplate {
     }
 
     /// Starts building a send to `destination`: `template.to("orders").priority(7).convert_and_send(&order)`.
-    pub fn to(&self, destination: impl Into<DestinationRef>) -> SendBuilder<'_> {
+    pub fn to<D: Into<DestinationRef>>(&self, destination: D) -> SendBuilder<'_, D> {
         SendBuilder::new(self, Some(destination.into()))
     }
 
@@ -179,7 +213,7 @@ impl JmsTemplate {
     /// See [`JmsTemplate::convert_and_send`]. Also fails if the destination cannot be resolved.
     pub async fn convert_and_send_to<T: Serialize + ?Sized>(
         &self,
-        destination: impl Into<DestinationRef>,
+        destination: impl Carries<T>,
         value: &T,
     ) -> Result<MessageId, TemplateError> {
         self.to(destination).convert_and_send(value).await
@@ -230,7 +264,7 @@ impl JmsTemplate {
     /// See [`JmsTemplate::receive_and_convert`]. Also fails if the destination cannot be resolved.
     pub async fn receive_and_convert_from<T: DeserializeOwned>(
         &self,
-        destination: impl Into<DestinationRef>,
+        destination: impl Carries<T>,
     ) -> Result<Option<T>, TemplateError> {
         self.receive_value(Some(destination.into()), "").await
     }
@@ -274,10 +308,55 @@ impl JmsTemplate {
     /// See [`JmsTemplate::receive_selected_and_convert`]. Also fails if the destination cannot be resolved.
     pub async fn receive_selected_and_convert_from<T: DeserializeOwned>(
         &self,
-        destination: impl Into<DestinationRef>,
+        destination: impl Carries<T>,
         selector: &str,
     ) -> Result<Option<T>, TemplateError> {
         self.receive_value(Some(destination.into()), selector).await
+    }
+
+    /// Returns a browser that reads the messages in `queue` without consuming them. The browser has its own
+    /// session, which closes when the browser is dropped. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Fails if `queue` cannot be resolved or is a topic, or if the broker is unreachable.
+    pub async fn browse(&self, queue: impl Into<DestinationRef>) -> Result<QueueBrowser, TemplateError> {
+        self.browse_selected(queue, "").await
+    }
+
+    /// Returns a browser for the messages in `queue` that match `selector`.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::browse`]. Also fails if the selector is invalid.
+    pub async fn browse_selected(
+        &self,
+        queue: impl Into<DestinationRef>,
+        selector: &str,
+    ) -> Result<QueueBrowser, TemplateError> {
+        let queue = self.settings.resolve(&queue.into())?;
+        let session = self.sessions.dedicated_session().await?;
+        Ok(session.create_browser_with_selector(&queue, selector).await?)
+    }
+
+    /// Calls `work` with a session and a producer for `destination`, like Spring's `ProducerCallback`. The
+    /// producer has the template's send options. Transactions work as in [`JmsTemplate::execute`].
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::execute`]. Also fails if the destination cannot be resolved.
+    pub async fn execute_with_producer<F, R, T>(
+        &self,
+        destination: impl Into<DestinationRef>,
+        work: F,
+    ) -> Result<T, TemplateError>
+    where
+        F: FnOnce(Session, Producer) -> R,
+        R: Future<Output = Result<T, TemplateError>>,
+    {
+        let destination = self.settings.resolve(&destination.into())?;
+        self.execute(|session| async move {
+            let producer = session.create_producer(Some(&destination)).await?;
+            work(session, producer.with_options(self.settings.send_options.clone())).await
+        })
+        .await
     }
 
     /// Calls `work` with a session, like Spring's `SessionCallback`.

@@ -67,7 +67,12 @@ impl JmsTemplate {
         selector: &str,
     ) -> Result<(Lease, Consumer), TemplateError> {
         let selector = Selector::parse_optional(selector).map_err(Error::from)?;
-        let options = ConsumerOptions { prefetch: Some(0), selector, ..ConsumerOptions::default() };
+        let options = ConsumerOptions {
+            prefetch: Some(0),
+            selector,
+            no_local: self.settings.no_local,
+            ..ConsumerOptions::default()
+        };
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
         let lease = self.sessions.lease(Purpose::Wait, self.propagation).await?;
         match lease.session().create_consumer_with(&destination, &options).await {

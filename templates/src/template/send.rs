@@ -1,19 +1,23 @@
 //! A builder that sets headers, properties and delivery options for a single message.
 
 use std::fmt;
+use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
-use corriere_core::{DeliveryMode, Destination, Message, MessageId, Priority, SendOptions, Session, Value};
+use corriere_core::{
+    DeliveryMode, Destination, Error, Message, MessageId, Priority, SendOptions, Session, Value,
+};
 use serde::Serialize;
 
 use super::JmsTemplate;
 use super::destination::DestinationRef;
 use super::error::TemplateError;
 use super::session_pool::Purpose;
+use super::typed::Carries;
 
-type PostProcessor<'a> = Box<dyn FnOnce(Message) -> Result<Message, TemplateError> + Send + 'a>;
+type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError> + Send + 'a>;
 
 /// A builder for one send, created by [`JmsTemplate::to`] or [`JmsTemplate::send_builder`].
 ///
@@ -31,20 +35,23 @@ type PostProcessor<'a> = Box<dyn FnOnce(Message) -> Result<Message, TemplateErro
 /// # }
 /// ```
 ///
-/// Invalid settings, such as a priority of 10, are reported when the message is sent.
+/// Invalid settings, such as a priority of 10, are reported when the message is sent. `D` is the type of the
+/// destination argument, which [restricts the payload type](Carries).
 #[must_use = "nothing is sent until one of the `send` methods is awaited"]
-pub struct SendBuilder<'a> {
-    template: &'a JmsTemplate,
+pub struct SendBuilder<'a, D = DestinationRef> {
+    pub(super) template: &'a JmsTemplate,
     target: Option<DestinationRef>,
     options: SendOptions,
     priority: Option<u8>,
     properties: Vec<(&'a str, Value)>,
     correlation_id: Option<Arc<str>>,
-    reply_to: Option<DestinationRef>,
+    message_type: Option<Arc<str>>,
+    pub(super) reply_to: Option<DestinationRef>,
     post_processor: Option<PostProcessor<'a>>,
+    destination_type: PhantomData<fn() -> D>,
 }
 
-impl<'a> SendBuilder<'a> {
+impl<'a, D> SendBuilder<'a, D> {
     pub(super) fn new(template: &'a JmsTemplate, target: Option<DestinationRef>) -> Self {
         Self {
             template,
@@ -53,8 +60,10 @@ impl<'a> SendBuilder<'a> {
             priority: None,
             properties: Vec::new(),
             correlation_id: None,
+            message_type: None,
             reply_to: None,
             post_processor: None,
+            destination_type: PhantomData,
         }
     }
 
@@ -114,6 +123,12 @@ impl<'a> SendBuilder<'a> {
         self
     }
 
+    /// Sets the `JMSType` header.
+    pub fn message_type(mut self, message_type: impl Into<Arc<str>>) -> Self {
+        self.message_type = Some(message_type.into());
+        self
+    }
+
     /// Sets the destination for replies (`JMSReplyTo`).
     pub fn reply_to(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.reply_to = Some(destination.into());
@@ -124,7 +139,7 @@ impl<'a> SendBuilder<'a> {
     /// conversion and after the builder's properties are applied.
     pub fn post_process(
         mut self,
-        process: impl FnOnce(Message) -> Result<Message, TemplateError> + Send + 'a,
+        process: impl FnMut(Message) -> Result<Message, TemplateError> + Send + 'a,
     ) -> Self {
         self.post_processor = Some(Box::new(process));
         self
@@ -135,74 +150,81 @@ impl<'a> SendBuilder<'a> {
     /// # Errors
     /// See [`JmsTemplate::send`].
     pub async fn send(self, message: &Message) -> Result<MessageId, TemplateError> {
-        let destination = self.destination()?;
-        let template = self.template;
-        let (message, options) = self.finish(message.clone())?;
-        let lease = template.sessions.lease(Purpose::Send, template.propagation).await?;
-        let outcome = lease.session().send(&destination, &message, &options).await;
-        lease.settle(outcome.map_err(Into::into)).await
+        self.send_owned(message.clone()).await
     }
 
     /// Converts `value` with the template's converter and sends it.
     ///
     /// # Errors
     /// See [`JmsTemplate::convert_and_send`].
-    pub async fn convert_and_send<T: Serialize + ?Sized>(
-        self,
-        value: &T,
-    ) -> Result<MessageId, TemplateError> {
+    pub async fn convert_and_send<T: Serialize + ?Sized>(self, value: &T) -> Result<MessageId, TemplateError>
+    where
+        D: Carries<T>,
+    {
         let message = self.template.settings.converter.encode(value)?;
-        self.send(&message).await
+        self.send_owned(message).await
     }
 
     /// Builds a message with `create` and sends it. `create` receives the session that will send the message.
     ///
     /// # Errors
     /// See [`JmsTemplate::send_with`].
-    pub async fn send_with<F, R>(self, create: F) -> Result<MessageId, TemplateError>
+    pub async fn send_with<F, R>(mut self, create: F) -> Result<MessageId, TemplateError>
     where
         F: FnOnce(Session) -> R,
         R: Future<Output = Result<Message, TemplateError>>,
     {
-        let destination = self.destination()?;
-        let template = self.template;
-        let mut lease = template.sessions.lease(Purpose::Wait, template.propagation).await?;
+        let (destination, options) = self.resolve()?;
+        let mut lease = self.template.sessions.lease(Purpose::Wait, self.template.propagation).await?;
         let outcome = async {
             let message = create(lease.lend()).await?;
-            let (message, options) = self.finish(message)?;
-            Ok(lease.session().send(&destination, &message, &options).await?)
+            let message = self.prepare(message)?;
+            Ok(transmit(lease.session(), &destination, message, &options).await?)
         }
         .await;
         lease.settle(outcome).await
     }
 
-    fn destination(&self) -> Result<Destination, TemplateError> {
-        self.template.settings.destination(self.target.as_ref(), "send to")
+    pub(super) async fn send_owned(mut self, message: Message) -> Result<MessageId, TemplateError> {
+        let (destination, options) = self.resolve()?;
+        let message = self.prepare(message)?;
+        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        let outcome = transmit(lease.session(), &destination, message, &options).await;
+        lease.settle(outcome.map_err(Into::into)).await
     }
 
-    /// Applies the builder's settings and returns the final message and send options.
-    fn finish(self, mut message: Message) -> Result<(Message, SendOptions), TemplateError> {
-        let mut options = self.options;
+    /// Returns the destination and the validated send options.
+    pub(super) fn resolve(&self) -> Result<(Destination, SendOptions), TemplateError> {
+        let destination = self.template.settings.destination(self.target.as_ref(), "send to")?;
+        let mut options = self.options.clone();
         if let Some(level) = self.priority {
             options.priority = Some(Priority::new(level)?);
         }
-        for (name, value) in self.properties {
-            message.set_property(name, value)?;
+        Ok((destination, options))
+    }
+
+    /// Applies the builder's properties, headers and post-processor to `message`.
+    pub(super) fn prepare(&mut self, mut message: Message) -> Result<Message, TemplateError> {
+        for (name, value) in &self.properties {
+            message.set_property(name, value.clone())?;
         }
-        if let Some(id) = self.correlation_id {
-            message.headers_mut().correlation_id = Some(id);
+        if let Some(id) = &self.correlation_id {
+            message.headers_mut().correlation_id = Some(Arc::clone(id));
+        }
+        if let Some(message_type) = &self.message_type {
+            message.headers_mut().message_type = Some(Arc::clone(message_type));
         }
         if let Some(target) = &self.reply_to {
             message.headers_mut().reply_to = Some(self.template.settings.resolve(target)?);
         }
-        if let Some(process) = self.post_processor {
-            message = process(message)?;
+        match &mut self.post_processor {
+            Some(process) => process(message),
+            None => Ok(message),
         }
-        Ok((message, options))
     }
 }
 
-impl fmt::Debug for SendBuilder<'_> {
+impl<D> fmt::Debug for SendBuilder<'_, D> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("SendBuilder")
             .field("target", &self.target)
@@ -213,4 +235,16 @@ impl fmt::Debug for SendBuilder<'_> {
             .field("reply_to", &self.reply_to)
             .finish_non_exhaustive()
     }
+}
+
+/// Passes a finished message to the client. Every send of a template goes through this function.
+///
+/// Batch and asynchronous sends keep their order only if the message is submitted on the first poll.
+pub(super) async fn transmit(
+    session: &Session,
+    destination: &Destination,
+    message: Message,
+    options: &SendOptions,
+) -> Result<MessageId, Error> {
+    session.send(destination, &message, options).await
 }

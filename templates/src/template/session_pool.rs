@@ -11,6 +11,9 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Propagation;
 use super::error::TemplateError;
 
+/// The limit on unconfirmed sends, for each batch and for all asynchronous sends of a template.
+pub(super) const MAX_UNCONFIRMED_SENDS: usize = 1_000;
+
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after a
 /// failure.
 ///
@@ -21,6 +24,9 @@ pub(super) struct SessionPool {
     mode: AcknowledgeMode,
     limit: usize,
     send_permits: Arc<Semaphore>,
+    async_permits: Arc<Semaphore>,
+    /// The session of all asynchronous sends. Brokers guarantee the order of messages only within a session.
+    async_session: tokio::sync::Mutex<Option<Session>>,
     connect_lock: tokio::sync::Mutex<()>,
     state: Mutex<State>,
     logged_other_factory: AtomicBool,
@@ -87,6 +93,8 @@ impl SessionPool {
             mode: if transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto },
             limit,
             send_permits: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
+            async_permits: Arc::new(Semaphore::new(MAX_UNCONFIRMED_SENDS)),
+            async_session: tokio::sync::Mutex::new(None),
             connect_lock: tokio::sync::Mutex::new(()),
             state: Mutex::new(State::default()),
             logged_other_factory: AtomicBool::new(false),
@@ -105,6 +113,39 @@ impl SessionPool {
         propagation: Propagation,
     ) -> Result<Lease, TemplateError> {
         let joined = if propagation == Propagation::Detached { None } else { self.joinable_session() };
+        self.warn_if_outside_transaction(propagation);
+        match joined.or_else(|| self.handler_session().filter(|_| purpose == Purpose::Send)) {
+            Some(session) => Ok(Lease { session, slot: None }),
+            None => self.lease_pooled(purpose).await,
+        }
+    }
+
+    /// Opens a non-transacted session on the pool's connection. The session does not return to the pool.
+    pub(super) async fn dedicated_session(&self) -> Result<Session, Error> {
+        let (current, idle) = self.checkout().await?;
+        if let Some(idle) = idle {
+            self.recycle(idle, current.generation);
+        }
+        let session = current.connection.create_session(AcknowledgeMode::Auto).await;
+        session.inspect_err(|error| self.discard_if_lost(current.generation, error))
+    }
+
+    /// Returns the session for asynchronous sends, and a permit to hold until the send is confirmed.
+    pub(super) async fn async_session(
+        &self,
+        propagation: Propagation,
+    ) -> Result<(Session, Option<OwnedSemaphorePermit>), Error> {
+        self.warn_if_outside_transaction(propagation);
+        let permit = Arc::clone(&self.async_permits).acquire_owned().await.ok();
+        let mut current = self.async_session.lock().await;
+        let session = match current.take().filter(Session::is_open) {
+            Some(session) => session,
+            None => self.dedicated_session().await?,
+        };
+        Ok((current.insert(session).clone(), permit))
+    }
+
+    fn warn_if_outside_transaction(&self, propagation: Propagation) {
         if propagation == Propagation::JoinOrWarn
             && !Session::current().is_some_and(|session| session.is_transacted())
             && !self.warned_no_transaction.swap(true, Ordering::Relaxed)
@@ -115,10 +156,6 @@ impl SessionPool {
                  possibly in a spawned task; wrap the task in `with_session(session, …)`, or use \
                  `template.detached()` if this is intended"
             );
-        }
-        match joined.or_else(|| self.handler_session().filter(|_| purpose == Purpose::Send)) {
-            Some(session) => Ok(Lease { session, slot: None }),
-            None => self.lease_pooled(purpose).await,
         }
     }
 

@@ -34,6 +34,8 @@ impl From<Duration> for ReceiveTimeout {
 pub(super) struct Settings {
     pub(super) default_destination: Option<Destination>,
     pub(super) receive_timeout: ReceiveTimeout,
+    pub(super) reply_timeout: Duration,
+    pub(super) no_local: bool,
     pub(super) converter: Arc<dyn MessageConverter>,
     pub(super) resolver: Arc<dyn DestinationResolver>,
     pub(super) send_options: SendOptions,
@@ -41,13 +43,17 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn resolve(&self, target: &DestinationRef) -> Result<Destination, TemplateError> {
-        match target {
+        let resolved = match target {
             DestinationRef::Destination(destination) => Ok(destination.clone()),
-            DestinationRef::Name(name) => self
-                .resolver
-                .resolve(name)
-                .map_err(|source| TemplateError::Destination { name: name.to_string(), source }),
-        }
+            DestinationRef::Name(name) => self.resolver.resolve(name),
+            DestinationRef::Typed(kind, name) => match self.resolver.resolve_as(name, *kind) {
+                Ok(found) if found.kind() != *kind => {
+                    Err(format!("it is declared as a `{kind:?}`, but refers to {found}").into())
+                }
+                resolved => resolved,
+            },
+        };
+        resolved.map_err(|source| TemplateError::Destination { name: target.to_string(), source })
     }
 
     /// Resolves `target` to a destination. Falls back to the default destination if `target` is `None`.
@@ -70,6 +76,7 @@ impl Settings {
 pub struct JmsTemplateBuilder {
     factory: ConnectionFactory,
     default_destination: Option<DestinationRef>,
+    reply_destination: Option<DestinationRef>,
     transacted: bool,
     session_pool_size: usize,
     settings: Settings,
@@ -80,11 +87,14 @@ impl JmsTemplateBuilder {
         Self {
             factory,
             default_destination: None,
+            reply_destination: None,
             transacted: false,
             session_pool_size: 128,
             settings: Settings {
                 default_destination: None,
                 receive_timeout: ReceiveTimeout::default(),
+                reply_timeout: Duration::from_secs(30),
+                no_local: false,
                 converter: Arc::new(JsonConverter::new()),
                 resolver: Arc::new(DynamicDestinationResolver),
                 send_options: SendOptions::default(),
@@ -101,6 +111,28 @@ impl JmsTemplateBuilder {
     /// Sets how long a receive waits. Default: [`ReceiveTimeout::Indefinite`].
     pub fn receive_timeout(mut self, timeout: impl Into<ReceiveTimeout>) -> Self {
         self.settings.receive_timeout = timeout.into();
+        self
+    }
+
+    /// Sets how long [`JmsTemplate::send_and_receive`] may take, including connecting and sending. Default: 30 s.
+    pub fn reply_timeout(mut self, timeout: Duration) -> Self {
+        self.settings.reply_timeout = timeout;
+        self
+    }
+
+    /// Sets a fixed queue for the replies to [`JmsTemplate::send_and_receive`]. Default: a temporary queue.
+    ///
+    /// With a fixed queue, a call continues to wait for its reply while the template reconnects. Any number of
+    /// templates and application instances can share the queue.
+    pub fn reply_destination(mut self, destination: impl Into<DestinationRef>) -> Self {
+        self.reply_destination = Some(destination.into());
+        self
+    }
+
+    /// Sets whether a receive from a topic skips the messages that were published on this template's
+    /// connection. Default: `false`.
+    pub fn no_local(mut self, no_local: bool) -> Self {
+        self.settings.no_local = no_local;
         self
     }
 
@@ -141,12 +173,13 @@ impl JmsTemplateBuilder {
     /// Builds the template, which connects on first use.
     ///
     /// # Errors
-    /// Returns [`TemplateError::Destination`] if the default destination cannot be resolved.
+    /// Returns [`TemplateError::Destination`] if the default or reply destination cannot be resolved.
     pub fn build(self) -> Result<JmsTemplate, TemplateError> {
         let mut settings = self.settings;
         settings.default_destination =
             self.default_destination.map(|target| settings.resolve(&target)).transpose()?;
         let sessions = SessionPool::new(self.factory, self.transacted, self.session_pool_size);
-        Ok(JmsTemplate::new(sessions, settings))
+        let reply_queue = self.reply_destination.map(|target| settings.resolve(&target)).transpose()?;
+        Ok(JmsTemplate::new(sessions, settings, reply_queue))
     }
 }

@@ -4,10 +4,13 @@ use std::sync::Arc;
 
 use corriere_core::ConnectionFactory;
 use corriere_core::nearest::nearest;
-use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, MessageConverter};
+use corriere_templates::{
+    CompositeConverter, ConverterType, JmsTemplate, JmsTemplateBuilder, MessageConverter,
+};
 
 use super::check::PlannedBean;
-use super::type_names::{check_type_name, converter_types};
+use super::converters::ConverterSettings;
+use super::type_names::check_type_name;
 use crate::beans::{
     Bean, BeanBuildError, BeanConstructor, BeanDefinition, BeanInstance, BeanName, BeanOwner, BeanRequest,
     BeanSettings, BeanType, Beans, Dependency, Dependent, InjectionPoint, Node, Source, Wiring, instantiate,
@@ -36,6 +39,15 @@ pub(crate) enum PlannedConverter {
     Instance(Arc<dyn MessageConverter>),
     /// The name of a converter bean that will be created at startup.
     Bean(Setting<String>),
+}
+
+impl PlannedConverter {
+    fn dependency(&self) -> Option<Dependency> {
+        match self {
+            Self::Instance(_) => None,
+            Self::Bean(named) => Some(converter_dependency(named)),
+        }
+    }
 }
 
 /// Returns a bean dependency on the message converter that the setting names.
@@ -117,12 +129,7 @@ impl BeanPlan {
     /// Adds a template bean. `template` is `None` if the template's configuration is invalid, in which case
     /// the caller has already reported the error.
     pub(crate) fn add_template(&mut self, name: &str, location: Location, template: Option<PlannedTemplate>) {
-        let dependencies = match &template {
-            Some(PlannedTemplate { converter: PlannedConverter::Bean(named), .. }) => {
-                vec![converter_dependency(named)]
-            }
-            _ => Vec::new(),
-        };
+        let dependencies = template.iter().filter_map(|template| template.converter.dependency()).collect();
         let source = template.map(|PlannedTemplate { builder, converter }| {
             let constructor: BeanConstructor = Box::new(move |mut beans| {
                 let build = move || {
@@ -149,27 +156,16 @@ impl BeanPlan {
         self.add_of_type(name, &table.location, found, &table.settings, problems);
     }
 
-    /// Adds a converter defined by `[message_converters.NAME]`.
-    pub(crate) fn add_converter(
+    /// Adds a converter defined by `[message_converters.NAME]` whose type is a `#[corriere::bean]`.
+    pub(crate) fn add_converter_bean(
         &mut self,
         name: &str,
         table: &MessageConverterConfig,
         problems: &mut ConfigErrors,
     ) {
-        let named = &table.converter_type;
-        if let Err(error) = check_type_name("message converter type", named, converter_types()) {
-            problems.push(error);
-            self.add_unknown(name, &table.location, vec![BeanRequest::of::<dyn MessageConverter>()]);
-            return;
-        }
-        match ConverterType::named(&named.value).next() {
-            Some(found) => self.add_plain_converter(name, table, found, problems),
-            None => {
-                let found = BeanType::all().find(|found| found.name == named.value);
-                let found = found.ok_or_else(|| vec![BeanRequest::of::<dyn MessageConverter>()]);
-                self.add_of_type(name, &table.location, found, &table.settings, problems);
-            }
-        }
+        let found = BeanType::all().find(|found| found.name == table.converter_type.value);
+        let found = found.ok_or_else(|| vec![BeanRequest::of::<dyn MessageConverter>()]);
+        self.add_of_type(name, &table.location, found, &table.settings, problems);
     }
 
     /// Adds a converter that is referenced by its type name and has no configuration table.
@@ -248,23 +244,43 @@ impl BeanPlan {
         );
     }
 
-    fn add_plain_converter(
+    /// Adds a converter of a registered [`ConverterType`]. If `delegates` is not empty, the converter is a
+    /// composite of the delegates.
+    pub(super) fn add_plain_converter(
         &mut self,
         name: &str,
-        table: &MessageConverterConfig,
+        location: &Location,
         found: &'static ConverterType,
-        problems: &mut ConfigErrors,
+        settings: ConverterSettings,
+        delegates: Vec<PlannedConverter>,
     ) {
-        let source = match table.settings.clone().ensure_empty() {
-            Ok(()) => Some(Source::Instance(Arc::new(BeanInstance::converter((found.build)().into())))),
-            Err(source) => {
-                let location = table.settings.location_of(&source).unwrap_or(&table.location).clone();
-                problems.push(ConfigError::Bean { location, source: source.into() });
-                None
-            }
-        };
-        let owner = BeanOwner::Configuration(table.location.clone());
-        self.add(name, owner, vec![BeanRequest::of::<dyn MessageConverter>()], Vec::new(), source);
+        let dependencies = delegates.iter().filter_map(PlannedConverter::dependency).collect();
+        let constructor: BeanConstructor = Box::new(move |mut beans| {
+            let build = move || {
+                let mut converters = Vec::new();
+                for delegate in delegates {
+                    converters.push(match delegate {
+                        PlannedConverter::Instance(converter) => converter,
+                        PlannedConverter::Bean(_) => beans.take::<dyn MessageConverter>()?.into_arc(),
+                    });
+                }
+                let converter = if converters.is_empty() {
+                    (found.build)()
+                } else {
+                    Arc::new(CompositeConverter::new(converters))
+                };
+                Ok(BeanInstance::converter(settings.apply_to(converter).into()))
+            };
+            Box::pin(std::future::ready(build()))
+        });
+        let owner = BeanOwner::Configuration(location.clone());
+        let provided = vec![BeanRequest::of::<dyn MessageConverter>()];
+        self.add(name, owner, provided, dependencies, Some(Source::Constructor(constructor)));
+    }
+
+    /// Adds a placeholder for a converter whose configuration error has already been reported.
+    pub(super) fn add_invalid_converter(&mut self, name: &str, location: &Location) {
+        self.add_unknown(name, location, vec![BeanRequest::of::<dyn MessageConverter>()]);
     }
 
     fn add_unknown(&mut self, name: &str, location: &Location, guessed: Vec<BeanRequest>) {

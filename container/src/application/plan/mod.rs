@@ -4,6 +4,7 @@
 pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
+mod converters;
 pub(super) mod factories;
 mod listeners;
 mod notice;
@@ -20,12 +21,13 @@ pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
 
 use self::beans::{BeanPlan, PlannedConverter, PlannedTemplate, ProvidedBean, WiredBeans};
+use self::converters::{COMPOSITE, ConverterSettings, missing_feature};
 use self::factories::{NamedFactory, factories};
 use self::type_names::{check_type_name, converter_types};
 use crate::beans::BeanType;
 use crate::config::{
-    ConfigError, ConfigErrors, Configuration, Location, Setting, TemplateConfig, UnknownDestination,
-    known_names, unknown_name,
+    ConfigError, ConfigErrors, Configuration, Location, MessageConverterConfig, Setting, TemplateConfig,
+    UnknownDestination, known_names, unknown_name,
 };
 use crate::listener::ListenerDef;
 
@@ -114,11 +116,40 @@ impl Planner<'_> {
                 self.beans.add_factory(name, Some(table.url.location.clone()), None);
             }
         }
-        for (name, table) in self.configuration.message_converters.iter() {
-            self.beans.add_converter(name, table, self.problems);
+        let converters = self.configuration.message_converters.iter();
+        let (composites, others): (Vec<_>, Vec<_>) =
+            converters.partition(|(_, table)| table.converter_type.value == COMPOSITE);
+        for (name, table) in others {
+            self.add_converter(name, table);
         }
         for (name, table) in self.configuration.beans.iter() {
             self.beans.add_bean(name, table, self.problems);
+        }
+        // Composite converters come last, because they refer to other converters by name.
+        for (name, table) in composites {
+            self.add_converter(name, table);
+        }
+    }
+
+    fn add_converter(&mut self, name: &str, table: &MessageConverterConfig) {
+        let named = &table.converter_type;
+        if let Err(error) = check_type_name("message converter type", named, converter_types()) {
+            self.problems.push(missing_feature(named).unwrap_or(error));
+            return self.beans.add_invalid_converter(name, &table.location);
+        }
+        let Some(found) = ConverterType::named(&named.value).next() else {
+            return self.beans.add_converter_bean(name, table, self.problems);
+        };
+        match ConverterSettings::read(table) {
+            Ok(settings) => {
+                let delegates =
+                    settings.delegates.iter().filter_map(|named| self.converter(Some(named))).collect();
+                self.beans.add_plain_converter(name, &table.location, found, settings, delegates);
+            }
+            Err(error) => {
+                self.problems.push(error);
+                self.beans.add_invalid_converter(name, &table.location);
+            }
         }
     }
 
@@ -142,6 +173,9 @@ impl Planner<'_> {
         }
         let converter = self.converter(table.message_converter.as_ref());
         let destination = table.default_destination.as_ref().map(|name| self.resolve_destination(name));
+        let reply_queue = table.reply_destination.as_ref().map(|name| {
+            self.check_destination(&name.location, self.configuration.destinations.queue(&name.value))
+        });
         let mut builder = JmsTemplate::builder(factory?.factory)
             .destination_resolver(Arc::new(self.configuration.destinations.clone()))
             .send_options(SendOptions {
@@ -155,6 +189,15 @@ impl Planner<'_> {
         }
         if let Some(timeout) = table.receive_timeout {
             builder = builder.receive_timeout(timeout);
+        }
+        if let Some(queue) = reply_queue {
+            builder = builder.reply_destination(queue?);
+        }
+        if let Some(timeout) = table.reply_timeout {
+            builder = builder.reply_timeout(timeout);
+        }
+        if let Some(no_local) = table.no_local {
+            builder = builder.no_local(no_local);
         }
         if let Some(transacted) = table.transacted {
             builder = builder.transacted(transacted);
@@ -215,7 +258,9 @@ impl Planner<'_> {
             let mut known: Vec<_> = self.beans.converters().chain(types).map(str::to_owned).collect();
             known.sort();
             known.dedup();
-            self.report_unknown("message converter", named, known);
+            self.problems.push(
+                missing_feature(named).unwrap_or_else(|| unknown_name("message converter", named, known)),
+            );
             return None;
         }
         if let Err(error) = check_type_name("message converter type", named, converter_types()) {

@@ -12,11 +12,14 @@ use crate::config::{Location, Setting, value};
 static SCHEMA: TableSchema = TableSchema {
     name: "message_converters",
     shape: Shape::Open,
-    description: "A message converter, registered as a bean under this name.",
+    description: "A message converter, registered as a bean under this name. The built-in types also \
+                  accept `type_id_property`, `type_id_mappings`, `fallback_type_id` and `allowed_type_ids`, \
+                  and `\"composite\"` accepts `converters`. See [Message converters](guide/converters.md).",
     keys: &[KeySchema::new(
         "type",
         Kind::Text("the type name of a message converter, such as \"json\""),
-        "`\"json\"`, `\"text\"`, `\"bytes\"`, `\"map\"`, `\"object\"`, or the type name of a \
+        "`\"json\"`, `\"text\"`, `\"bytes\"`, `\"map\"`, `\"object\"`, `\"xml\"`, `\"msgpack\"`, \
+         `\"composite\"`, or the type name of a \
          `#[corriere::bean]` that implements `MessageConverter`. All other keys are passed to that \
          bean's constructor.",
     )

@@ -42,6 +42,25 @@ static SCHEMA: TableSchema = TableSchema {
         .default("0")
         .equivalent("`spring.jms.template.receive-timeout`"),
         KeySchema::new(
+            "reply_timeout",
+            Kind::Duration { may_be_zero: false },
+            "How long a request/reply call may take, including connecting and sending.",
+        )
+        .default("\"30s\""),
+        KeySchema::new(
+            "reply_destination",
+            Kind::Name("a queue"),
+            "A fixed queue for replies, which application instances can share. If it is not set, the \
+             template uses a temporary queue.",
+        ),
+        KeySchema::new(
+            "no_local",
+            Kind::Boolean,
+            "Whether a receive from a topic skips messages published on this template's connection.",
+        )
+        .default("false")
+        .equivalent("`JmsTemplate.pubSubNoLocal`"),
+        KeySchema::new(
             "message_converter",
             Kind::Name("a message converter"),
             "The converter between values and messages: a key of `[message_converters]` or a \
@@ -105,6 +124,12 @@ pub struct TemplateConfig {
     pub default_destination: Option<Setting<String>>,
     /// How long a receive waits for a message.
     pub receive_timeout: Option<ReceiveTimeout>,
+    /// How long a request/reply call may take.
+    pub reply_timeout: Option<Duration>,
+    /// The fixed queue for replies.
+    pub reply_destination: Option<Setting<String>>,
+    /// Whether a receive from a topic skips messages published on the template's connection.
+    pub no_local: Option<bool>,
     /// The message converter name.
     pub message_converter: Option<Setting<String>>,
     /// The delivery mode of sent messages.
@@ -131,6 +156,11 @@ impl TemplateConfig {
                     connection_factory: table.setting("connection_factory", value::string),
                     default_destination: table.setting("default_destination", value::string),
                     receive_timeout: table.value("receive_timeout", receive_timeout),
+                    reply_timeout: table.value("reply_timeout", |value| {
+                        value::duration(value).filter(|timeout| !timeout.is_zero())
+                    }),
+                    reply_destination: table.setting("reply_destination", value::string),
+                    no_local: table.value("no_local", value::boolean),
                     message_converter: table.setting("message_converter", value::string),
                     delivery_mode: table.value("delivery_mode", delivery_mode),
                     priority: table.value("priority", priority),

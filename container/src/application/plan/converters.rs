@@ -1,0 +1,100 @@
+//! Reads the settings of the built-in converters from a `[message_converters.NAME]` table.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use corriere_core::Properties;
+use corriere_templates::{MessageConverter, TypeIdConverter, TypeIds};
+use serde::Deserialize;
+
+use crate::config::{ConfigError, MessageConverterConfig, Setting};
+
+/// The converter type that delegates to the converters in its `converters` key.
+pub(super) const COMPOSITE: &str = "composite";
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+struct Keys {
+    type_id_property: Option<String>,
+    type_id_mappings: Option<BTreeMap<String, String>>,
+    fallback_type_id: Option<String>,
+    allowed_type_ids: Option<Vec<String>>,
+    converters: Option<Vec<String>>,
+}
+
+/// The validated settings of a converter that is not a `#[corriere::bean]`.
+#[derive(Debug)]
+pub(super) struct ConverterSettings {
+    /// The names in the `converters` key. The list is empty if the key is absent.
+    pub(super) delegates: Vec<Setting<String>>,
+    type_ids: Option<TypeIds>,
+}
+
+impl ConverterSettings {
+    pub(super) fn read(table: &MessageConverterConfig) -> Result<Self, ConfigError> {
+        let keys: Keys = table.settings.clone().read().map_err(|source| {
+            let location = table.settings.location_of(&source).unwrap_or(&table.location).clone();
+            ConfigError::Bean { location, source: source.into() }
+        })?;
+        let location = |key: &str| {
+            let locations = table.settings.locations.get([key.to_owned()].as_slice());
+            locations.map_or(&table.location, |locations| &locations.value).clone()
+        };
+        let invalid = |key: &str, found: &str, expected: &str| {
+            Err(ConfigError::Value {
+                location: location(key),
+                found: found.to_owned(),
+                expected: expected.to_owned(),
+            })
+        };
+        if keys.converters.is_some() && table.converter_type.value != COMPOSITE {
+            return invalid("converters", "set", "this key only with `type = \"composite\"`");
+        }
+        if keys.converters.as_ref().is_some_and(Vec::is_empty) {
+            return invalid("converters", "empty", "at least one converter name");
+        }
+        if keys.type_id_property.as_ref().is_some_and(|name| Properties::check_name(name).is_err()) {
+            return invalid(
+                "type_id_property",
+                "not a valid property name",
+                "a JMS identifier such as \"_type\"",
+            );
+        }
+        if keys.allowed_type_ids.iter().flatten().any(|id| id.strip_suffix('*').unwrap_or(id).contains('*')) {
+            return invalid(
+                "allowed_type_ids",
+                "invalid",
+                "`*` only at the end of an id, as in \"com.acme.*\"",
+            );
+        }
+        let has_type_ids = table.settings.keys().any(|key| key != "converters");
+        let type_ids = has_type_ids.then(|| TypeIds {
+            property: keys.type_id_property.unwrap_or_else(|| Properties::TYPE_NAME.to_owned()),
+            mappings: keys.type_id_mappings.unwrap_or_default(),
+            fallback: keys.fallback_type_id,
+            allowed: keys.allowed_type_ids,
+        });
+        let names = keys.converters.into_iter().flatten();
+        let delegates = names.map(|value| Setting { value, location: location("converters") }).collect();
+        Ok(Self { delegates, type_ids })
+    }
+
+    /// Adds the configured type ids, if any, to `converter`.
+    pub(super) fn apply_to(self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
+        match self.type_ids {
+            Some(ids) => Arc::new(TypeIdConverter::new(converter, ids)),
+            None => converter,
+        }
+    }
+}
+
+/// Returns an error if `named` refers to a built-in converter whose Cargo feature is disabled.
+pub(super) fn missing_feature(named: &Setting<String>) -> Option<ConfigError> {
+    let features = [("xml", cfg!(feature = "xml")), ("msgpack", cfg!(feature = "msgpack"))];
+    let (feature, _) = features.into_iter().find(|(name, is_enabled)| *name == named.value && !is_enabled)?;
+    Some(ConfigError::Value {
+        location: named.location.clone(),
+        found: format!("\"{feature}\""),
+        expected: format!("a converter that is compiled in; enable the `{feature}` feature of `corriere`"),
+    })
+}

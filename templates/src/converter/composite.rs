@@ -1,0 +1,82 @@
+//! A converter that delegates to several other converters.
+
+use std::sync::Arc;
+
+use corriere_core::Message;
+
+use super::{ConversionError, JsonConverter, MessageConverter, TypeIds, Visit};
+
+/// Selects one of several converters for each message.
+///
+/// A message is read by the first converter that [matches its content type](MessageConverter::matches_content_type).
+/// If no converter matches, they are tried in order. A value is written by the first converter that can
+/// represent it.
+#[derive(Clone, Debug)]
+pub struct CompositeConverter {
+    converters: Vec<Arc<dyn MessageConverter>>,
+}
+
+impl CompositeConverter {
+    /// Creates a converter that delegates to `converters`, in order of preference.
+    #[must_use]
+    pub fn new(converters: Vec<Arc<dyn MessageConverter>>) -> Self {
+        Self { converters }
+    }
+}
+
+impl Default for CompositeConverter {
+    /// Combines JSON with XML and MessagePack, as far as their features are enabled.
+    fn default() -> Self {
+        Self::new(vec![
+            Arc::new(JsonConverter::new()),
+            #[cfg(feature = "xml")]
+            Arc::new(super::XmlConverter),
+            #[cfg(feature = "msgpack")]
+            Arc::new(super::MessagePackConverter),
+        ])
+    }
+}
+
+const NO_CONVERTERS: &str = "the composite converter has no converters";
+
+impl MessageConverter for CompositeConverter {
+    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
+        let mut first_error = None;
+        for converter in &self.converters {
+            match converter.to_message(value) {
+                Ok(message) => return Ok(message),
+                Err(error) => first_error = first_error.or(Some(error)),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| ConversionError::write(NO_CONVERTERS)))
+    }
+
+    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+        if let Some(converter) =
+            self.converters.iter().find(|converter| converter.matches_content_type(message))
+        {
+            return converter.read(message, visit);
+        }
+        let mut errors = Vec::new();
+        for converter in &self.converters {
+            match converter.read(message, visit) {
+                Err(error @ (ConversionError::Body { .. } | ConversionError::Read { .. })) => {
+                    errors.push(error)
+                }
+                // A later converter must not accept a message whose type id was rejected.
+                result => return result,
+            }
+        }
+        // The most useful error comes from the first converter that supports the body type.
+        let error = errors.into_iter().min_by_key(|error| matches!(error, ConversionError::Body { .. }));
+        Err(error.unwrap_or_else(|| ConversionError::read(message, NO_CONVERTERS)))
+    }
+
+    fn matches_content_type(&self, message: &Message) -> bool {
+        self.converters.iter().any(|converter| converter.matches_content_type(message))
+    }
+
+    fn type_ids(&self) -> Option<&TypeIds> {
+        self.converters.iter().find_map(|converter| converter.type_ids())
+    }
+}

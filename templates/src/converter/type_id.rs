@@ -1,0 +1,153 @@
+//! Type ids, which name the payload's type in a message property.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use corriere_core::{Message, Properties, Value};
+use serde::de::DeserializeOwned;
+
+use super::type_name::{deserialized_name, serialized_name};
+use super::{ConversionError, MessageConverter, Visit};
+
+/// The settings of a [`TypeIdConverter`].
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct TypeIds {
+    /// The name of the property that holds the type id. Default: `_type`.
+    pub property: String,
+    /// Type ids by serde type name, which is the name of the struct or enum, or its `#[serde(rename)]` value.
+    /// A type without a mapping has its serde name as its id.
+    pub mappings: BTreeMap<String, String>,
+    /// The id for values that have no serde name, such as strings, lists and maps. Default: no id is written.
+    pub fallback: Option<String>,
+    /// The ids that incoming messages may have, in addition to the mapped ids. A trailing `*` matches any
+    /// suffix. Default: `None`, which accepts any id and also messages without an id.
+    pub allowed: Option<Vec<String>>,
+}
+
+impl Default for TypeIds {
+    fn default() -> Self {
+        Self {
+            property: Properties::TYPE_NAME.to_owned(),
+            mappings: BTreeMap::new(),
+            fallback: None,
+            allowed: None,
+        }
+    }
+}
+
+impl TypeIds {
+    fn id_for<'a>(&'a self, name: Option<&'a str>) -> Option<&'a str> {
+        name.map(|name| self.mappings.get(name).map_or(name, String::as_str)).or(self.fallback.as_deref())
+    }
+
+    fn allows(&self, id: Option<&str>) -> bool {
+        let Some(allowed) = &self.allowed else { return true };
+        let Some(id) = id else { return false };
+        let matches = |pattern: &String| {
+            pattern.strip_suffix('*').map_or(pattern == id, |prefix| id.starts_with(prefix))
+        };
+        allowed.iter().any(matches) || self.mappings.values().any(|mapped| mapped == id)
+    }
+}
+
+/// Adds type ids to another converter, in the form that Spring's `MappingJackson2MessageConverter` uses.
+///
+/// The caller always chooses the Rust type to read. If that type has a mapping, a message with a different
+/// type id is rejected.
+///
+/// ```
+/// use std::sync::Arc;
+/// use corriere_templates::{JsonConverter, MessageConverter, TypeIdConverter, TypeIds};
+///
+/// #[derive(serde::Serialize)]
+/// struct Order {
+///     id: u64,
+/// }
+///
+/// let ids = TypeIds { mappings: [("Order".into(), "com.acme.Order".into())].into(), ..TypeIds::default() };
+/// let converter: &dyn MessageConverter = &TypeIdConverter::new(Arc::new(JsonConverter::new()), ids);
+/// let message = converter.encode(&Order { id: 7 })?;
+/// assert_eq!(converter.message_type_id(&message), Some("com.acme.Order"));
+/// # Ok::<(), corriere_templates::ConversionError>(())
+/// ```
+#[derive(Clone, Debug)]
+pub struct TypeIdConverter {
+    inner: Arc<dyn MessageConverter>,
+    ids: TypeIds,
+}
+
+impl TypeIdConverter {
+    /// Creates a converter that delegates the message body to `inner`.
+    #[must_use]
+    pub fn new(inner: Arc<dyn MessageConverter>, ids: TypeIds) -> Self {
+        Self { inner, ids }
+    }
+}
+
+impl MessageConverter for TypeIdConverter {
+    fn to_message(&self, value: &dyn erased_serde::Serialize) -> Result<Message, ConversionError> {
+        let mut message = self.inner.to_message(value)?;
+        if let Some(id) = self.ids.id_for(serialized_name(value)) {
+            message.set_property(&self.ids.property, id)?;
+        }
+        Ok(message)
+    }
+
+    fn read(&self, message: &Message, visit: Visit<'_>) -> Result<(), ConversionError> {
+        let found = message.properties().get(&self.ids.property).and_then(Value::as_str);
+        if !self.ids.allows(found) {
+            return Err(ConversionError::TypeNotAllowed {
+                message: Box::new(message.into()),
+                property: self.ids.property.clone(),
+                found: found.map(str::to_owned),
+            });
+        }
+        let name =
+            deserialized_name(|probe| drop(visit(&mut <dyn erased_serde::Deserializer<'_>>::erase(probe))));
+        match (found, name.and_then(|name| self.ids.mappings.get(name))) {
+            (Some(found), Some(expected)) if found != expected => Err(ConversionError::Type {
+                message: Box::new(message.into()),
+                found: found.to_owned(),
+                expected: expected.clone(),
+                target: None,
+            }),
+            _ => self.inner.read(message, visit),
+        }
+    }
+
+    fn matches_content_type(&self, message: &Message) -> bool {
+        self.inner.matches_content_type(message)
+    }
+
+    fn type_ids(&self) -> Option<&TypeIds> {
+        Some(&self.ids)
+    }
+}
+
+impl dyn MessageConverter {
+    /// Returns the name of the property that holds type ids. Default: `_type`.
+    #[must_use]
+    pub fn type_id_property(&self) -> &str {
+        self.type_ids().map_or(Properties::TYPE_NAME, |ids| &ids.property)
+    }
+
+    /// Returns the type id of `message`, if it has one.
+    #[must_use]
+    pub fn message_type_id<'m>(&self, message: &'m Message) -> Option<&'m str> {
+        message.properties().get(self.type_id_property()).and_then(Value::as_str)
+    }
+
+    /// Returns the type id of `T`, which is its mapped id or else its serde name. A type without a serde name
+    /// has the [fallback id](TypeIds::fallback), if any.
+    #[must_use]
+    pub fn type_id_of<T: DeserializeOwned>(&self) -> Option<&str> {
+        let name = deserialized_name(|probe| drop(T::deserialize(probe)));
+        self.type_ids().map_or(name, |ids| ids.id_for(name))
+    }
+
+    /// Returns `true` if `message` has the type id of `T`.
+    #[must_use]
+    pub fn matches_type<T: DeserializeOwned>(&self, message: &Message) -> bool {
+        self.message_type_id(message).is_some_and(|id| self.type_id_of::<T>() == Some(id))
+    }
+}

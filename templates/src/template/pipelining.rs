@@ -1,0 +1,182 @@
+//! Batch sends and asynchronous sends, which submit a message before the previous message is confirmed.
+
+use std::future::poll_fn;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use corriere_core::{Error, Message, MessageId, Session};
+use serde::Serialize;
+use tokio::sync::oneshot;
+
+use super::send::transmit;
+use super::session_pool::{MAX_UNCONFIRMED_SENDS, Purpose};
+use super::{Carries, SendBuilder, TemplateError};
+
+/// A future for the result of an [asynchronous send](SendBuilder::send_async), like a JMS `CompletionListener`.
+///
+/// Dropping the completion does not cancel the send. A failure that is never awaited is logged.
+#[derive(Debug)]
+#[must_use = "await the completion to learn whether the broker accepted the message"]
+pub struct SendCompletion(oneshot::Receiver<Result<MessageId, Error>>);
+
+impl<D> SendBuilder<'_, D> {
+    /// Sends copies of `messages` in order and returns their ids. The builder's settings apply to each message.
+    ///
+    /// Up to 1,000 messages are in flight at a time, so they share network round trips and fsyncs. The batch is
+    /// atomic if the template is [transacted](super::JmsTemplateBuilder::transacted) or joins a transaction.
+    /// Otherwise, dropping the future can leave a part of the batch sent.
+    ///
+    /// # Errors
+    /// Returns [`TemplateError::Batch`] if a send fails outside a transaction. See also
+    /// [`JmsTemplate::send`](super::JmsTemplate::send).
+    pub async fn send_batch(self, messages: &[Message]) -> Result<Vec<MessageId>, TemplateError> {
+        self.batch(messages.to_vec()).await
+    }
+
+    /// Converts `values` and sends them like [`SendBuilder::send_batch`].
+    ///
+    /// # Errors
+    /// See [`SendBuilder::send_batch`]. If any value cannot be converted, no message is sent.
+    pub async fn convert_and_send_batch<T: Serialize>(
+        self,
+        values: &[T],
+    ) -> Result<Vec<MessageId>, TemplateError>
+    where
+        D: Carries<T>,
+    {
+        let converter = self.template.message_converter();
+        let messages = values.iter().map(|value| converter.encode(value)).collect::<Result<_, _>>()?;
+        self.batch(messages).await
+    }
+
+    /// Submits a copy of `message` and returns without waiting for the broker's confirmation. The completion
+    /// resolves when [`SendBuilder::send`] would have returned. Successive asynchronous sends keep their order.
+    ///
+    /// The call waits if the template already has 1,000 unconfirmed asynchronous sends. Inside a listener, the
+    /// call also waits for the confirmation, so that the listener's message is not acknowledged first.
+    ///
+    /// If this future is dropped, the message may or may not be sent.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::send`](super::JmsTemplate::send). The completion reports any error that occurs
+    /// after this call has returned.
+    pub async fn send_async(self, message: &Message) -> Result<SendCompletion, TemplateError> {
+        self.submit(message.clone()).await
+    }
+
+    /// Converts `value` and submits it like [`SendBuilder::send_async`].
+    ///
+    /// # Errors
+    /// See [`SendBuilder::send_async`]. Also fails if the value cannot be converted.
+    pub async fn convert_and_send_async<T: Serialize + ?Sized>(
+        self,
+        value: &T,
+    ) -> Result<SendCompletion, TemplateError>
+    where
+        D: Carries<T>,
+    {
+        let message = self.template.message_converter().encode(value)?;
+        self.submit(message).await
+    }
+
+    async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
+        let (destination, options) = self.resolve()?;
+        let messages: Vec<_> =
+            messages.into_iter().map(|message| self.prepare(message)).collect::<Result<_, _>>()?;
+        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        let is_atomic = lease.session().is_transacted();
+        let mut confirmed = vec![None; messages.len()];
+        let mut messages = messages.into_iter();
+        let mut outcome = Ok(());
+        for ids in confirmed.chunks_mut(MAX_UNCONFIRMED_SENDS) {
+            let mut sends = Vec::with_capacity(ids.len());
+            for message in messages.by_ref().take(ids.len()) {
+                sends.push(start(transmit(lease.session(), &destination, message, &options)).await);
+            }
+            for (slot, send) in ids.iter_mut().zip(sends) {
+                let result = send.finish().await;
+                outcome = outcome.and(result.map(|id| *slot = Some(id)));
+            }
+            if outcome.is_err() {
+                break;
+            }
+        }
+        match lease.settle(outcome.map_err(Into::into)).await {
+            Ok(()) => Ok(confirmed.into_iter().flatten().collect()),
+            Err(TemplateError::Client(source)) if !is_atomic => {
+                Err(TemplateError::Batch { confirmed, source: Box::new(source) })
+            }
+            Err(error) => Err(error),
+        }
+    }
+
+    async fn submit(mut self, message: Message) -> Result<SendCompletion, TemplateError> {
+        let (sender, receiver) = oneshot::channel();
+        if Session::current().is_some() {
+            drop(sender.send(Ok(self.send_owned(message).await?)));
+            return Ok(SendCompletion(receiver));
+        }
+        let (destination, options) = self.resolve()?;
+        let message = self.prepare(message)?;
+        let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
+        let send = start(async move {
+            let result = transmit(&session, &destination, message, &options).await;
+            drop(permit);
+            if let Err(Err(error)) = sender.send(result) {
+                log_failure(&error);
+            }
+        });
+        if let StartedFuture::Pending(send) = send.await {
+            tokio::spawn(send);
+        }
+        Ok(SendCompletion(receiver))
+    }
+}
+
+impl Future for SendCompletion {
+    type Output = Result<MessageId, TemplateError>;
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<Self::Output> {
+        let abandoned = |_| Error::IllegalState {
+            operation: "send_async",
+            reason: "the runtime shut down before the broker confirmed the send".to_owned(),
+        };
+        Pin::new(&mut self.0).poll(context).map(|result| Ok(result.map_err(abandoned)??))
+    }
+}
+
+impl Drop for SendCompletion {
+    fn drop(&mut self) {
+        self.0.close();
+        if let Ok(Err(error)) = self.0.try_recv() {
+            log_failure(&error);
+        }
+    }
+}
+
+fn log_failure(error: &Error) {
+    tracing::warn!(%error, "an asynchronous send failed, and its completion was not awaited");
+}
+
+enum StartedFuture<F: Future> {
+    Ready(F::Output),
+    Pending(Pin<Box<F>>),
+}
+
+/// Polls `send` once. A session submits a message on the first poll, which fixes the order of the messages.
+async fn start<F: Future>(send: F) -> StartedFuture<F> {
+    let mut send = Box::pin(send);
+    match poll_fn(|context| Poll::Ready(send.as_mut().poll(context))).await {
+        Poll::Ready(output) => StartedFuture::Ready(output),
+        Poll::Pending => StartedFuture::Pending(send),
+    }
+}
+
+impl<F: Future> StartedFuture<F> {
+    async fn finish(self) -> F::Output {
+        match self {
+            Self::Ready(output) => output,
+            Self::Pending(future) => future.await,
+        }
+    }
+}

@@ -1,0 +1,198 @@
+//! The consumer that receives the replies to all of a template's requests.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use corriere_core::{Clock, Connection, ConnectionId, Destination, Error, Message, Session};
+use parking_lot::Mutex;
+use tokio::sync::{oneshot, watch};
+
+use super::session_pool::SessionPool;
+
+/// The pause between attempts to resume consuming from a fixed reply queue.
+const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
+
+/// Routes replies to the calls that are waiting for them.
+///
+/// A call [registers](Self::register) to get a correlation id, gets the current [consumer](Self::consumer),
+/// sends its request, and waits for the reply or for the [loss](Self::lost) of the reply queue.
+///
+/// The consumer is created and run by a background task, so a cancelled call cannot leave a temporary queue
+/// behind. The task ends when its connection is lost or the router is dropped.
+#[derive(Debug)]
+pub(super) struct ReplyRouter {
+    sessions: Arc<SessionPool>,
+    /// The fixed reply queue, or `None` to use a temporary queue.
+    fixed_queue: Option<Destination>,
+    waiters: Arc<Waiters>,
+    consumer: Mutex<Option<ReplyConsumer>>,
+}
+
+#[derive(Debug)]
+struct Waiters {
+    /// The start of every correlation id. It is unique to this template and process.
+    prefix: String,
+    next_number: AtomicU64,
+    senders: Mutex<HashMap<Arc<str>, oneshot::Sender<Message>>>,
+}
+
+/// The registration of a waiting call. Dropping it unregisters the call.
+pub(super) struct Registration<'a> {
+    waiters: &'a Waiters,
+    pub(super) correlation_id: Arc<str>,
+}
+
+/// A handle to the background task that consumes replies.
+#[derive(Clone, Debug)]
+pub(super) struct ReplyConsumer(watch::Receiver<Status>);
+
+#[derive(Debug)]
+enum Status {
+    Starting,
+    Consuming(Destination, Connection),
+    Failed(Error),
+}
+
+impl ReplyRouter {
+    pub(super) fn new(sessions: Arc<SessionPool>, fixed_queue: Option<Destination>) -> Self {
+        // JMS reserves correlation ids that start with `ID:` for message ids.
+        let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", "request:", 1);
+        let waiters = Waiters { prefix, next_number: AtomicU64::new(1), senders: Mutex::default() };
+        Self { sessions, fixed_queue, waiters: Arc::new(waiters), consumer: Mutex::default() }
+    }
+
+    pub(super) fn register(&self) -> (Registration<'_>, oneshot::Receiver<Message>) {
+        let waiters = &*self.waiters;
+        let number = waiters.next_number.fetch_add(1, Ordering::Relaxed);
+        let correlation_id: Arc<str> = format!("{}{number}", waiters.prefix).into();
+        let (sender, receiver) = oneshot::channel();
+        waiters.senders.lock().insert(Arc::clone(&correlation_id), sender);
+        (Registration { waiters, correlation_id }, receiver)
+    }
+
+    pub(super) fn pending(&self) -> usize {
+        self.waiters.senders.lock().len()
+    }
+
+    /// Returns the running consumer, or starts a new consumer.
+    pub(super) fn consumer(&self) -> ReplyConsumer {
+        let mut current = self.consumer.lock();
+        if let Some(consumer) = current.as_ref().filter(|consumer| consumer.is_running()) {
+            return consumer.clone();
+        }
+        let (status, receiver) = watch::channel(Status::Starting);
+        let task = ConsumerTask { waiters: Arc::clone(&self.waiters), status };
+        let (sessions, fixed_queue) = (Arc::clone(&self.sessions), self.fixed_queue.clone());
+        tokio::spawn(async move {
+            tokio::select! {
+                () = task.status.closed() => {}
+                result = task.run(&sessions, fixed_queue) => {
+                    task.status.send_replace(Status::Failed(result.err().unwrap_or_else(consumer_closed)));
+                }
+            }
+        });
+        current.insert(ReplyConsumer(receiver)).clone()
+    }
+
+    /// Waits until replies sent to the queue of `consumer` can no longer be received, and returns the cause.
+    /// A fixed queue outlives the connection, so for a fixed queue this method reconnects and never returns.
+    pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> Error {
+        loop {
+            let error = consumer.failure().await;
+            if self.fixed_queue.is_none() {
+                return error;
+            }
+            tokio::time::sleep(RECONNECT_INTERVAL).await;
+            consumer = self.consumer();
+        }
+    }
+}
+
+impl ReplyConsumer {
+    /// Waits until the consumer has started. Returns the reply queue and the connection's clock.
+    pub(super) async fn started(&mut self) -> Result<(Destination, Clock), Error> {
+        match self.0.wait_for(|status| !matches!(status, Status::Starting)).await.as_deref() {
+            Ok(Status::Consuming(queue, connection)) => Ok((queue.clone(), connection.clock().clone())),
+            Ok(Status::Failed(error)) => Err(error.clone()),
+            Ok(Status::Starting) | Err(_) => Err(consumer_closed()),
+        }
+    }
+
+    async fn failure(&mut self) -> Error {
+        match self.0.wait_for(|status| matches!(status, Status::Failed(_))).await.as_deref() {
+            Ok(Status::Failed(error)) => error.clone(),
+            _ => consumer_closed(),
+        }
+    }
+
+    fn is_running(&self) -> bool {
+        // If the task's runtime shuts down, the channel closes without a final status.
+        self.0.has_changed().is_ok()
+            && match &*self.0.borrow() {
+                Status::Starting => true,
+                Status::Consuming(_, connection) => connection.is_open(),
+                Status::Failed(_) => false,
+            }
+    }
+}
+
+struct ConsumerTask {
+    waiters: Arc<Waiters>,
+    status: watch::Sender<Status>,
+}
+
+impl ConsumerTask {
+    async fn run(&self, sessions: &SessionPool, fixed_queue: Option<Destination>) -> Result<(), Error> {
+        let session = sessions.dedicated_session().await?;
+        if let Some(queue) = fixed_queue {
+            // The selector leaves the replies for other templates and application instances in the queue.
+            let selector = format!("JMSCorrelationID LIKE '{}%'", self.waiters.prefix);
+            return self.consume(&session, &queue, &selector).await;
+        }
+        let queue = session.create_temporary_queue().await?;
+        let result = self.consume(&session, &queue, "").await;
+        // The deletion fails if the connection is lost, but then the broker deletes the queue.
+        let _ = queue.delete().await;
+        result
+    }
+
+    async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), Error> {
+        let consumer = session.create_consumer_with_selector(queue, selector).await?;
+        self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
+        while let Some(delivery) = consumer.receive().await? {
+            self.waiters.route(queue, delivery.into_message());
+        }
+        Ok(())
+    }
+}
+
+impl Waiters {
+    fn route(&self, queue: &Destination, reply: Message) {
+        let correlation_id = reply.headers().correlation_id.as_deref().unwrap_or_default();
+        let sender = self.senders.lock().remove(correlation_id);
+        match sender {
+            Some(sender) => drop(sender.send(reply)),
+            None if correlation_id.starts_with(&self.prefix) => {
+                tracing::debug!(%queue, correlation_id, "discarding a late or duplicate reply");
+            }
+            None => tracing::warn!(
+                %queue,
+                correlation_id,
+                "discarding a reply that matches no request; the responder must copy the request's \
+                 JMSCorrelationID to the reply"
+            ),
+        }
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        self.waiters.senders.lock().remove(&self.correlation_id);
+    }
+}
+
+fn consumer_closed() -> Error {
+    Error::IllegalState { operation: "send_and_receive", reason: "the reply consumer is closed".to_owned() }
+}

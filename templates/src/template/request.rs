@@ -1,0 +1,149 @@
+//! The template's request/reply operations.
+
+use corriere_core::Message;
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use tokio::time::Instant;
+
+use super::send::transmit;
+use super::session_pool::Purpose;
+use super::{Carries, DestinationRef, JmsTemplate, Propagation, RepliesWith, SendBuilder, TemplateError};
+
+impl JmsTemplate {
+    /// Sends a copy of `request` to the default destination and waits for the reply.
+    ///
+    /// All requests of a template share one consumer on a temporary queue, or on the
+    /// [fixed reply queue](super::JmsTemplateBuilder::reply_destination). The template overwrites the
+    /// request's `JMSReplyTo` and `JMSCorrelationID`, and the responder must copy the correlation id to its
+    /// reply. If the caller had set a correlation id, the template restores it on the returned reply.
+    ///
+    /// The request never joins the caller's transaction, because the responder could not see the request
+    /// before the commit.
+    ///
+    /// Dropping the future leaks nothing, and a reply that arrives later is discarded. The responder may still
+    /// process the request after a cancellation or an error.
+    ///
+    /// # Errors
+    /// Returns [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout)
+    /// elapses, or [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is
+    /// lost. See also [`JmsTemplate::send`].
+    pub async fn send_and_receive(&self, request: &Message) -> Result<Message, TemplateError> {
+        self.send_builder().send_and_receive(request).await
+    }
+
+    /// Sends a copy of `request` to `destination` and waits for the reply.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::send_and_receive`]. Also fails if the destination cannot be resolved.
+    pub async fn send_and_receive_to(
+        &self,
+        destination: impl Into<DestinationRef>,
+        request: &Message,
+    ) -> Result<Message, TemplateError> {
+        self.to(destination).send_and_receive(request).await
+    }
+
+    /// Converts `request`, sends it to the default destination, and converts the reply to `R`.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::send_and_receive`]. Also fails if the request or the reply cannot be converted.
+    pub async fn convert_send_and_receive<T: Serialize + ?Sized, R: DeserializeOwned>(
+        &self,
+        request: &T,
+    ) -> Result<R, TemplateError> {
+        self.send_builder().convert_send_and_receive(request).await
+    }
+
+    /// Converts `request`, sends it to `destination`, and converts the reply to `R`.
+    ///
+    /// ```
+    /// # use corriere_templates::{JmsTemplate, TemplateError};
+    /// async fn stock(template: &JmsTemplate, sku: &str) -> Result<u32, TemplateError> {
+    ///     template.convert_send_and_receive_to("stock.queries", sku).await
+    /// }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::convert_send_and_receive`]. Also fails if the destination cannot be resolved.
+    pub async fn convert_send_and_receive_to<T: Serialize + ?Sized, R: DeserializeOwned>(
+        &self,
+        destination: impl Carries<T> + RepliesWith<R>,
+        request: &T,
+    ) -> Result<R, TemplateError> {
+        self.to(destination).convert_send_and_receive(request).await
+    }
+
+    /// Returns the number of calls on this template and its clones that are waiting for a reply.
+    #[must_use]
+    pub fn pending_replies(&self) -> usize {
+        self.replies.pending()
+    }
+}
+
+impl<D> SendBuilder<'_, D> {
+    /// Sends a copy of `request` and waits for the reply.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::send_and_receive`]. Also fails if [`reply_to`](Self::reply_to) was called.
+    pub async fn send_and_receive(self, request: &Message) -> Result<Message, TemplateError> {
+        self.request(request.clone()).await
+    }
+
+    /// Converts `request`, sends it, and converts the reply to `R`.
+    ///
+    /// # Errors
+    /// See [`SendBuilder::send_and_receive`]. Also fails if the request or the reply cannot be converted.
+    pub async fn convert_send_and_receive<T: Serialize + ?Sized, R: DeserializeOwned>(
+        self,
+        request: &T,
+    ) -> Result<R, TemplateError>
+    where
+        D: Carries<T> + RepliesWith<R>,
+    {
+        let converter = self.template.message_converter();
+        let reply = self.request(converter.encode(request)?).await?;
+        Ok(converter.decode(&reply)?)
+    }
+
+    async fn request(mut self, request: Message) -> Result<Message, TemplateError> {
+        if self.reply_to.is_some() {
+            return Err(TemplateError::ReplyToOnRequest);
+        }
+        let (destination, options) = self.resolve()?;
+        let mut request = self.prepare(request)?;
+        let JmsTemplate { sessions, settings, replies, .. } = self.template;
+        let timeout = settings.reply_timeout;
+        let timed_out = || TemplateError::ReplyTimeout { destination: destination.clone(), timeout };
+
+        // The clock belongs to the connection, so the wait for the connection is measured in real time.
+        let start = Instant::now();
+        let mut consumer = replies.consumer();
+        let (queue, clock) =
+            tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out())??;
+        let deadline = clock.now().saturating_add(timeout.saturating_sub(start.elapsed()));
+
+        let (registration, reply) = replies.register();
+        let headers = request.headers_mut();
+        headers.reply_to = Some(queue);
+        let caller_id = headers.correlation_id.replace(registration.correlation_id.clone());
+        let exchange = async {
+            let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;
+            let outcome = transmit(lease.session(), &destination, request, &options).await;
+            lease.settle(outcome.map_err(Into::into)).await?;
+            tokio::select! {
+                biased;
+                Ok(reply) = reply => Ok(reply),
+                source = replies.lost(consumer) => Err(TemplateError::ReplyQueueLost(source)),
+            }
+        };
+        let mut reply = tokio::select! {
+            biased;
+            reply = exchange => reply?,
+            () = clock.sleep_until(deadline) => return Err(timed_out()),
+        };
+        if caller_id.is_some() {
+            reply.headers_mut().correlation_id = caller_id;
+        }
+        Ok(reply)
+    }
+}
