@@ -15,9 +15,9 @@ pub use corriere_container::application::{
 pub use corriere_container::beans::{Bean, BeanBuildError, BeanError, Beans};
 #[cfg(feature = "testing")]
 pub use corriere_container::testing;
-pub use corriere_container::{application, beans, config, header, listener, listener_container};
+pub use corriere_container::{application, beans, config, listener, listener_container};
 pub use corriere_core as core;
-pub use corriere_macros::{bean, jms_listener, main, test};
+pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};
 pub use corriere_templates as templates;
 
 /// The embedded broker.
@@ -35,14 +35,15 @@ pub use corriere_openwire as openwire;
 pub mod prelude {
     pub use corriere_container::application::{Application, Error};
     pub use corriere_container::beans::Bean;
-    pub use corriere_container::header;
+    #[cfg(feature = "validation")]
+    pub use corriere_container::listener::Valid;
     pub use corriere_container::listener::{
-        FromDelivery, Header, Invocation, ListenerError, OrListenerError, Payload, Reply, secs,
+        FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload, Reply, secs,
     };
     #[cfg(feature = "testing")]
     pub use corriere_container::testing::TestApp;
     pub use corriere_core::{Delivery, Headers, Message, Properties, Selector, Session};
-    pub use corriere_macros::jms_listener;
+    pub use corriere_macros::{jms_listener, jms_listeners};
     pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
     pub use serde::{Deserialize, Serialize};
 }

@@ -21,9 +21,9 @@ pub mod __private {
         SelectBeanVia, SyncClose,
     };
     pub use crate::listener::{
-        AckMode, ArgumentKind, BoxFuture, Concurrency, FromDelivery, IntoOutcome, Invocation, ListenerDef,
-        ListenerDestination, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn, Probe,
-        ReturnKind, Returns, SelectReturn, SelectVia, call_blocking,
+        ArgumentKind, BoxFuture, FromDelivery, FromHeader, Handler, HandlerFn, IntoOutcome, Invocation,
+        ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn, Probe, ReturnKind,
+        Returns, SelectReturn, SelectVia, call_blocking,
     };
     #[cfg(feature = "testing")]
     pub use crate::testing::run_test;

@@ -1,20 +1,14 @@
-//! A minimal application: an embedded broker, a listener and one message. Press Ctrl-C to stop it.
+//! A complete application that needs no configuration file. Press Ctrl-C to stop it.
 use corriere::prelude::*;
 
-const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/quickstart/config.toml");
-
-#[derive(Serialize, Deserialize)]
-struct Greeting(String);
-
 #[jms_listener(queue = "greetings")]
-async fn on_greeting(greeting: Greeting) {
-    println!("Hello, {}!", greeting.0);
+async fn on_greeting(name: String) {
+    println!("Hello, {name}!");
 }
 
 #[corriere::main]
 async fn main() -> Result<(), Error> {
-    let app = Application::from_config(CONFIG)?.start().await?;
-    let template: JmsTemplate = app.bean("greetings")?;
-    template.convert_and_send(&Greeting("world".to_owned())).await?;
+    let app = Application::start().await?;
+    app.template()?.convert_and_send_to("greetings", "world").await?;
     app.run_until_shutdown().await
 }

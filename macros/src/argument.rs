@@ -9,7 +9,7 @@ use syn::{Attribute, FnArg, LitStr, Meta, Pat, PatType, Token, Type};
 /// A parsed function argument.
 pub(crate) struct Argument {
     /// The argument name, or `None` if the argument is a destructuring pattern.
-    name: Option<String>,
+    pub(crate) name: Option<String>,
     /// The name of the bean to inject, if the argument has a `#[bean("name")]` attribute.
     pub(crate) bean: Option<LitStr>,
     pub(crate) ty: Type,
@@ -23,7 +23,7 @@ pub(crate) fn take_bean_names(inputs: &mut Punctuated<FnArg, Token![,]>) -> Bean
             FnArg::Receiver(receiver) => &mut receiver.attrs,
             FnArg::Typed(argument) => &mut argument.attrs,
         };
-        let names: Vec<_> = attributes.extract_if(.., |attribute| is_bean(attribute)).collect();
+        let names: Vec<_> = attributes.extract_if(.., |attribute| has_name(attribute, "bean")).collect();
         if let Some(second) = names.get(1) {
             errors.push(Error::custom("duplicate `#[bean]` attribute").with_span(second));
         }
@@ -57,8 +57,9 @@ impl Argument {
     }
 }
 
-fn is_bean(attribute: &Attribute) -> bool {
-    attribute.path().segments.last().is_some_and(|segment| segment.ident == "bean")
+/// Returns whether the last segment of the attribute's path is `name`.
+pub(crate) fn has_name(attribute: &Attribute, name: &str) -> bool {
+    attribute.path().segments.last().is_some_and(|segment| segment.ident == name)
 }
 
 fn bean_name(attribute: &Attribute) -> Result<LitStr> {
@@ -75,9 +76,17 @@ fn bean_name(attribute: &Attribute) -> Result<LitStr> {
 }
 
 /// Returns the argument name without `r#` or leading underscores: `_pool` becomes `pool`.
-fn plain_name(pattern: &Pat) -> Option<String> {
+pub(crate) fn plain_name(pattern: &Pat) -> Option<String> {
     let Pat::Ident(name) = pattern else { return None };
     let name = name.ident.to_string();
     let name = name.strip_prefix("r#").unwrap_or(&name).trim_start_matches('_');
     (!name.is_empty()).then(|| name.to_owned())
+}
+
+/// Combines the results of two parsers. If both parsers failed, the errors of both are reported.
+pub(crate) fn both<A, B>(first: Result<A>, second: Result<B>) -> Result<(A, B)> {
+    match (first, second) {
+        (Err(first), Err(second)) => Err(Error::multiple(vec![first, second])),
+        (first, second) => Ok((first?, second?)),
+    }
 }

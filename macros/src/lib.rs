@@ -26,21 +26,34 @@ use proc_macro::TokenStream;
 ///
 /// | Key | Description |
 /// | --- | --- |
-/// | `queue` or `topic` | A key of `[destinations]` or a physical name. Exactly one of the two is required. |
+/// | `queue` or `topic` | A key of `[destinations]`, a physical name, or a constant such as a typed `Queue<T>`. Exactly one of the two is required. |
 /// | `ack` | `"auto"` (default) acknowledges when the handler returns `Ok`. With `"client"` or `"individual"`, the handler may call `Delivery::acknowledge` earlier. `"dups_ok"` batches acks on topics. `"transacted"` commits the ack together with the session's sends. `"manual"` requires a call to `Delivery::acknowledge`. An ack covers only its own message. |
 /// | `concurrency` | Minimum and maximum number of workers, such as `"2-8"`. A single number is the maximum. |
 /// | `selector` | A message selector, such as `"region = 'eu'"`. It is validated at startup. |
-/// | `subscription`, `client_id` | The name and client id of a durable topic subscription. |
+/// | `durable`, `subscription`, `client_id` | A durable topic subscription, its name and its client id. `subscription` implies `durable`. Default name: the listener id. |
+/// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
+/// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
 /// | `send_to` | The reply destination for requests without `JMSReplyTo`. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///
+/// Every key except `id` sets the default of the same key in `[listeners.ID]`, and its value can contain
+/// placeholders such as `${env:QUEUE:-orders}`.
+///
 /// An `async fn` runs on the container's worker tasks. A plain `fn` runs on the blocking thread pool.
 ///
-/// Arguments implement `FromDelivery`: at most one payload (any `Deserialize` type), `Header<K>`, `Headers`,
+/// Arguments implement `FromDelivery`: at most one payload (any `Deserialize` type), `Valid<T>`, `Headers`,
 /// `Properties`, `Delivery`, `Session`, `Bean<T>` (see [`bean`](macro@bean)), `Message`, or your own
 /// extractor. The handler returns `()`, a reply (any `Serialize` type, an `Option` of it, or `Reply<T>`), or
 /// a `Result` of either. The error determines whether the message is redelivered, dead-lettered or discarded.
+///
+/// An argument with `#[header("name")]` receives a message property or a JMS header. Without a name, `#[header]`
+/// uses the name of the argument. The header is required unless the argument is an `Option`.
+///
+/// On an `impl` block, the attribute declares one listener, `Type::DEF`, that selects a method by the type id of
+/// each message. `#[jms_handler]` selects a method by its payload type, `#[jms_handler(type_id = "…")]` selects it
+/// by an explicit id, and `#[jms_handler(default)]` receives all other messages. To give each method its own
+/// destination, use [`jms_listeners`](macro@jms_listeners).
 ///
 /// The function is unchanged, so unit tests can call it directly. The macro adds a type with the same name
 /// that holds the listener definition, `on_order::DEF`, so no other type or module in that scope can use the
@@ -64,6 +77,24 @@ use proc_macro::TokenStream;
 #[proc_macro_attribute]
 pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::expand(arguments.into(), &item.into()).into()
+}
+
+/// Enables [`jms_listener`](macro@jms_listener) on the methods of an `impl` block.
+///
+/// A method that takes `&self` is called on the application's bean of that type. If several beans have the
+/// type, write `#[bean("name")] &self`. The listener's definition is a constant named after the method.
+///
+/// ```ignore
+/// # // Not compiled: this crate cannot depend on the `corriere` facade.
+/// #[jms_listeners]
+/// impl Warehouse {
+///     #[jms_listener(queue = "orders")]
+///     async fn on_order(&self, order: Order) {} // Warehouse::ON_ORDER
+/// }
+/// ```
+#[proc_macro_attribute]
+pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
+    listener::methods::expand(&arguments.into(), &item.into()).into()
 }
 
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.
@@ -153,7 +184,7 @@ pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// # // Not compiled: this crate cannot depend on the `corriere` facade.
 /// #[corriere::main]
 /// async fn main() -> Result<(), Error> {
-///     Application::from_config("config.toml")?.start().await?.run_until_shutdown().await
+///     Application::start().await?.run_until_shutdown().await
 /// }
 /// ```
 #[proc_macro_attribute]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Result;
 use corriere::config::Document;
 use corriere::core::{AcknowledgeMode, Destination, SendOptions};
-use corriere::listener::{ListenerDef, ListenerDestination};
+use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use serde_json::{Value, json};
 
@@ -163,17 +163,13 @@ fn listeners(load: &Load) -> Vec<ListenerDef> {
         _ => on_text::DEF,
     };
     let listener = |number| {
-        let id = format!("listener_{number}").leak();
+        let id = format!("listener_{number}");
         if load.subscribers.is_some() {
-            ListenerDef { id, destination: ListenerDestination::Topic("bench.0"), ..base }
+            base.clone().with_id(id).topic("bench.0")
         } else if load.selectors.is_some() {
-            ListenerDef { id, selector: Some(format!("k = {number}").leak()), ..base }
+            base.clone().with_id(id).set("selector", format!("k = {number}"))
         } else {
-            ListenerDef {
-                id,
-                destination: ListenerDestination::Queue(format!("bench.{number}").leak()),
-                ..base
-            }
+            base.clone().with_id(id).queue(format!("bench.{number}"))
         }
     };
     (0..load.subscribers.or(load.selectors).unwrap_or(load.queues)).map(listener).collect()

@@ -5,7 +5,6 @@ use std::time::Instant;
 
 use anyhow::Result;
 use corriere::config::Document;
-use corriere::listener::{ListenerDef, ListenerDestination};
 use corriere::prelude::*;
 use serde_json::{Value, json};
 
@@ -55,9 +54,8 @@ pub(super) async fn measure() -> Result<Value> {
     }
     let mut listeners = Vec::new();
     for number in 0..LISTENERS {
-        let id: &str = format!("listener_{number}").leak();
-        let destination = ListenerDestination::Queue(format!("queue.{number}").leak());
-        listeners.push(ListenerDef { id, destination, ..on_text::DEF });
+        let id = format!("listener_{number}");
+        listeners.push(on_text::DEF.with_id(&id).queue(format!("queue.{number}")));
         _ = write!(text, "\n[listeners.{id}]\nconcurrency = \"1-4\"\nprefetch = 5\n");
     }
 

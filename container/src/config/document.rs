@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fmt;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 
 use config::{Map, Value, ValueKind};
@@ -10,7 +11,7 @@ use super::diagnostics::{ConfigError, ConfigErrors, origin, secret};
 use super::reader::ConfigReader;
 use super::source::file::{self, ConfigFile};
 use super::source::{environment, placeholder};
-use super::{Configuration, EffectiveConfig, key_path};
+use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path};
 
 /// A raw configuration that has not been validated yet.
 ///
@@ -27,6 +28,7 @@ pub struct Document {
     supports_profiles: bool,
     environment: HashMap<String, String>,
     overrides: Vec<(String, Value)>,
+    listeners: Vec<ListenerDefaults>,
 }
 
 impl Document {
@@ -49,10 +51,26 @@ impl Document {
     ///   invalid name.
     /// - [`ConfigError::Multiple`] if there are several errors.
     pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
-        // Skip non-Unicode variables: configuration keys and values are always strings.
-        let environment = std::env::vars_os()
-            .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)));
-        Self::from_file_in(path, environment)
+        Self::from_file_in(path, process_environment())
+    }
+
+    /// Loads the process environment and the configuration file, if there is one. The file is named by
+    /// `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    ///
+    /// # Errors
+    /// See [`Document::from_file`]. A missing file is an error only if `CORRIERE_CONFIG` names it.
+    pub fn from_env() -> Result<Self, ConfigError> {
+        const DEFAULT_FILE: &str = "config.toml";
+        match std::env::var_os(environment::CONFIG).filter(|path| !path.is_empty()) {
+            Some(path) => Self::from_file(path),
+            // Treat a broken link or a denied access as an error, not as the absence of a configuration.
+            None if std::fs::symlink_metadata(DEFAULT_FILE)
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound) =>
+            {
+                Ok(Self::new().with_environment(process_environment()))
+            }
+            None => Self::from_file(DEFAULT_FILE),
+        }
     }
 
     /// Like [`Document::from_file`], but uses the given variables instead of the process environment.
@@ -69,7 +87,7 @@ impl Document {
         let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         let files = file::read_all(path, &environment)?;
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
-        Ok(Self { files, directory, supports_profiles: true, environment, overrides: Vec::new() })
+        Ok(Self { files, directory, supports_profiles: true, environment, ..Self::default() })
     }
 
     /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file name to
@@ -98,6 +116,11 @@ impl Document {
     /// `templates."order.template".receive_timeout`. The key is validated by [`Document::read`].
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<ValueKind>) {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
+    }
+
+    /// Returns a copy of the document that also contains the settings of the given listener definitions.
+    pub(crate) fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
+        Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }
     }
 
     /// Validates the document and returns the typed configuration. `listeners` holds the ids that are valid
@@ -164,6 +187,9 @@ impl Document {
         put_all(&mut named, &overrides);
         environment::overlay(&mut tree, &named, &self.environment, listeners, &mut problems);
         put_all(&mut tree, &overrides);
+        for listener in &self.listeners {
+            listener.apply_to(&mut tree);
+        }
         // Continue past unresolved placeholders, so that one pass reports all errors.
         let unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
         let keys = unresolved.iter().map(|(path, _)| path.clone()).collect();
@@ -204,6 +230,12 @@ impl fmt::Debug for Document {
             .field("set", &set)
             .finish()
     }
+}
+
+/// Returns the environment variables that are valid Unicode, as all configuration keys and values must be.
+fn process_environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
 }
 
 fn collect_keys<'a>(table: &'a Map<String, Value>, path: &mut Vec<&'a str>, keys: &mut Vec<String>) {

@@ -30,6 +30,7 @@ pub use reader::IgnoredKey;
 pub use schema::json_schema;
 #[cfg(test)]
 pub(crate) use schema::{KeySchema, Kind, Shape, TABLES, TableSchema, samples};
+pub(crate) use source::definition::ListenerDefaults;
 pub(crate) use source::environment::parse_list;
 pub(crate) use tables::transacted_conflict;
 pub use tables::{
@@ -38,3 +39,6 @@ pub use tables::{
     Named, PolicyConfig, Preset, StoreConfig, TemplateConfig,
 };
 pub(crate) use value::boolean;
+
+/// The name of the template that an application gets if it defines no template.
+pub(crate) const DEFAULT_TEMPLATE: &str = "jms_template";

@@ -89,6 +89,7 @@ impl<'a> ConfigReader<'a> {
         let nearest = value.or_else(|| (1..path.len()).rev().find_map(|length| self.value(&path[..length])));
         let location = match nearest.map(|value| origin::of(value).base) {
             Some(Base::Code) => Location::new(key, Origin::Code),
+            Some(Base::Definition(location)) => Location::in_attribute(key, location),
             Some(Base::Variable(name)) => {
                 let raw = self.environment.get(name).map(String::as_str).unwrap_or_default();
                 let is_secret = value.is_some_and(|value| secret::redaction(path, value).is_some());

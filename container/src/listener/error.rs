@@ -1,19 +1,28 @@
 //! Errors returned by message handlers, and what happens to a message when its handler fails.
 
+use std::any::Any;
 use std::error::Error as StdError;
 use std::fmt;
 use std::time::Duration;
 
+use corriere_templates::TemplateError;
+
+type DynError = dyn StdError + Send + Sync;
+
+/// A boxed error, or a report of `anyhow` or `eyre`.
+type Source = Box<dyn AsRef<DynError> + Send + Sync>;
+
 /// A handler error, with a [`Disposition`] for the failed message.
 ///
 /// If a handler propagates an error with `?`, the message is redelivered according to the destination's
-/// policy. Use [`OrListenerError`] to choose another disposition.
+/// policy. Use [`OrListenerError`] to choose another disposition. The disposition is preserved when `?`
+/// converts this error to `anyhow::Error`, to `Box<dyn Error>` or, with the `eyre` feature, to `eyre::Report`.
 ///
 /// This type does not implement [`std::error::Error`], because doing so would conflict with the blanket
 /// `From` implementation.
 pub struct ListenerError {
     disposition: Disposition,
-    source: Box<dyn StdError + Send + Sync>,
+    source: Source,
 }
 
 /// The action to take on a message whose handler failed.
@@ -34,32 +43,32 @@ pub enum Disposition {
 impl ListenerError {
     /// Creates an error from `source`. `disposition` determines what happens to the failed message.
     #[must_use]
-    pub fn new(disposition: Disposition, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
-        Self { disposition, source: source.into() }
+    pub fn new(disposition: Disposition, source: impl Into<Self>) -> Self {
+        Self { disposition, source: source.into().source }
     }
 
     /// Creates a transient error. The message is redelivered under the destination's policy.
     #[must_use]
-    pub fn redeliver(source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn redeliver(source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: None }, source)
     }
 
     /// Creates a transient error. The message is redelivered after `delay`. The failed delivery counts
     /// towards the redelivery limit.
     #[must_use]
-    pub fn retry_after(delay: Duration, source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn retry_after(delay: Duration, source: impl Into<Self>) -> Self {
         Self::new(Disposition::Redeliver { delay: Some(delay) }, source)
     }
 
     /// Creates a permanent error. The message is dead-lettered immediately.
     #[must_use]
-    pub fn dead_letter(source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn dead_letter(source: impl Into<Self>) -> Self {
         Self::new(Disposition::DeadLetter, source)
     }
 
     /// Creates an error that causes the message to be acknowledged and dropped.
     #[must_use]
-    pub fn discard(source: impl Into<Box<dyn StdError + Send + Sync>>) -> Self {
+    pub fn discard(source: impl Into<Self>) -> Self {
         Self::new(Disposition::Discard, source)
     }
 
@@ -72,61 +81,123 @@ impl ListenerError {
     /// Returns the underlying error.
     #[must_use]
     pub fn source(&self) -> &(dyn StdError + Send + Sync + 'static) {
-        &*self.source
+        (*self.source).as_ref()
     }
 
     /// Formats the error and its causes on one line.
     #[must_use]
     pub fn chain(&self) -> String {
-        let mut text = self.source.to_string();
-        let mut cause = self.source.source();
-        while let Some(error) = cause {
-            let next = error.to_string();
-            // Do not repeat a cause that the previous error already includes at the end of its message.
-            if !text.ends_with(&next) {
-                text.push_str(": ");
-                text.push_str(&next);
-            }
-            cause = error.source();
+        chain(self.source())
+    }
+}
+
+fn chain(error: &dyn StdError) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        let next = error.to_string();
+        // Do not repeat a cause that the previous error already includes at the end of its message.
+        if !text.ends_with(&next) {
+            text.push_str(": ");
+            text.push_str(&next);
         }
-        text
+        cause = error.source();
     }
+    text
 }
 
-impl<E: StdError + Send + Sync + 'static> From<E> for ListenerError {
+/// Returns the disposition of the outermost [`ListenerError`] among `error` and its causes. The default is
+/// redelivery.
+fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
+    let mut causes = std::iter::successors(Some(error), |error| (*error).source());
+    let wrapper = causes.find_map(|error| error.downcast_ref::<ErrorWrapper>());
+    wrapper.map_or(Disposition::Redeliver { delay: None }, |wrapper| wrapper.0.disposition)
+}
+
+impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     fn from(error: E) -> Self {
-        Self::redeliver(error)
+        let source = into_source(error);
+        Self { disposition: disposition_of((*source).as_ref()), source }
     }
 }
 
-/// Valid error types of a `#[jms_listener]` function: [`ListenerError`] and any [`std::error::Error`].
-#[diagnostic::on_unimplemented(
-    message = "`{Self}` is not a valid error type for a `#[jms_listener]` function",
-    label = "expected `ListenerError` or a `std::error::Error + Send + Sync + 'static`",
-    note = "return `Result<_, ListenerError>` and convert other errors with `.or_redeliver()` or \
-         `.or_dead_letter()`"
-)]
-pub trait IntoListenerError {
-    /// Converts the error into a [`ListenerError`].
-    fn into_listener_error(self) -> ListenerError;
+/// Stores the reports of `anyhow` and `eyre` unchanged. Their conversion to a boxed error hides the type of the
+/// outermost error, which the container needs to recognize a disposition or a full broker.
+fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
+    fn take<R: AsRef<DynError> + Send + Sync + 'static>(slot: &mut dyn Any) -> Option<Source> {
+        Some(Box::new(slot.downcast_mut::<Option<R>>()?.take()?))
+    }
+    let mut slot = Some(error);
+    let report = take::<anyhow::Error>(&mut slot);
+    #[cfg(feature = "eyre")]
+    let report = report.or_else(|| take::<eyre::Report>(&mut slot));
+    report.unwrap_or_else(|| Box::new(slot.expect("the slot is emptied only for a report").into()))
 }
 
-#[diagnostic::do_not_recommend]
-impl<E: Into<ListenerError>> IntoListenerError for E {
-    fn into_listener_error(self) -> ListenerError {
-        self.into()
+/// A [`ListenerError`] as a standard error, so that other error types can carry its disposition.
+#[derive(Debug)]
+struct ErrorWrapper(ListenerError);
+
+impl fmt::Display for ErrorWrapper {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}", self.0.source())
     }
 }
 
-impl From<ListenerError> for Box<dyn StdError + Send + Sync> {
+impl StdError for ErrorWrapper {
+    fn source(&self) -> Option<&(dyn StdError + 'static)> {
+        Some(self.0.source())
+    }
+}
+
+impl From<ListenerError> for anyhow::Error {
     fn from(error: ListenerError) -> Self {
-        error.source
+        ErrorWrapper(error).into()
+    }
+}
+
+#[cfg(feature = "eyre")]
+impl From<ListenerError> for eyre::Report {
+    fn from(error: ListenerError) -> Self {
+        ErrorWrapper(error).into()
     }
 }
 
 impl From<ListenerError> for Box<dyn StdError> {
     fn from(error: ListenerError) -> Self {
-        error.source
+        ErrorWrapper(error).into()
+    }
+}
+
+/// Valid error types of a handler: [`ListenerError`], any [`std::error::Error`], a boxed error, a report of
+/// `anyhow` or `eyre`, or a string. The compiler infers `IS_SEND`.
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` is not a valid error type for a `#[jms_listener]` function",
+    label = "expected `ListenerError`, `anyhow::Error`, `eyre::Report`, a boxed error or a `std::error::Error`",
+    note = "implement `std::error::Error` for `{Self}`, for example with `thiserror`"
+)]
+pub trait IntoListenerError<const IS_SEND: bool> {
+    /// Converts the error into a [`ListenerError`].
+    fn into_listener_error(self) -> ListenerError;
+}
+
+#[diagnostic::do_not_recommend]
+impl<E: Into<ListenerError>> IntoListenerError<true> for E {
+    fn into_listener_error(self) -> ListenerError {
+        self.into()
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl IntoListenerError<false> for Box<dyn StdError> {
+    fn into_listener_error(self) -> ListenerError {
+        // The box cannot move between threads. Keep the error types that the container inspects, and reduce
+        // any other error to its text.
+        let known = self.downcast::<ErrorWrapper>().map(|wrapper| wrapper.0);
+        known
+            .or_else(|other| other.downcast::<TemplateError>().map(|error| (*error).into()))
+            .or_else(|other| other.downcast::<corriere_core::Error>().map(|error| (*error).into()))
+            .unwrap_or_else(|other| ListenerError::new(disposition_of(&*other), chain(&*other)))
     }
 }
 
@@ -140,7 +211,7 @@ impl fmt::Debug for ListenerError {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("ListenerError")
             .field("disposition", &self.disposition)
-            .field("source", &self.source)
+            .field("source", &self.source())
             .finish()
     }
 }
@@ -161,8 +232,8 @@ impl fmt::Debug for ListenerError {
 /// # assert!(total("x").is_err() && fetch(Ok(1)).is_ok());
 /// ```
 pub trait OrListenerError<T> {
-    /// Converts an error so that the message is redelivered. A plain `?` has the same effect, but this method
-    /// also accepts error types that do not implement [`std::error::Error`], such as `String`.
+    /// Converts an error so that the message is redelivered. A plain `?` has the same effect, unless the
+    /// error already has another disposition.
     ///
     /// # Errors
     /// If `self` is `Err`, returns the error wrapped by [`ListenerError::redeliver`].
@@ -188,7 +259,7 @@ pub trait OrListenerError<T> {
     fn or_discard(self) -> Result<T, ListenerError>;
 }
 
-impl<T, E: Into<Box<dyn StdError + Send + Sync>>> OrListenerError<T> for Result<T, E> {
+impl<T, E: Into<ListenerError>> OrListenerError<T> for Result<T, E> {
     fn or_redeliver(self) -> Result<T, ListenerError> {
         self.map_err(ListenerError::redeliver)
     }

@@ -7,7 +7,7 @@ use corriere_templates::JmsTemplate;
 use serde::de::value::{Error as UnitError, UnitDeserializer};
 use serde::de::{DeserializeOwned, IntoDeserializer};
 
-use super::{Header, HeaderKey, Invocation, ListenerError};
+use super::{Invocation, ListenerError};
 use crate::beans::{Bean, BeanRequest};
 
 /// A type that can be an argument of a `#[jms_listener]` function.
@@ -40,8 +40,8 @@ use crate::beans::{Bean, BeanRequest};
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be an argument of a `#[jms_listener]` function",
     label = "expected a deserializable payload or a type that implements `FromDelivery`",
-    note = "a payload type needs `#[derive(serde::Deserialize)]`",
-    note = "other valid arguments are `Payload<T>`, `Header<K>`, `Headers`, `Properties`, `Delivery`, \
+    note = "a payload type needs `#[derive(serde::Deserialize)]`, and also `#[derive(garde::Validate)]` inside `Valid<T>`",
+    note = "other valid arguments are `Payload<T>`, `Valid<T>`, `Headers`, `Properties`, `Delivery`, \
          `Session`, `Bean<T>`, `Message` and types that implement `FromDelivery`"
 )]
 pub trait FromDelivery<Via = via::Context>: Sized {
@@ -125,18 +125,6 @@ impl FromDelivery for Session {
     }
 }
 
-impl<K: HeaderKey> FromDelivery for Header<K> {
-    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Self::required(invocation.message())
-    }
-}
-
-impl<K: HeaderKey> FromDelivery for Option<Header<K>> {
-    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Header::optional(invocation.message())
-    }
-}
-
 impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<T>()];
 
@@ -154,7 +142,7 @@ fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> 
     marked.downcast().map_or(bean, |marked| *marked)
 }
 
-fn payload<T: DeserializeOwned>(invocation: &Invocation) -> Result<T, ListenerError> {
+pub(super) fn payload<T: DeserializeOwned>(invocation: &Invocation) -> Result<T, ListenerError> {
     let message = invocation.message();
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {

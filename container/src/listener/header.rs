@@ -1,110 +1,94 @@
-//! Typed message properties as handler arguments.
+//! Message properties and JMS headers as handler arguments.
 
-use std::fmt;
-use std::ops::Deref;
+use std::sync::Arc;
 
 use corriere_core::message::FromValue;
-use corriere_core::{Message, MessageError};
+use corriere_core::{Headers, Message, MessageError, Value};
 use thiserror::Error;
 
 use super::ListenerError;
 
-/// The name and type of a message property, for use with [`Header`]. Define keys with
-/// [`header!`](crate::header).
-pub trait HeaderKey: 'static {
-    /// The name of the property.
-    const NAME: &'static str;
-
-    /// The Rust type that the property value is converted to.
-    type Value: FromValue + Send;
+/// The type of a `#[header("name")]` argument.
+///
+/// The name is that of a message property or of a JMS header. A JMS header can be given by its standard name,
+/// such as `JMSCorrelationID`, or by Spring's name, such as `jms_correlationId`. Values are converted as
+/// described at [`FromValue`]. Unsigned integers accept the values that are in their range.
+#[diagnostic::on_unimplemented(
+    message = "a `#[header]` argument cannot have the type `{Self}`",
+    label = "expected `String`, `bool`, a number, `Value`, or an `Option` of one of these",
+    note = "read the header as a `String` and parse it, or implement `FromHeader`"
+)]
+pub trait FromHeader: Sized {
+    /// Reads the header `name` from `message`.
+    ///
+    /// # Errors
+    /// Fails if a required header is missing or the value cannot be converted. The message is then
+    /// dead-lettered.
+    fn from_header(message: &Message, name: &'static str) -> Result<Self, ListenerError>;
 }
 
-/// A handler argument that extracts a message property. Use `Header<TenantId>` if the property is required,
-/// and `Option<Header<TenantId>>` if it is optional.
-///
-/// The message is dead-lettered if a required property is missing, or if the value cannot be converted to
-/// `K::Value`.
-pub struct Header<K: HeaderKey>(pub K::Value);
+#[diagnostic::do_not_recommend]
+impl<T: FromHeader> FromHeader for Option<T> {
+    fn from_header(message: &Message, name: &'static str) -> Result<Self, ListenerError> {
+        value_of(message, name).map(|_| T::from_header(message, name)).transpose()
+    }
+}
 
-/// Defines a key for [`Header`](crate::listener::Header): the name of a property and the type of its value.
-///
-/// ```
-/// use corriere_container::header;
-/// use corriere_container::listener::Header;
-///
-/// header! {
-///     /// The tenant that placed the order.
-///     pub TenantId = "tenant": String;
-/// }
-///
-/// async fn on_order(tenant: Header<TenantId>) {
-///     println!("{}", *tenant);
-/// }
-/// ```
-#[macro_export]
-macro_rules! header {
-    ($($(#[$attribute:meta])* $visibility:vis $key:ident = $name:literal : $value:ty);+ $(;)?) => {$(
-        $(#[$attribute])*
-        #[derive(Clone, Copy, Debug)]
-        $visibility struct $key;
-
-        impl $crate::listener::HeaderKey for $key {
-            const NAME: &'static str = $name;
-            type Value = $value;
+macro_rules! from_header {
+    ($read:ident: $($type:ty),*) => {$(
+        #[diagnostic::do_not_recommend]
+        impl FromHeader for $type {
+            fn from_header(message: &Message, name: &'static str) -> Result<Self, ListenerError> {
+                $read(message, name).map_err(ListenerError::dead_letter)
+            }
         }
-    )+};
+    )*};
 }
 
-impl<K: HeaderKey> Header<K> {
-    /// Returns the property value.
-    #[must_use]
-    pub fn into_inner(self) -> K::Value {
-        self.0
-    }
+from_header!(read: bool, i8, i16, i32, i64, f32, f64, char, String, Arc<str>, Vec<u8>, Value);
+from_header!(read_unsigned: u8, u16, u32, u64, usize);
 
-    pub(super) fn required(message: &Message) -> Result<Self, ListenerError> {
-        Self::optional(message)?
-            .ok_or_else(|| ListenerError::dead_letter(HeaderError::Missing { name: K::NAME }))
-    }
-
-    pub(super) fn optional(message: &Message) -> Result<Option<Self>, ListenerError> {
-        let value = message.property::<K::Value>(K::NAME);
-        let value = value.map_err(|source| HeaderError::Type { name: K::NAME, source });
-        value.map(|value| value.map(Self)).map_err(ListenerError::dead_letter)
-    }
+fn read<T: FromValue>(message: &Message, name: &'static str) -> Result<T, HeaderError> {
+    let value = value_of(message, name).ok_or(HeaderError::Missing { name })?;
+    T::from_value(&value).map_err(|source| HeaderError::Type { name, source })
 }
 
-impl<K: HeaderKey> Deref for Header<K> {
-    type Target = K::Value;
-
-    fn deref(&self) -> &K::Value {
-        &self.0
-    }
+fn read_unsigned<T: TryFrom<i64>>(message: &Message, name: &'static str) -> Result<T, HeaderError> {
+    let value = read(message, name)?;
+    T::try_from(value).map_err(|_| HeaderError::Range { name, value })
 }
 
-impl<K: HeaderKey<Value: fmt::Debug>> fmt::Debug for Header<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.debug_tuple("Header").field(&self.0).finish()
-    }
+fn value_of(message: &Message, name: &str) -> Option<Value> {
+    let value = jms_header(message.headers(), name).or_else(|| message.property(name).ok().flatten());
+    value.filter(|value| !matches!(value, Value::Null))
 }
 
-impl<K: HeaderKey<Value: fmt::Display>> fmt::Display for Header<K> {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        self.0.fmt(f)
-    }
-}
-
-impl<K: HeaderKey<Value: Clone>> Clone for Header<K> {
-    fn clone(&self) -> Self {
-        Self(self.0.clone())
-    }
+/// Returns the value of a JMS header, or `None` if no JMS header has this name.
+fn jms_header(headers: &Headers, name: &str) -> Option<Value> {
+    Some(match name {
+        "JMSCorrelationID" | "jms_correlationId" => headers.correlation_id.clone().into(),
+        "JMSType" | "jms_type" => headers.message_type.clone().into(),
+        "JMSMessageID" | "jms_messageId" => headers.message_id.as_ref().map(ToString::to_string).into(),
+        "JMSDestination" | "jms_destination" => headers.destination.as_ref().map(ToString::to_string).into(),
+        "JMSReplyTo" | "jms_replyTo" => headers.reply_to.as_ref().map(ToString::to_string).into(),
+        "JMSPriority" | "jms_priority" => i32::from(headers.priority.level()).into(),
+        "JMSRedelivered" | "jms_redelivered" => headers.redelivered().into(),
+        "JMSTimestamp" | "jms_timestamp" => i64::try_from(headers.timestamp.0).ok().into(),
+        "JMSExpiration" | "jms_expiration" => {
+            i64::try_from(headers.expiration.map_or(0, |time| time.0)).ok().into()
+        }
+        // These are the values of the constants in `jakarta.jms.DeliveryMode`.
+        "JMSDeliveryMode" | "jms_deliveryMode" => Value::Int(if headers.is_persistent() { 2 } else { 1 }),
+        _ => return None,
+    })
 }
 
 #[derive(Clone, Debug, Error)]
-#[non_exhaustive]
 enum HeaderError {
     #[error("required property `{name}` is missing")]
     Missing { name: &'static str },
     #[error("property `{name}` has an invalid value")]
     Type { name: &'static str, source: MessageError },
+    #[error("property `{name}` is out of range: {value}")]
+    Range { name: &'static str, value: i64 },
 }

@@ -9,24 +9,30 @@ mod definition;
 mod empty_reply;
 mod error;
 mod from_delivery;
+mod handler;
 mod header;
 mod invocation;
 mod outcome;
 mod probe;
 mod reply;
+#[cfg(feature = "validation")]
+mod valid;
 
 pub(crate) use blocking::ListenerThread;
 pub use blocking::call_blocking;
-pub use definition::{ListenerDef, ListenerDestination, ListenerRegistration};
+pub use definition::{ListenerDef, ListenerRegistration};
 pub use error::{Disposition, IntoListenerError, ListenerError, OrListenerError, secs};
 pub use from_delivery::{FromDelivery, Payload, via};
 pub use futures_core::future::BoxFuture;
-pub use header::{Header, HeaderKey};
+pub use handler::{Handler, HandlerFn, IntoHandler};
+pub use header::FromHeader;
 pub use invocation::Invocation;
 pub use outcome::{IntoOutcome, Outcome, returned};
 pub use probe::{
     ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
 };
-pub use reply::{IntoReply, Reply};
+pub use reply::{IntoReply, OutgoingReply, Reply};
+#[cfg(feature = "validation")]
+pub use valid::Valid;
 
 pub use crate::config::{AckMode, AckModeError, Concurrency, ConcurrencyError};

@@ -1,9 +1,8 @@
 //! Converts handler return values into outcomes.
 
-use corriere_core::Message;
 use corriere_templates::MessageConverter;
 
-use super::{IntoListenerError, IntoReply, ListenerError};
+use super::{IntoListenerError, IntoReply, ListenerError, OutgoingReply};
 
 /// The result of a handler invocation.
 #[derive(Debug)]
@@ -12,7 +11,7 @@ pub enum Outcome {
     /// The handler succeeded.
     Handled {
         /// The reply to send, if any.
-        reply: Option<Message>,
+        reply: Option<Box<OutgoingReply>>,
     },
     /// The handler failed, or one of its arguments could not be extracted from the delivery.
     Failed(ListenerError),
@@ -23,8 +22,8 @@ impl Outcome {
     pub const DONE: Self = Self::Handled { reply: None };
 }
 
-impl From<Result<Option<Message>, ListenerError>> for Outcome {
-    fn from(result: Result<Option<Message>, ListenerError>) -> Self {
+impl From<Result<Option<Box<OutgoingReply>>, ListenerError>> for Outcome {
+    fn from(result: Result<Option<Box<OutgoingReply>>, ListenerError>) -> Self {
         match result {
             Ok(reply) => Self::Handled { reply },
             Err(error) => Self::Failed(error),
@@ -40,6 +39,9 @@ impl From<Result<Option<Message>, ListenerError>> for Outcome {
     note = "a reply is any type with `#[derive(serde::Serialize)]`, an `Option` of it, or `Reply<T>`"
 )]
 pub trait IntoOutcome<Kind> {
+    /// The return type without its `Result`.
+    type Reply;
+
     /// Converts the return value into an outcome, encoding any reply with `converter`.
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome;
 }
@@ -56,22 +58,32 @@ pub mod returned {
     #[derive(Clone, Copy, Debug)]
     pub struct Fallible<Kind>(PhantomData<Kind>);
 
+    /// Marks whether the error type of a `Result` can move between threads.
+    #[derive(Clone, Copy, Debug)]
+    pub enum Error<const IS_SEND: bool> {}
+
     /// Marks a reply that is a plain serializable value.
     #[derive(Clone, Copy, Debug)]
     pub enum Value {}
 
-    /// Marks a reply that is wrapped in [`Reply`](crate::listener::Reply).
+    /// Marks a reply that is wrapped in [`Reply`](crate::listener::Reply), or that is a complete message.
     #[derive(Clone, Copy, Debug)]
     pub enum Decorated {}
 }
 
 impl<T: IntoReply<Kind>, Kind> IntoOutcome<returned::Plain<Kind>> for T {
+    type Reply = T;
+
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome {
         self.into_reply(converter).into()
     }
 }
 
-impl<T: IntoReply<Kind>, E: IntoListenerError, Kind> IntoOutcome<returned::Fallible<Kind>> for Result<T, E> {
+impl<T: IntoReply<Kind>, E: IntoListenerError<IS_SEND>, Kind, const IS_SEND: bool>
+    IntoOutcome<returned::Fallible<(Kind, returned::Error<IS_SEND>)>> for Result<T, E>
+{
+    type Reply = T;
+
     fn into_outcome(self, converter: &dyn MessageConverter) -> Outcome {
         match self {
             Ok(value) => value.into_reply(converter).into(),

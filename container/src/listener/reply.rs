@@ -1,21 +1,33 @@
 //! Replies returned by handlers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
-use corriere_core::{Message, Value};
-use corriere_templates::MessageConverter;
+use corriere_core::{DeliveryMode, Message, Priority, SendOptions, Value};
+use corriere_templates::{DestinationRef, MessageConverter};
 use serde::Serialize;
 
 use super::empty_reply::{ReplyKind, kind_of};
 use super::{ListenerError, returned};
 
-/// A reply with custom properties or headers.
+/// A reply with its own destination, quality of service, properties or headers, like Spring's `JmsResponse`.
 ///
-/// The reply is sent to the request's `JMSReplyTo`, falling back to the listener's `send_to`. By default, the
-/// reply has the request's correlation id. If the request has none, the request's message id is used.
+/// The reply is sent to the destination given to [`Reply::to`], or else to the request's `JMSReplyTo`, or else to
+/// the listener's `send_to`. By default, the reply has the request's correlation id. If the request has none, the
+/// request's message id is used.
+///
+/// ```
+/// use corriere_container::listener::{Reply, secs};
+///
+/// let reply = Reply::new("packed").to("shipping.express").priority(8).time_to_live(secs(60));
+/// ```
 #[derive(Clone, Debug)]
 pub struct Reply<T> {
     value: T,
+    destination: Option<DestinationRef>,
+    options: SendOptions,
+    /// The requested priority, which is validated when the reply is converted.
+    priority: Option<u8>,
     properties: Vec<(String, Value)>,
     correlation_id: Option<Arc<str>>,
     message_type: Option<Arc<str>>,
@@ -25,7 +37,44 @@ impl<T> Reply<T> {
     /// Creates a reply with the given payload.
     #[must_use]
     pub fn new(value: T) -> Self {
-        Self { value, properties: Vec::new(), correlation_id: None, message_type: None }
+        Self {
+            value,
+            destination: None,
+            options: SendOptions::default(),
+            priority: None,
+            properties: Vec::new(),
+            correlation_id: None,
+            message_type: None,
+        }
+    }
+
+    /// Sends the reply to `destination`, even if the request has a `JMSReplyTo`. If `destination` is a name that
+    /// cannot be resolved, the request is dead-lettered.
+    #[must_use]
+    pub fn to(mut self, destination: impl Into<DestinationRef>) -> Self {
+        self.destination = Some(destination.into());
+        self
+    }
+
+    /// Sets whether the reply survives a broker restart.
+    #[must_use]
+    pub fn delivery_mode(mut self, mode: DeliveryMode) -> Self {
+        self.options.delivery_mode = Some(mode);
+        self
+    }
+
+    /// Sets the priority, from 0 (lowest) to 9 (highest). With a higher value, the request is dead-lettered.
+    #[must_use]
+    pub fn priority(mut self, level: u8) -> Self {
+        self.priority = Some(level);
+        self
+    }
+
+    /// Sets the time after which the reply expires. With zero, the reply never expires.
+    #[must_use]
+    pub fn time_to_live(mut self, time_to_live: Duration) -> Self {
+        self.options.time_to_live = Some(time_to_live);
+        self
     }
 
     /// Adds a property to the reply. If the name or value is invalid, the handler invocation fails.
@@ -62,8 +111,10 @@ impl<T> Reply<T> {
     }
 }
 
-/// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`], or an `Option` of
-/// either. `()` and `None` send no reply. A `Result` nested in the handler's `Result` fails the invocation.
+/// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`], [`Message`], or an
+/// `Option` of one of these. `()` and `None` send no reply.
+///
+/// A `Result` nested in the handler's `Result` fails the invocation.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid reply type for a `#[jms_listener]` function",
     label = "expected `()` or a reply",
@@ -75,15 +126,23 @@ pub trait IntoReply<Kind> {
     /// # Errors
     /// Fails if the value cannot be converted to a message. The request is then dead-lettered, because a
     /// retry would fail in the same way.
-    fn into_reply(self, converter: &dyn MessageConverter) -> Result<Option<Message>, ListenerError>;
+    fn into_reply(
+        self,
+        converter: &dyn MessageConverter,
+    ) -> Result<Option<Box<OutgoingReply>>, ListenerError>;
 }
 
 #[diagnostic::do_not_recommend]
 impl<T: Serialize> IntoReply<returned::Value> for T {
-    fn into_reply(self, converter: &dyn MessageConverter) -> Result<Option<Message>, ListenerError> {
+    fn into_reply(
+        self,
+        converter: &dyn MessageConverter,
+    ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
         match kind_of(&self) {
             ReplyKind::Empty => Ok(None),
-            ReplyKind::Value => converter.to_message(&self).map(Some).map_err(ListenerError::dead_letter),
+            ReplyKind::Value => {
+                converter.encode(&self).map_err(ListenerError::dead_letter)?.into_reply(converter)
+            }
             // The macro cannot detect a nested `Result`, whose error must not be sent as a reply.
             ReplyKind::Result => Err(ListenerError::redeliver(
                 "listener returned a nested `Result`, whose errors would be sent as replies; flatten \
@@ -94,20 +153,55 @@ impl<T: Serialize> IntoReply<returned::Value> for T {
 }
 
 impl<T: Serialize> IntoReply<returned::Decorated> for Reply<T> {
-    fn into_reply(self, converter: &dyn MessageConverter) -> Result<Option<Message>, ListenerError> {
-        let mut message = converter.to_message(&self.value).map_err(ListenerError::dead_letter)?;
+    fn into_reply(
+        self,
+        converter: &dyn MessageConverter,
+    ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
+        let mut message = converter.encode(&self.value).map_err(ListenerError::dead_letter)?;
         for (name, value) in self.properties {
             message.set_property(&name, value).map_err(ListenerError::dead_letter)?;
         }
         let headers = message.headers_mut();
         headers.correlation_id = self.correlation_id.or_else(|| headers.correlation_id.take());
         headers.message_type = self.message_type.or_else(|| headers.message_type.take());
-        Ok(Some(message))
+        let priority = self.priority.map(Priority::new).transpose().map_err(ListenerError::dead_letter)?;
+        let options = SendOptions { priority, ..self.options };
+        Ok(Some(Box::new(OutgoingReply { message, destination: self.destination, options })))
     }
 }
 
-impl<T: Serialize> IntoReply<returned::Decorated> for Option<Reply<T>> {
-    fn into_reply(self, converter: &dyn MessageConverter) -> Result<Option<Message>, ListenerError> {
+impl IntoReply<returned::Decorated> for Message {
+    fn into_reply(
+        self,
+        _converter: &dyn MessageConverter,
+    ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
+        Ok(Some(Box::new(self.into())))
+    }
+}
+
+impl<T: IntoReply<returned::Decorated>> IntoReply<returned::Decorated> for Option<T> {
+    fn into_reply(
+        self,
+        converter: &dyn MessageConverter,
+    ) -> Result<Option<Box<OutgoingReply>>, ListenerError> {
         self.map_or(Ok(None), |reply| reply.into_reply(converter))
+    }
+}
+
+/// A converted reply that the container has not sent yet.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OutgoingReply {
+    /// The message to send.
+    pub message: Message,
+    /// The destination that the handler chose. It overrides `JMSReplyTo` and `send_to`.
+    pub destination: Option<DestinationRef>,
+    /// The options that the handler chose. They override the listener's `reply` settings.
+    pub options: SendOptions,
+}
+
+impl From<Message> for OutgoingReply {
+    fn from(message: Message) -> Self {
+        Self { message, destination: None, options: SendOptions::default() }
     }
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
-use corriere_core::{Delivery, Destination, Error, Message, Release, SendOptions, Session};
+use corriere_core::{Delivery, Destination, Error, Release, Session};
 use corriere_templates::TemplateError;
 use tracing::field::Empty;
 use tracing::{Instrument, Span, info_span};
@@ -16,7 +16,9 @@ use tracing::{Instrument, Span, info_span};
 use super::pool::ActiveInvocation;
 use super::shared::{Counters, Shared};
 use super::{DeliveryOutcome, DeliveryReport};
-use crate::listener::{AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome};
+use crate::listener::{
+    AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply,
+};
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 
 /// Whether the session is still usable after a delivery.
@@ -172,9 +174,7 @@ async fn call_and_settle(
 ) -> (DeliveryReport, SessionState) {
     let started_at = Instant::now();
     let result = match call(shared, delivery, thread).await {
-        Ok(Some(reply)) => send_reply(shared, session, delivery, reply)
-            .await
-            .map_err(|error| Failure::from_reply_error(&error)),
+        Ok(Some(reply)) => send_reply(shared, session, delivery, *reply).await,
         Ok(None) => Ok(()),
         Err(failure) => Err(failure),
     };
@@ -199,12 +199,12 @@ async fn call(
     shared: &Shared,
     delivery: &Delivery,
     thread: &Arc<ListenerThread>,
-) -> Result<Option<Message>, Failure> {
+) -> Result<Option<Box<OutgoingReply>>, Failure> {
     let converter = Arc::clone(&shared.settings.converter);
     let mut invocation = Invocation::new(shared.listener.id, delivery.clone(), converter, shared.beans())
         .on_thread(Arc::clone(thread));
     delivery.yield_to_transport().await;
-    match catch_panic(|| (shared.listener.invoke)(&mut invocation)).await {
+    match catch_panic(|| shared.listener.invoke(&mut invocation)).await {
         Ok(Outcome::Handled { reply }) => Ok(reply),
         Ok(Outcome::Failed(error)) => Err(Failure::from_error(error)),
         Err(panic) => Err(Failure::panic(&panic)),
@@ -271,10 +271,17 @@ async fn send_reply(
     shared: &Shared,
     session: &Session,
     delivery: &Delivery,
-    mut reply: Message,
-) -> Result<(), Error> {
+    reply: OutgoingReply,
+) -> Result<(), Failure> {
+    let OutgoingReply { message: mut reply, destination, options } = reply;
+    let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
+    let chosen = chosen.transpose().map_err(|error| {
+        Failure::from_error(ListenerError::dead_letter(format!("cannot send reply: {error}")))
+    })?;
     let request = delivery.headers();
-    let Some(destination) = request.reply_to.as_ref().or(shared.settings.send_to.as_ref()) else {
+    let Some(destination) =
+        chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
+    else {
         // Warn only once: this is a configuration problem, not specific to this request.
         if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
             tracing::warn!("dropping reply: the request has no JMSReplyTo and the listener has no `send_to`");
@@ -285,7 +292,7 @@ async fn send_reply(
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
-    match session.send(destination, &reply, &SendOptions::default()).await {
+    match session.send(destination, &reply, &options.or(&shared.settings.reply_options)).await {
         // The requester is no longer waiting, so a retry is pointless. This error does not mark a
         // transaction rollback-only.
         Err(Error::Provider(error @ ProviderError::InvalidDestination { .. }))
@@ -294,7 +301,7 @@ async fn send_reply(
             tracing::warn!(%destination, %error, "reply dropped: the temporary reply destination was deleted");
             Ok(())
         }
-        sent => sent.map(drop),
+        sent => sent.map(drop).map_err(|error| Failure::from_reply_error(&error)),
     }
 }
 

@@ -4,8 +4,8 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{Clock, ConnectionFactory, Destination, Selector};
-use corriere_templates::MessageConverter;
+use corriere_core::{Clock, ConnectionFactory, Destination, Selector, SendOptions};
+use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
 
 use super::DeliveryObserver;
 use crate::beans::Beans;
@@ -31,6 +31,10 @@ pub struct ContainerSettings {
     pub prefetch: u32,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
+    /// The quality of service of replies. Default: persistent, priority 4, no expiry.
+    pub reply_options: SendOptions,
+    /// The resolver for the names that handlers pass to `Reply::to`. Default: names are physical names.
+    pub destination_resolver: Arc<dyn DestinationResolver>,
     /// The message converter that decodes payloads and encodes replies.
     pub converter: Arc<dyn MessageConverter>,
     /// How long shutdown waits for running handlers. Default: 20 s.
@@ -71,6 +75,8 @@ impl ContainerSettings {
             concurrency: Concurrency::ONE,
             prefetch,
             send_to: None,
+            reply_options: SendOptions::default(),
+            destination_resolver: Arc::new(DynamicDestinationResolver),
             converter,
             shutdown_timeout: Self::DEFAULT_SHUTDOWN_TIMEOUT,
             idle_timeout: Duration::from_secs(10),

@@ -316,28 +316,12 @@ mod tests {
     use corriere_templates::JsonConverter;
 
     use super::*;
-    use crate::listener::{ListenerDef, ListenerDestination, Outcome};
+    use crate::listener::ListenerDef;
     use crate::listener_container::ContainerSettings;
     use crate::listener_container::pool::Pool;
 
     fn shared() -> Arc<Shared> {
-        let listener = ListenerDef {
-            id: "listener",
-            module: "tests",
-            location: "tests.rs:1:1",
-            destination: ListenerDestination::Queue("q"),
-            selector: None,
-            subscription: None,
-            client_id: None,
-            acknowledge: None,
-            concurrency: None,
-            send_to: None,
-            container: None,
-            beans: &[],
-            replies: false,
-            blocking: false,
-            invoke: |_| Box::pin(async { Outcome::DONE }),
-        };
+        let listener = ListenerDef::new("listener", async || {});
         let factory = ConnectionFactory::from_url("vm://nowhere").unwrap();
         let destination = Destination::queue("q").unwrap();
         let settings = ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()));

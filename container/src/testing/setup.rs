@@ -56,7 +56,7 @@ impl Setup {
             .connected_to(format!("vm://{name}"))
             .observed_by(Arc::clone(&outcomes) as _)
             .clock(self.clock.clone())
-            .listeners(self.listeners.iter().copied());
+            .listeners(self.listeners.clone());
         for customize in &self.customizers {
             builder = customize(builder);
         }

@@ -1,181 +1,226 @@
 //! Parses the arguments of `#[jms_listener(…)]`.
 
 use darling::ast::NestedMeta;
-use darling::util::SpannedValue;
+use darling::util::{SpannedValue, path_to_string};
 use darling::{Error, FromMeta, Result};
-use proc_macro2::TokenStream;
-use syn::{Expr, ExprLit, Lit, Meta};
+use proc_macro2::{Span, TokenStream};
+use syn::spanned::Spanned;
+use syn::{Attribute, Expr, ExprLit, ExprPath, Lit, Meta};
 
 use super::ack_mode::AckMode;
 use super::concurrency::Concurrency;
+use crate::argument::has_name;
 
-/// The validated arguments of one `#[jms_listener]` attribute.
-#[derive(Clone, Debug)]
-pub(super) struct Listener {
-    pub(super) destination: Destination,
-    pub(super) selector: Option<String>,
-    pub(super) subscription: Option<String>,
-    pub(super) client_id: Option<String>,
-    pub(super) acknowledge: Option<AckMode>,
-    pub(super) concurrency: Option<Concurrency>,
-    pub(super) send_to: Option<String>,
-    pub(super) container: Option<String>,
-    pub(super) id: Option<SpannedValue<String>>,
-}
-
-#[derive(Clone, Debug)]
-pub(super) enum Destination {
-    Queue(String),
-    Topic(String),
-}
-
-/// Keys reserved for planned features. They are rejected rather than silently ignored.
-const RESERVED_KEYS: &[&str] = &[
-    "shared",
-    "no_local",
-    "converter",
-    "reply_to",
-    "reply_options",
-    "connection_factory",
-    "prefetch",
-    "exclusive",
-    "batch",
-    "auto_start",
-    "shutdown_timeout",
-    "redelivery",
-    "error_handler",
-];
-
-/// The argument names that `#[jms_listener]` accepts.
+/// The keys that `#[jms_listener]` accepts. The key `reply.priority` is written `reply(priority = 7)`.
 const KEYS: &[&str] = &[
     "queue",
     "topic",
     "selector",
+    "durable",
     "subscription",
     "client_id",
     "ack",
     "concurrency",
+    "prefetch",
     "send_to",
+    "reply.delivery_mode",
+    "reply.priority",
+    "reply.time_to_live",
+    "message_converter",
+    "connection_factory",
     "id",
     "container",
 ];
 
-#[derive(FromMeta)]
-struct Keys {
-    queue: Option<SpannedValue<String>>,
-    topic: Option<SpannedValue<String>>,
-    selector: Option<String>,
-    subscription: Option<SpannedValue<String>>,
-    client_id: Option<SpannedValue<String>>,
-    ack: Option<AckMode>,
-    concurrency: Option<SpannedValue<Concurrency>>,
-    send_to: Option<SpannedValue<String>>,
-    id: Option<SpannedValue<String>>,
-    container: Option<SpannedValue<String>>,
+/// Boolean keys, for which `key` is short for `key = true`.
+const FLAGS: &[&str] = &["durable"];
+
+/// Keys whose value may be a constant, such as a typed queue.
+const DESTINATION_KEYS: &[&str] = &["queue", "topic", "send_to"];
+
+/// The validated arguments of one `#[jms_listener]` attribute.
+#[derive(Clone)]
+pub(super) struct Listener {
+    pub(super) id: Option<SpannedValue<String>>,
+    pub(super) settings: Vec<Setting>,
+}
+
+/// An attribute argument that provides the default value of a key in `[listeners.ID]`.
+#[derive(Clone)]
+pub(super) struct Setting {
+    pub(super) key: String,
+    pub(super) value: Value,
+    span: Span,
+}
+
+#[derive(Clone)]
+pub(super) enum Value {
+    /// A literal in its string form.
+    Text(String),
+    /// The path of a destination constant.
+    Constant(ExprPath),
 }
 
 impl Listener {
-    /// Parses one attribute's arguments, reporting all errors together.
-    pub(super) fn parse(arguments: TokenStream) -> Result<Self> {
+    /// Removes and parses the `#[jms_listener]` attributes of an item. `first` holds the arguments of the
+    /// attribute that is being expanded, which the compiler has already removed.
+    pub(super) fn take_all(first: Option<TokenStream>, attributes: &mut Vec<Attribute>) -> Result<Vec<Self>> {
+        let further = attributes.extract_if(.., |attribute| has_name(attribute, "jms_listener"));
+        let further = further.map(|attribute| match attribute.meta {
+            Meta::List(list) => list.tokens,
+            Meta::Path(_) | Meta::NameValue(_) => TokenStream::new(),
+        });
+        let parsed: Vec<_> = first.into_iter().chain(further).map(Self::parse).collect();
+        let is_repeated = parsed.len() > 1;
         let mut errors = Error::accumulator();
-        let mut items = NestedMeta::parse_meta_list(arguments)?;
-        let has_destination = items.iter().any(is_destination);
-        items.retain(|item| match unsupported_key_error(item).or_else(|| syntax_error(item)) {
-            Some(error) => {
-                errors.push(error);
-                false
-            }
-            None => true,
-        });
-        let keys = errors.handle(Keys::from_list(&items));
-        let destination = keys.as_ref().and_then(|keys| {
-            // A malformed destination has already been reported.
-            let is_missing = keys.queue.is_none() && keys.topic.is_none();
-            if is_missing && has_destination { None } else { errors.handle(keys.destination()) }
-        });
-        if let Some(keys) = &keys {
-            for (name, value) in [
-                ("subscription", &keys.subscription),
-                ("client_id", &keys.client_id),
-                ("send_to", &keys.send_to),
-                ("id", &keys.id),
-                ("container", &keys.container),
-            ] {
-                errors.handle(not_empty(name, value.as_ref()));
-            }
-            errors.handle(keys.check_subscription());
-            errors.handle(keys.check_topic_concurrency());
+        let listeners: Vec<_> = parsed.into_iter().filter_map(|listener| errors.handle(listener)).collect();
+        if is_repeated {
+            errors.handle(check_ids(&listeners));
         }
-        errors.finish()?;
-        let (Some(keys), Some(destination)) = (keys, destination) else {
-            return Err(Error::custom("invalid attribute"));
+        errors.finish_with(listeners)
+    }
+
+    /// Parses one attribute's arguments, reporting all errors together.
+    fn parse(arguments: TokenStream) -> Result<Self> {
+        let items = NestedMeta::parse_meta_list(arguments)?;
+        let mut listener = Self { id: None, settings: Vec::new() };
+        let mut errors = Error::accumulator();
+        errors.handle(listener.add_all("", &items));
+        if !items.iter().any(is_destination) {
+            errors.push(Error::custom("missing destination; expected `queue = \"…\"` or `topic = \"…\"`"));
+        }
+        errors.handle(listener.check_combination());
+        errors.finish_with(listener)
+    }
+
+    pub(super) fn get(&self, key: &str) -> Option<&Setting> {
+        self.settings.iter().find(|setting| setting.key == key)
+    }
+
+    fn add_all(&mut self, prefix: &str, items: &[NestedMeta]) -> Result<()> {
+        let mut errors = Error::accumulator();
+        for item in items {
+            errors.handle(self.add(prefix, item));
+        }
+        errors.finish()
+    }
+
+    fn add(&mut self, prefix: &str, item: &NestedMeta) -> Result<()> {
+        let NestedMeta::Meta(meta) = item else {
+            return Err(
+                Error::custom("expected a key and its value, such as `queue = \"…\"`").with_span(item)
+            );
         };
-        Ok(Self {
-            destination,
-            selector: keys.selector,
-            subscription: keys.subscription.map(SpannedValue::into_inner),
-            client_id: keys.client_id.map(SpannedValue::into_inner),
-            acknowledge: keys.ack,
-            concurrency: keys.concurrency.map(SpannedValue::into_inner),
-            send_to: keys.send_to.map(SpannedValue::into_inner),
-            container: keys.container.map(SpannedValue::into_inner),
-            id: keys.id,
-        })
+        let key = format!("{prefix}{}", path_to_string(meta.path()));
+        let table = format!("{key}.");
+        if let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table)) {
+            let Meta::List(list) = meta else {
+                let text = format!("`{key}` takes a list of settings, such as `{key}({example} = …)`");
+                return Err(Error::custom(text).with_span(meta));
+            };
+            return self.add_all(&table, &NestedMeta::parse_meta_list(list.tokens.clone())?);
+        }
+        if !KEYS.contains(&key.as_str()) {
+            return Err(unknown_key(&key).with_span(meta.path()));
+        }
+        if self.get(&key).is_some() || (key == "id" && self.id.is_some()) {
+            return Err(Error::duplicate_field(&key).with_span(meta.path()));
+        }
+        let span = if let Meta::NameValue(pair) = meta { pair.value.span() } else { meta.span() };
+        match parse_value(&key, meta).map_err(|error| error.with_span(&span))? {
+            Value::Text(id) if key == "id" => self.id = Some(SpannedValue::new(id, span)),
+            value => self.settings.push(Setting { key, value, span }),
+        }
+        Ok(())
+    }
+
+    /// Rejects keys that contradict the kind of destination. A durable listener may omit `client_id`, because
+    /// the configuration can supply it.
+    fn check_combination(&self) -> Result<()> {
+        let reject = |setting: &Setting, text: &str| Err(Error::custom(text).with_span(&setting.span));
+        if self.get("queue").is_some() {
+            if let Some(topic) = self.get("topic") {
+                return reject(topic, "`queue` and `topic` cannot be used together");
+            }
+            if let Some(setting) =
+                ["subscription", "durable", "client_id"].iter().find_map(|key| self.get(key))
+            {
+                return reject(setting, &format!("`{}` requires `topic = \"…\"`", setting.key));
+            }
+        }
+        if self.get("topic").is_some()
+            && let Some(setting @ Setting { value: Value::Text(text), .. }) = self.get("concurrency")
+            && Concurrency::from_string(text).is_ok_and(|concurrency| concurrency.upper > 1)
+        {
+            return reject(
+                setting,
+                "a topic listener must have concurrency \"1\", because each worker would receive \
+                 every message",
+            );
+        }
+        Ok(())
     }
 }
 
-impl Keys {
-    fn destination(&self) -> Result<Destination> {
-        match (&self.queue, &self.topic) {
-            (Some(queue), None) => {
-                not_empty("queue", Some(queue))?;
-                no_scheme(queue, "topic://")?;
-                Ok(Destination::Queue(queue.as_ref().clone()))
-            }
-            (None, Some(topic)) => {
-                not_empty("topic", Some(topic))?;
-                no_scheme(topic, "queue://")?;
-                Ok(Destination::Topic(topic.as_ref().clone()))
-            }
-            (Some(_), Some(topic)) => {
-                Err(Error::custom("`queue` and `topic` cannot be used together").with_span(&topic.span()))
-            }
-            (None, None) => {
-                Err(Error::custom("missing destination; expected `queue = \"…\"` or `topic = \"…\"`"))
-            }
-        }
-    }
+fn unknown_key(key: &str) -> Error {
+    let remedy = match key {
+        "shared" => return Error::custom("shared subscriptions are not supported yet"),
+        "destination" => "use `queue` or `topic`",
+        "converter" => "use `message_converter`",
+        "reply_to" => "use `send_to`",
+        "exclusive" => "append `?consumer.exclusive=true` to the queue name",
+        _ => return Error::unknown_field_with_alts(key, KEYS),
+    };
+    Error::custom(format!("unknown key `{key}`; {remedy}"))
+}
 
-    /// Rejects `subscription` and `client_id` on a queue listener. A topic listener may set just one of the
-    /// two keys, because the configuration file can supply the other.
-    fn check_subscription(&self) -> Result<()> {
-        match (&self.queue, &self.subscription, &self.client_id) {
-            (Some(_), Some(subscription), _) => {
-                Err(Error::custom("`subscription` requires `topic = \"…\"`").with_span(&subscription.span()))
-            }
-            (Some(_), None, Some(client_id)) => Err(Error::custom(
-                "`client_id` is only used for durable subscriptions; it requires `topic = \"…\"` and \
-                 `subscription = \"…\"`",
-            )
-            .with_span(&client_id.span())),
-            _ => Ok(()),
+fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
+    let mut value = match meta {
+        Meta::NameValue(pair) => &pair.value,
+        Meta::Path(_) if FLAGS.contains(&key) => return Ok(Value::Text("true".to_owned())),
+        Meta::Path(_) | Meta::List(_) => {
+            return Err(Error::custom(format!("`{key}` needs a value; expected `{key} = \"…\"`")));
         }
+    };
+    // A declarative macro wraps the fragments that it substitutes in invisible groups.
+    while let Expr::Group(group) = value {
+        value = &group.expr;
     }
+    let text = match value {
+        Expr::Path(path) if DESTINATION_KEYS.contains(&key) => return Ok(Value::Constant(path.clone())),
+        Expr::Lit(ExprLit { lit: Lit::Str(text), .. }) => text.value(),
+        Expr::Lit(ExprLit { lit: Lit::Int(number), .. }) => {
+            format!("{}{}", number.base10_digits(), number.suffix())
+        }
+        Expr::Lit(ExprLit { lit: Lit::Float(number), .. }) => number.to_string(),
+        Expr::Lit(ExprLit { lit: Lit::Bool(flag), .. }) => flag.value.to_string(),
+        _ => return Err(Error::custom(format!("`{key}` must be a literal; expected `{key} = \"…\"`"))),
+    };
+    check_text(key, &text)?;
+    Ok(Value::Text(text))
+}
 
-    fn check_topic_concurrency(&self) -> Result<()> {
-        match (&self.topic, &self.concurrency) {
-            (Some(_), Some(concurrency)) if concurrency.upper > 1 => Err(Error::custom(
-                "a topic listener must have concurrency \"1\", because each worker would receive \
-                 every message",
-            )
-            .with_span(&concurrency.span())),
-            _ => Ok(()),
+/// Rejects the common invalid values at compile time. The application validates all values again at startup,
+/// after it has expanded their placeholders.
+fn check_text(key: &str, text: &str) -> Result<()> {
+    let has_placeholder = text.contains("${");
+    let reason = match key {
+        "id" if has_placeholder => {
+            "`id` cannot contain a placeholder; use a fixed name, or create the listener with `ListenerDef::new`"
         }
-    }
+        _ if has_placeholder => return Ok(()),
+        "ack" => return AckMode::from_string(text).map(drop),
+        "concurrency" => return Concurrency::from_string(text).map(drop),
+        "queue" if text.starts_with("topic://") => "`topic://…` is a topic; expected `topic = \"…\"`",
+        "topic" if text.starts_with("queue://") => "`queue://…` is a queue; expected `queue = \"…\"`",
+        _ if key != "selector" && text.trim().is_empty() => &format!("`{key}` is empty; expected a name"),
+        _ => return Ok(()),
+    };
+    Err(Error::custom(reason))
 }
 
 /// Checks that all listeners declared on the same function have distinct ids.
-pub(super) fn check_ids(listeners: &[Listener]) -> Result<()> {
+fn check_ids(listeners: &[Listener]) -> Result<()> {
     let mut errors = Error::accumulator();
     let mut constants = vec!["DEFS".to_owned()];
     for listener in listeners {
@@ -209,56 +254,8 @@ pub(super) fn constant_name(id: &str) -> String {
     start.chars().chain(letters).collect()
 }
 
+/// Returns whether `item` tries to set the destination. Spring's key `destination` has its own error.
 fn is_destination(item: &NestedMeta) -> bool {
-    matches!(item, NestedMeta::Meta(meta) if meta.path().is_ident("queue") || meta.path().is_ident("topic"))
-}
-
-fn unsupported_key_error(item: &NestedMeta) -> Option<Error> {
-    let NestedMeta::Meta(meta) = item else { return None };
-    let key = meta.path().get_ident()?.to_string();
-    if key == "durable" {
-        let text = "unknown key `durable`; use `subscription = \"…\"` for a durable topic subscription";
-        return Some(Error::custom(text).with_span(meta.path()));
-    }
-    RESERVED_KEYS
-        .contains(&key.as_str())
-        .then(|| Error::custom(format!("`{key}` is not supported yet")).with_span(meta.path()))
-}
-
-/// Returns an error if an argument is not of the form `key = "string"`. This check runs before `darling`
-/// parses the arguments, because `darling`'s own error is less helpful.
-fn syntax_error(item: &NestedMeta) -> Option<Error> {
-    let NestedMeta::Meta(meta) = item else {
-        return Some(Error::custom("expected a key and its value, such as `queue = \"…\"`").with_span(item));
-    };
-    let key = meta.path().get_ident().filter(|key| KEYS.iter().any(|known| key == known))?;
-    let is_string = |value: &Expr| matches!(value, Expr::Lit(ExprLit { lit: Lit::Str(_), .. }));
-    match meta {
-        Meta::NameValue(pair) if is_string(&pair.value) => None,
-        Meta::NameValue(pair) => Some(
-            Error::custom(format!("`{key}` must be a string literal; expected `{key} = \"…\"`"))
-                .with_span(&pair.value),
-        ),
-        Meta::Path(_) | Meta::List(_) => {
-            Some(Error::custom(format!("`{key}` needs a value; expected `{key} = \"…\"`")).with_span(meta))
-        }
-    }
-}
-
-fn not_empty(name: &str, value: Option<&SpannedValue<String>>) -> Result<()> {
-    match value {
-        Some(value) if value.trim().is_empty() => {
-            Err(Error::custom(format!("`{name}` is empty; expected a name")).with_span(&value.span()))
-        }
-        _ => Ok(()),
-    }
-}
-
-fn no_scheme(value: &SpannedValue<String>, scheme: &str) -> Result<()> {
-    if value.starts_with(scheme) {
-        let key = scheme.trim_end_matches("://");
-        return Err(Error::custom(format!("`{scheme}…` is a {key}; expected `{key} = \"…\"`"))
-            .with_span(&value.span()));
-    }
-    Ok(())
+    let NestedMeta::Meta(meta) = item else { return false };
+    ["queue", "topic", "destination"].iter().any(|key| meta.path().is_ident(key))
 }

@@ -6,6 +6,8 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, DestinationKind};
 
+use super::error::TemplateError;
+
 /// A destination, or a name for the template's [`DestinationResolver`] to resolve.
 ///
 /// Template methods take `impl Into<DestinationRef>`, so they accept a [`Destination`] or a string such as
@@ -18,6 +20,26 @@ pub enum DestinationRef {
     Name(Arc<str>),
     /// The name of a [`Queue`](super::Queue) or [`Topic`](super::Topic), which must resolve to the given kind.
     Typed(DestinationKind, &'static str),
+}
+
+impl DestinationRef {
+    /// Returns the destination, using `resolver` to look up a name.
+    ///
+    /// # Errors
+    /// Returns [`TemplateError::Destination`] if the name is unknown or refers to another kind of destination.
+    pub fn resolve(&self, resolver: &dyn DestinationResolver) -> Result<Destination, TemplateError> {
+        let resolved = match self {
+            Self::Destination(destination) => Ok(destination.clone()),
+            Self::Name(name) => resolver.resolve(name),
+            Self::Typed(kind, name) => match resolver.resolve_as(name, *kind) {
+                Ok(found) if found.kind() != *kind => {
+                    Err(format!("it is declared as a `{kind:?}`, but refers to {found}").into())
+                }
+                resolved => resolved,
+            },
+        };
+        resolved.map_err(|source| TemplateError::Destination { name: self.to_string(), source })
+    }
 }
 
 /// Resolves names to destinations.

@@ -43,17 +43,7 @@ pub(super) struct Settings {
 
 impl Settings {
     pub(super) fn resolve(&self, target: &DestinationRef) -> Result<Destination, TemplateError> {
-        let resolved = match target {
-            DestinationRef::Destination(destination) => Ok(destination.clone()),
-            DestinationRef::Name(name) => self.resolver.resolve(name),
-            DestinationRef::Typed(kind, name) => match self.resolver.resolve_as(name, *kind) {
-                Ok(found) if found.kind() != *kind => {
-                    Err(format!("it is declared as a `{kind:?}`, but refers to {found}").into())
-                }
-                resolved => resolved,
-            },
-        };
-        resolved.map_err(|source| TemplateError::Destination { name: target.to_string(), source })
+        target.resolve(&*self.resolver)
     }
 
     /// Resolves `target` to a destination. Falls back to the default destination if `target` is `None`.

@@ -122,9 +122,9 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
         let template = JmsTemplate::builder(factory.clone()).session_pool_size(5).build().unwrap();
         let mut sender = Sender { template, next: 0, confirmed: Vec::new() };
         let container = ListenerContainer::start(
-            listener,
+            listener.clone(),
             ContainerSettings {
-                acknowledge: listener.acknowledge.unwrap(),
+                acknowledge: listener.setting("ack").unwrap().parse().unwrap(),
                 send_to: Some(queue("results")),
                 prefetch,
                 recovery_interval: Duration::from_millis(5),
@@ -211,10 +211,10 @@ async fn container_with_durable_subscription_gets_each_message_once_across_outag
     let factory = ConnectionFactory::from_url(&proxy.url()).unwrap().with_client_id("auditor");
     let listener = on_price::DEF;
     let container = ListenerContainer::start(
-        listener,
+        listener.clone(),
         ContainerSettings {
-            subscription: listener.subscription.map(Into::into),
-            acknowledge: listener.acknowledge.unwrap(),
+            subscription: listener.setting("subscription").map(Into::into),
+            acknowledge: listener.setting("ack").unwrap().parse().unwrap(),
             send_to: Some(queue("results")),
             recovery_interval: Duration::from_millis(5),
             maximum_recovery_interval: Duration::from_millis(50),

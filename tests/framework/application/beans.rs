@@ -241,7 +241,7 @@ async fn startup_fails_if_a_listener_has_a_reply_destination_but_returns_no_repl
     let errors =
         startup_errors(application("[broker]\nname = \"beans-nothing\"").listeners([returns_no_reply::DEF]))
             .await;
-    let start = format!("`#[jms_listener] returns_no_reply: send_to` ({}:", file!());
+    let start = format!("`listeners.returns_no_reply.send_to` ({}:", file!());
     let end = ") is \"answers\"; expected no `send_to`, because the handler does not return a reply";
     assert!(errors.len() == 1 && errors[0].starts_with(&start) && errors[0].ends_with(end), "{errors:?}");
 }

@@ -41,7 +41,7 @@ struct ShoutingConfig {
 
 #[corriere::bean(type = "shouting")]
 impl Shouting {
-    async fn new(config: ShoutingConfig, dictionary: Bean<Dictionary>) -> Result<Self, ListenerError> {
+    async fn new(config: ShoutingConfig, dictionary: Bean<Dictionary>) -> anyhow::Result<Self> {
         tokio::task::yield_now().await;
         Ok(Self { dictionary, times: config.times })
     }

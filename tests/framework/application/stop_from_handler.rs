@@ -70,7 +70,7 @@ async fn start(broker: &str, listener: ListenerDef, own: &AppHandle) -> (Applica
 async fn stop_called_from_a_handler_is_deferred_until_the_handler_returns() {
     for listener in [stops_application::DEF, stops_application_blocking::DEF] {
         let own = AppHandle::default();
-        let (app, dropped) = start(listener.id, listener, &own).await;
+        let (app, dropped) = start(listener.id, listener.clone(), &own).await;
         let template: JmsTemplate = app.bean("any").unwrap();
         let broker = app.broker().unwrap().clone();
         let queue = app.destinations().resolve("stops").unwrap();

@@ -115,7 +115,7 @@ async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u6
     let app = application(CONFIG)
         .set("broker.name", format!("{}-{text}", listener.id))
         .named_bean("looks", probe.clone())
-        .listeners([listener])
+        .listeners([listener.clone()])
         .start()
         .await
         .unwrap();
@@ -162,7 +162,7 @@ async fn messages_sent_in_a_transacted_handler_are_discarded_if_the_request_is_d
 #[tokio::test]
 async fn messages_sent_outside_the_listener_transaction_are_not_rolled_back() {
     for listener in [sends_independently::DEF, detaches::DEF] {
-        let (seen, dead) = run_scenario(listener, "third-time").await;
+        let (seen, dead) = run_scenario(listener.clone(), "third-time").await;
         let expected = [(0, 0), (1, 1), (2, 2), (3, 3)];
         assert_eq!((seen.as_slice(), dead), (&expected[..], 0), "{}", listener.id);
     }

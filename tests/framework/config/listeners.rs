@@ -138,7 +138,7 @@ fn client_id_of_a_durable_listener_defaults_to_the_connection_factory_client_id(
 
     let messages = durable("").unwrap_err();
     assert_eq!(messages.len(), 1, "{messages:?}");
-    for fragment in ["on_audit_copy: subscription", "\"other\"", "`client_id`", "`[listeners.on_audit_copy]`"]
+    for fragment in ["on_audit_copy.subscription", "\"other\"", "`client_id`", "`[listeners.on_audit_copy]`"]
     {
         assert!(messages[0].contains(fragment), "{messages:?}");
     }
@@ -191,8 +191,10 @@ fn invalid_subscription_settings_are_rejected() {
     );
     assert_eq!(
         check_errors("[listeners.on_email]\nclient_id = \"me\"\n"),
-        ["`listeners.on_email.client_id` (config.toml:4:13) is \"me\"; expected `subscription` to \
-             be set too, because only durable subscriptions need a client id"]
+        [
+            "`listeners.on_email.client_id` (config.toml:4:13) is \"me\"; expected `durable` or `subscription` to \
+             be set too, because only durable subscriptions need a client id"
+        ]
     );
     assert_eq!(
         check_errors("[listeners.on_email]\ntopic = \"t\"\nsubscription = \" \"\nclient_id = \"me\"\n"),

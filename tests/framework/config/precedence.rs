@@ -232,11 +232,11 @@ fn destination_in_a_listener_attribute_must_be_listed_in_the_destinations_table(
         check_errors(&text),
         [
             format!(
-                "`#[jms_listener] on_order: send_to`: `[destinations]` has no key `emails` (did you \
+                "`listeners.on_order.send_to`: `[destinations]` has no key `emails` (did you \
                  mean `mails`?); {known}"
             ),
             format!(
-                "`#[jms_listener] on_price: topic`: `[destinations]` has no key `prices` (did you \
+                "`listeners.on_price.topic`: `[destinations]` has no key `prices` (did you \
                  mean `price`?); {known}"
             ),
         ]

@@ -45,7 +45,7 @@ async fn work(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
 async fn message_is_acked_only_after_handler_returns() {
     for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF] {
         let fixture = Fixture::new().await;
-        let container = fixture.start(listener).await;
+        let container = fixture.start(listener.clone()).await;
         fixture.send("a", "good").await;
         fixture.log.wait_for(1).await;
         let counts = fixture.counts("a");
@@ -67,7 +67,7 @@ async fn message_is_acked_only_after_handler_returns() {
 async fn failed_message_is_redelivered_in_every_ack_mode() {
     for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF, manual::DEF] {
         let fixture = Fixture::new().await;
-        let _container = fixture.start(listener).await;
+        let _container = fixture.start(listener.clone()).await;
         fixture.send("a", "bad").await;
         fixture.log.gate.add_permits(2);
         let reports = fixture.reports.wait_for(1).await;
@@ -93,8 +93,8 @@ async fn failed_message_is_redelivered_in_every_ack_mode() {
 async fn message_is_redelivered_when_handler_is_aborted() {
     for listener in [auto::DEF, client::DEF, dups_ok::DEF, individual::DEF, transacted::DEF, manual::DEF] {
         let fixture = Fixture::new().await;
-        let container =
-            fixture.start_with(listener, |settings| settings.shutdown_timeout = std::time::Duration::ZERO);
+        let container = fixture
+            .start_with(listener.clone(), |settings| settings.shutdown_timeout = std::time::Duration::ZERO);
         let container = container.await;
         fixture.send("a", "good").await;
         fixture.log.wait_for(1).await;
@@ -176,7 +176,7 @@ async fn acking_an_earlier_message_does_not_ack_the_message_being_handled() {
         let fixture = Fixture::new().await;
         let unacked = Bean::new(crate::support::UnackedDeliveries::default());
         let _container = fixture
-            .start_with(listener, |settings| {
+            .start_with(listener.clone(), |settings| {
                 let mut beans = corriere::Beans::new();
                 beans.add("log", fixture.log.clone()).unwrap();
                 beans.add("kept", unacked.clone()).unwrap();

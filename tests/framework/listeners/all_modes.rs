@@ -29,8 +29,7 @@ async fn gated_manual(text: String, delivery: Delivery, log: Bean<Log>) -> Resul
     Ok(())
 }
 
-const EVERY_MODE: [corriere::listener::ListenerDef; 4] =
-    [gated::AUTO, gated::CLIENT, gated::TRANSACTED, gated_manual::DEF];
+const EVERY_MODE: [ListenerDef; 4] = [gated::AUTO, gated::CLIENT, gated::TRANSACTED, gated_manual::DEF];
 
 /// A message whose handler fails must be redelivered in every ack mode. Spring loses such a message in the
 /// `AUTO` and `DUPS_OK` modes.
@@ -44,7 +43,7 @@ async fn failed_message_is_redelivered_before_later_messages() {
             fixture.send("a", text).await;
         }
         fixture.log.gate.add_permits(4);
-        let _container = fixture.start(listener).await;
+        let _container = fixture.start(listener.clone()).await;
         fixture.reports.wait_for(1).await;
         fixture.advance_until_reports(4).await;
         assert_eq!(fixture.log.all(), ["fails once 1", "fails once 2", "m2 1", "m3 1"], "{}", listener.id);
@@ -62,7 +61,8 @@ async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
     for listener in EVERY_MODE {
         for prefetch in [0, 1, 10] {
             let fixture = Fixture::new().await;
-            let container = fixture.start_with(listener, |settings| settings.prefetch = prefetch).await;
+            let container =
+                fixture.start_with(listener.clone(), |settings| settings.prefetch = prefetch).await;
             fixture.send("a", "m0").await;
             fixture.log.wait_for(1).await;
             let stopping = tokio::spawn({
@@ -90,7 +90,7 @@ async fn message_sent_concurrently_with_a_stop_is_either_handled_or_left_in_the_
         for round in 0..25 {
             let fixture = Fixture::new().await;
             fixture.log.gate.add_permits(1_000);
-            let container = fixture.start(listener).await;
+            let container = fixture.start(listener.clone()).await;
             let send = async {
                 for number in 0..20 {
                     fixture.send("a", &format!("m{number}")).await;

@@ -189,11 +189,9 @@ async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages
     assert_eq!(container.status().failed, 2);
 }
 
-header! { Tenant = "tenant": String; Attempt = "attempt": i32 }
-
 #[jms_listener(queue = "headers")]
-async fn on_headers(tenant: Header<Tenant>, attempt: Option<Header<Attempt>>, log: Bean<Log>) {
-    log.add(format!("{} {:?}", *tenant, attempt.map(Header::into_inner)));
+async fn on_headers(#[header] tenant: String, #[header] attempt: Option<i32>, log: Bean<Log>) {
+    log.add(format!("{tenant} {attempt:?}"));
 }
 
 #[tokio::test]
@@ -299,8 +297,8 @@ async fn on_dropped(delivery: Delivery) {
 async fn panic_while_extracting_an_argument_or_dropping_a_value_causes_redelivery() {
     for listener in [on_extracted::DEF, on_dropped::DEF] {
         let fixture = Fixture::new().await;
-        let container = fixture.start(listener).await;
-        let name = listener.destination.name();
+        let container = fixture.start(listener.clone()).await;
+        let name = listener.setting("queue").unwrap();
         fixture.send(name, "x").await;
         assert!(fixture.reports.wait_for(1).await[0].panicked);
         fixture.advance_until_reports(2).await;

@@ -41,11 +41,13 @@ async fn dead_letter_cause_includes_the_name_of_an_invalid_reply_property() {
     assert_eq!(replies.len(), 4);
 }
 
-header! { Trace = "sentry-trace": String; Dotted = "X.Y": String }
-
 #[jms_listener(queue = "foreign")]
-async fn reads_non_jms_headers(trace: Header<Trace>, dotted: Header<Dotted>, log: Bean<Log>) {
-    log.add(format!("{} {}", *trace, *dotted));
+async fn reads_non_jms_headers(
+    #[header("sentry-trace")] trace: String,
+    #[header("X.Y")] dotted: String,
+    log: Bean<Log>,
+) {
+    log.add(format!("{trace} {dotted}"));
 }
 
 /// Regression test for scenario C-29 (described in `tests/cases/table.rs`).

@@ -248,10 +248,7 @@ fn stops_itself_blocking(_text: String, container: Bean<ContainerSlot>, log: Bea
     log.add(format!("deferred: {}", report.deferred));
 }
 
-async fn start_with_self_handle(
-    fixture: &Fixture,
-    listener: corriere::listener::ListenerDef,
-) -> ListenerContainer {
+async fn start_with_self_handle(fixture: &Fixture, listener: ListenerDef) -> ListenerContainer {
     let slot = Bean::new(ContainerSlot::default());
     let container = fixture
         .start_with(listener, |settings| {
@@ -269,7 +266,7 @@ async fn start_with_self_handle(
 async fn stop_called_from_a_handler_is_deferred_until_the_handler_returns() {
     for listener in [stops_itself::DEF, stops_itself_blocking::DEF] {
         let fixture = Fixture::new().await;
-        let container = start_with_self_handle(&fixture, listener).await;
+        let container = start_with_self_handle(&fixture, listener.clone()).await;
         fixture.send("a", "one").await;
         assert_eq!(fixture.log.wait_for(1).await, ["deferred: true"], "{}", listener.id);
         assert!(with_timeout("the stop", container.stop()).await.is_clean());

@@ -7,7 +7,7 @@ use corriere::core::{
     AcknowledgeMode, Clock, ConnectionFactory, Delivery, Destination, Message, Properties, SendOptions,
     Session, Timestamp,
 };
-use corriere::listener::{Concurrency, ListenerDef, ListenerDestination};
+use corriere::listener::{Concurrency, ListenerDef};
 use corriere::listener_container::{
     ContainerSettings, DeliveryObserver, DeliveryOutcome, DeliveryReport, ListenerContainer,
 };
@@ -53,18 +53,20 @@ impl Fixture {
     }
 
     pub(crate) fn settings(&self, listener: &ListenerDef) -> ContainerSettings {
-        let destination = match listener.destination {
-            ListenerDestination::Queue(name) => queue(name),
-            ListenerDestination::Topic(name) => Destination::topic(name).unwrap(),
+        let destination = match listener.setting("topic") {
+            Some(name) => Destination::topic(name).unwrap(),
+            None => queue(listener.setting("queue").unwrap()),
         };
         let mut beans = Beans::new();
         beans.add("log", self.log.clone()).unwrap();
         beans.add("factory", Bean::new(self.factory.clone())).unwrap();
         let converter = Arc::new(JsonConverter::default());
         ContainerSettings {
-            acknowledge: listener.acknowledge.unwrap_or_default(),
-            concurrency: listener.concurrency.unwrap_or(Concurrency::ONE),
-            send_to: listener.send_to.map(queue),
+            acknowledge: listener.setting("ack").map(|mode| mode.parse().unwrap()).unwrap_or_default(),
+            concurrency: listener
+                .setting("concurrency")
+                .map_or(Concurrency::ONE, |range| range.parse().unwrap()),
+            send_to: listener.setting("send_to").map(queue),
             beans: Arc::new(beans),
             clock: self.clock.clone(),
             observer: Some(self.reports.clone()),

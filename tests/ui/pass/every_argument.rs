@@ -33,13 +33,6 @@ impl FromDelivery for Tenant {
     }
 }
 
-header! {
-    /// The tenant that placed the order.
-    pub TenantId = "tenant": String;
-    /// The attempt number.
-    pub Attempt = "attempt": i32
-}
-
 /// A durable subscriber with individual acknowledgement.
 #[jms_listener(topic = "orders", subscription = "audit", client_id = "auditor", ack = "individual")]
 pub async fn on_published(_order: Order) {}
@@ -52,8 +45,8 @@ pub async fn on_seen(_order: Order) {}
 #[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "receipts")]
 pub async fn on_order(
     order: Order,
-    tenant: Header<TenantId>,
-    attempt: Option<Header<Attempt>>,
+    #[header("tenant")] tenant: String,
+    #[header] attempt: Option<i32>,
     own: Tenant,
     mailer: Bean<Mailer>,
     headers: Headers,
@@ -69,8 +62,6 @@ pub async fn on_order(
     Ok(Reply::new(Receipt { order: order.id }).property("tenant", "x"))
 }
 
-header! { Private = "private": bool }
-
 #[jms_listener(queue = "a")]
 async fn nothing() {}
 
@@ -80,7 +71,7 @@ async fn optional_payload(Payload(order): Payload<Option<Order>>) -> Option<Rece
 }
 
 #[jms_listener(queue = "c", ack = "manual")]
-async fn optional_reply(_order: Option<Order>, _private: Header<Private>) -> Result<Option<Reply<Receipt>>, std::io::Error> {
+async fn optional_reply(_order: Option<Order>, #[header] _private: bool) -> Result<Option<Reply<Receipt>>, std::io::Error> {
     Ok(None)
 }
 
@@ -107,7 +98,7 @@ async fn twice(_order: Order) {}
 
 fn main() {
     assert_eq!(on_order::DEF.id, "on_order");
-    assert_eq!(on_order::DEF.concurrency.map(|concurrency| concurrency.upper()), Some(8));
+    assert_eq!(on_order::DEF.setting("concurrency"), Some("2-8"));
     assert_eq!(on_order::DEF.bean_requests().count(), 1);
     assert!(on_order::DEF.replies && !on_order::DEF.blocking);
     assert!(!nothing::DEF.replies && blocking::DEF.replies && blocking::DEF.blocking);
@@ -115,8 +106,8 @@ fn main() {
     assert_eq!(optional_payload::DEF.id, "b.prices");
     assert!(optional_reply::DEF.replies);
     assert_eq!(twice::DEFS.map(|listener| listener.id), ["local", "export.orders"]);
-    assert_eq!(twice::EXPORT_ORDERS.destination.name(), "g.export");
-    assert_eq!(twice::LOCAL.destination.name(), "g");
+    assert_eq!(twice::EXPORT_ORDERS.setting("queue"), Some("g.export"));
+    assert_eq!(twice::LOCAL.setting("queue"), Some("g"));
     assert_eq!(corriere::listener::ListenerDef::all().len(), 12);
 
     #[jms_listener(queue = "h")]

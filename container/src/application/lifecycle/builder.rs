@@ -2,6 +2,7 @@
 
 use std::any::type_name;
 use std::io::Write;
+use std::path::Path;
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
@@ -11,8 +12,8 @@ use super::{Application, bean_close_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs, PlannedListener};
-use crate::application::plan::{check, factories};
-use crate::application::{Error, ValidationReport, embedded};
+use crate::application::plan::{check, defaults, factories};
+use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
 use crate::beans::{Bean, BeanInstance, Beans, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::listener::ListenerDef;
@@ -45,6 +46,8 @@ pub struct ApplicationBuilder {
     beans: Vec<ProvidedBean>,
     /// The listeners to start. `None` starts all listeners linked into the program.
     listeners: Option<Vec<ListenerDef>>,
+    /// The listeners to start in addition to `listeners`.
+    added_listeners: Vec<ListenerDef>,
     clock: Clock,
     /// Overrides the URL of every configured connection factory.
     url: Option<String>,
@@ -58,6 +61,7 @@ impl ApplicationBuilder {
             factories: Vec::new(),
             beans: Vec::new(),
             listeners: None,
+            added_listeners: Vec::new(),
             clock: Clock::system(),
             url: None,
             observer: None,
@@ -70,6 +74,18 @@ impl ApplicationBuilder {
     pub fn set(mut self, key: impl Into<String>, value: impl Into<config::ValueKind>) -> Self {
         self.document.set(key, value);
         self
+    }
+
+    /// Connects the application to the broker at `url`, such as `tcp://localhost:61616`. This method sets
+    /// `connection_factories.default.url`.
+    pub fn url(self, url: impl Into<String>) -> Self {
+        self.set("connection_factories.default.url", url.into())
+    }
+
+    /// Runs an embedded broker that stores its messages in `directory`. This method sets
+    /// `broker.data_directory`. Startup fails if the path is not valid Unicode.
+    pub fn data_directory(self, directory: impl AsRef<Path>) -> Self {
+        self.set("broker.data_directory", directory.as_ref().to_str())
     }
 
     /// Registers a bean named after its type in snake case: `SmtpMailer` becomes `smtp_mailer`.
@@ -116,6 +132,13 @@ impl ApplicationBuilder {
         self
     }
 
+    /// Adds a listener, such as a closure created with [`ListenerDef::new`]. Unlike
+    /// [`listeners`](Self::listeners), this method does not exclude the program's `#[jms_listener]` functions.
+    pub fn add_listener(mut self, listener: ListenerDef) -> Self {
+        self.added_listeners.push(listener);
+        self
+    }
+
     /// Sets the clock used by the embedded broker and its clients.
     pub fn clock(mut self, clock: Clock) -> Self {
         self.clock = clock;
@@ -144,7 +167,8 @@ impl ApplicationBuilder {
     /// Returns all configuration errors, including unresolved references.
     pub fn check(&self) -> Result<ValidationReport, ConfigError> {
         let (parsed, Plan { factories, beans, listeners, notices }) = self.plan()?;
-        let mut configuration = self.document.list(&self.listener_ids())?;
+        let mut configuration =
+            self.document.with_listeners(&self.selected_listeners()).list(&self.listener_ids())?;
         for factory in &factories {
             factory.update_defaults(&mut configuration, &parsed);
         }
@@ -209,6 +233,21 @@ impl ApplicationBuilder {
         Ok(Application { containers, listeners, beans, destinations: configuration.destinations, broker })
     }
 
+    /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the application
+    /// immediately.
+    ///
+    /// With `CORRIERE_CHECK=1`, this method prints the validation report and returns `Ok` if the configuration is
+    /// valid. A `main` function that returns the result therefore has the right exit code on any runtime.
+    ///
+    /// # Errors
+    /// See [`ApplicationBuilder::start`] and [`Application::run_until_shutdown`].
+    pub async fn run(self) -> Result<(), Error> {
+        match self.start().await {
+            Err(Error::CheckOnly) => Ok(()),
+            started => started?.run_until_shutdown().await,
+        }
+    }
+
     /// Starts the listener containers. Waits until every container that uses the embedded broker has
     /// subscribed.
     async fn start_listeners(
@@ -228,7 +267,7 @@ impl ApplicationBuilder {
             if let Some(name) = &planned.message_converter {
                 settings.converter = beans.named::<dyn MessageConverter>(name)?.into_arc();
             }
-            containers.push(ListenerContainer::start(planned.listener, settings.clone())?);
+            containers.push(ListenerContainer::start(planned.listener.clone(), settings.clone())?);
         }
         for (container, planned) in containers.iter().zip(listeners) {
             if embedded_name.is_some() && embedded_name == factories::vm_name(planned.settings.factory.url())
@@ -245,16 +284,23 @@ impl ApplicationBuilder {
         Ok(containers)
     }
 
+    /// Returns the listeners to start.
+    fn selected_listeners(&self) -> Vec<ListenerDef> {
+        let mut listeners = self.listeners.clone().unwrap_or_else(ListenerDef::all);
+        listeners.extend_from_slice(&self.added_listeners);
+        listeners
+    }
+
     /// Returns the listener ids that may be used in a `[listeners.ID]` table.
     fn listener_ids(&self) -> Vec<&'static str> {
-        let explicit = self.listeners.iter().flatten().map(|listener| listener.id);
-        ListenerDef::all().iter().map(|listener| listener.id).chain(explicit).collect()
+        let explicit = self.listeners.iter().flatten().chain(&self.added_listeners);
+        ListenerDef::all().iter().chain(explicit).map(|listener| listener.id).collect()
     }
 
     fn plan(&self) -> Result<(Configuration, Plan), ConfigError> {
-        let linked = ListenerDef::all();
-        let listeners = self.listeners.as_ref().unwrap_or(&linked);
-        let (configuration, mut all_errors) = self.document.read_partial(&self.listener_ids());
+        let listeners = &self.selected_listeners();
+        let document = self.document.with_listeners(listeners);
+        let (mut configuration, mut all_errors) = document.read_partial(&self.listener_ids());
         let mut problems = ConfigErrors::default();
         let inputs = PlanInputs {
             factories: &self.factories,
@@ -263,7 +309,9 @@ impl ApplicationBuilder {
             listeners,
             clock: &self.clock,
         };
-        let plan = Plan::new(&configuration, &inputs, &mut problems);
+        let is_in_memory = defaults::add_broker(&mut configuration, &inputs);
+        let mut plan = Plan::new(&configuration, &inputs, &mut problems);
+        plan.notices.extend(is_in_memory.then_some(ConfigNotice::InMemoryBroker));
         if self.url.is_none() {
             factories::check_reachable(&configuration, &plan.factories, &mut problems);
         }

@@ -9,12 +9,13 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use builder::ApplicationBuilder;
+use corriere_templates::JmsTemplate;
 use signals::Signals;
 
 use super::embedded::{EmbeddedBroker, FailureWatch};
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
-use crate::config::{Destinations, Document};
+use crate::config::{DEFAULT_TEMPLATE, Destinations, Document};
 use crate::listener_container::{ContainerSettings, ListenerContainer, StopReport};
 
 /// A running application: its listeners, its beans and an optional embedded broker.
@@ -32,6 +33,35 @@ pub struct Application {
 }
 
 impl Application {
+    /// Starts an application with all of the program's listeners. This method is short for
+    /// `Application::from_env()?.start()`.
+    ///
+    /// Without any configuration, the application gets an in-memory broker and a JSON [template](Self::template).
+    ///
+    /// ```no_run
+    /// # use corriere_container::application::{Application, Error};
+    /// # async fn example() -> Result<(), Error> {
+    /// let app = Application::start().await?;
+    /// app.template()?.convert_and_send_to("greetings", "world").await?;
+    /// app.run_until_shutdown().await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// See [`Application::from_env`] and [`ApplicationBuilder::start`], which also describes cancellation.
+    pub async fn start() -> Result<Self, Error> {
+        Self::from_env()?.start().await
+    }
+
+    /// Creates a builder from environment variables and the configuration file, if there is one. The file is
+    /// named by `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or is not valid TOML, or if `CORRIERE_CONFIG` names a missing file.
+    pub fn from_env() -> Result<ApplicationBuilder, Error> {
+        Ok(ApplicationBuilder::new(Document::from_env()?))
+    }
+
     /// Validates an application without starting it. Checks the TOML configuration file, the environment
     /// overrides and every listener linked into the program.
     ///
@@ -82,6 +112,16 @@ impl Application {
     /// Returns [`Error::Bean`] unless exactly one bean has that type.
     pub fn bean_by_type<T: Clone + 'static>(&self) -> Result<T, Error> {
         Ok(self.beans.cloned_by_type()?)
+    }
+
+    /// Returns the application's template. If there are several templates, returns the one named `jms_template`.
+    ///
+    /// An application with one connection factory and no template of its own gets a JSON template with that name.
+    ///
+    /// # Errors
+    /// Returns [`Error::Bean`] if no template matches.
+    pub fn template(&self) -> Result<JmsTemplate, Error> {
+        Ok(JmsTemplate::clone(&*self.beans.for_argument(Some(DEFAULT_TEMPLATE))?))
     }
 
     /// Returns the bean registry.
@@ -216,7 +256,6 @@ mod tests {
     use corriere_broker::journal::{JournalOptions, JournalStore};
     use corriere_broker::{Broker, BrokerConfig};
     use corriere_core::{Clock, ConnectionFactory};
-    use corriere_templates::JmsTemplate;
 
     use super::*;
 

@@ -186,6 +186,11 @@ impl BeanPlan {
         named.any(|node| node.is_type_guessed || node.provided_types.contains(&request))
     }
 
+    /// Returns whether any bean has the given name or provides the requested type.
+    pub(crate) fn has_name_or_type(&self, name: &str, request: BeanRequest) -> bool {
+        self.nodes.iter().any(|node| &*node.name == name || node.provided_types.contains(&request))
+    }
+
     /// Returns the names of all message converters.
     pub(crate) fn converters(&self) -> impl Iterator<Item = &str> {
         let request = BeanRequest::of::<dyn MessageConverter>();

@@ -18,7 +18,7 @@ use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{
     ConfigError, ListenerConfig, ListenerContainerConfig, Location, Setting, known_names, transacted_conflict,
 };
-use crate::listener::{AckMode, Concurrency, ListenerDef, ListenerDestination};
+use crate::listener::{AckMode, Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
 
 const DEFAULT_CONTAINER: &str = "default";
@@ -116,16 +116,16 @@ impl Planner<'_> {
 
     pub(super) fn listeners(&mut self) -> Vec<ListenerPlan> {
         let listeners = self.inputs.listeners;
-        listeners.iter().map(|listener| self.listener(*listener)).collect()
+        listeners.iter().map(|listener| self.listener(listener)).collect()
     }
 
-    fn listener(&mut self, listener: ListenerDef) -> ListenerPlan {
+    fn listener(&mut self, listener: &ListenerDef) -> ListenerPlan {
         let overrides = self.configuration.listeners.get(listener.id);
         let configured = overrides.and_then(|overrides| overrides.enabled.as_ref());
         if let Some(configured) = configured.filter(|enabled| !enabled.value) {
             return self.disabled(listener.id, configured);
         }
-        let container = self.container(&listener, overrides);
+        let container = self.container(overrides);
         let container_enabled = container.as_ref().and_then(|(_, table)| table.enabled.as_ref());
         if let Some(container_enabled) =
             container_enabled.filter(|enabled| configured.is_none() && !enabled.value)
@@ -149,7 +149,7 @@ impl Planner<'_> {
     /// returns `None`.
     fn enabled_listener(
         &mut self,
-        listener: ListenerDef,
+        listener: &ListenerDef,
         overrides: Option<&ListenerConfig>,
         container: Option<(String, ListenerContainerConfig)>,
         table: &ListenerContainerConfig,
@@ -158,24 +158,25 @@ impl Planner<'_> {
         // Skip the factory check if the container is unknown, to avoid a misleading second error.
         let factory = container.as_ref().and_then(|(container, table)| {
             self.factory(
-                table.connection_factory.as_ref(),
+                overrides
+                    .and_then(|overrides| overrides.connection_factory.as_ref())
+                    .or(table.connection_factory.as_ref()),
                 &format!("listener `{}`", listener.id),
                 &format!("listener_containers.{container}.connection_factory"),
             )
         });
-        let source = self.source(&listener, overrides);
-        let selector = self.selector(&listener, overrides);
-        let send_to = self.send_to(&listener, overrides);
-        let acknowledge = self.acknowledge(&listener, overrides, table);
-        let concurrency = source
-            .as_ref()
-            .and_then(|(destination, _)| self.concurrency(&listener, overrides, table, destination));
+        let source = self.source(listener, overrides);
+        let selector = self.selector(overrides);
+        let send_to = self.send_to(listener, overrides);
+        let acknowledge = self.acknowledge(listener, overrides, table);
+        let concurrency =
+            source.as_ref().and_then(|(destination, _)| self.concurrency(overrides, table, destination));
         let prefetch = source
             .as_ref()
             .and_then(|(destination, location)| self.prefetch(overrides, table, destination, location));
         let subscription = source.as_ref().zip(factory.as_ref());
         let subscription = subscription.and_then(|((destination, _), factory)| {
-            self.subscription(&listener, overrides, destination, factory)
+            self.subscription(listener, overrides, destination, factory)
         });
 
         let (container, _) = container?;
@@ -198,6 +199,9 @@ impl Planner<'_> {
         settings.subscription = subscription;
         settings.concurrency = concurrency?;
         settings.send_to = send_to?;
+        settings.reply_options =
+            overrides.map(|overrides| overrides.reply_options.clone()).unwrap_or_default();
+        settings.destination_resolver = Arc::new(self.configuration.destinations.clone());
         settings.clock = self.inputs.clock.clone();
         settings.acknowledge = acknowledge.unwrap_or(settings.acknowledge);
         settings.prefetch = prefetch?.unwrap_or(settings.prefetch);
@@ -206,19 +210,19 @@ impl Planner<'_> {
         settings.recovery_interval = table.recovery_interval.unwrap_or(settings.recovery_interval);
         settings.maximum_recovery_interval =
             table.maximum_recovery_interval.unwrap_or(settings.maximum_recovery_interval);
-        Some(PlannedListener { listener, container, connection_factory, message_converter, settings })
+        Some(PlannedListener {
+            listener: listener.clone(),
+            container,
+            connection_factory,
+            message_converter,
+            settings,
+        })
     }
 
     /// Parses the listener's message selector. Returns `Some(None)` if there is no selector. If the selector
     /// is invalid, reports the error and returns `None`.
-    fn selector(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-    ) -> Option<Option<Selector>> {
-        let source = overrides
-            .and_then(|overrides| overrides.selector.clone())
-            .or_else(|| listener.selector.map(|text| in_attribute(listener, "selector", text.to_owned())));
+    fn selector(&mut self, overrides: Option<&ListenerConfig>) -> Option<Option<Selector>> {
+        let source = overrides.and_then(|overrides| overrides.selector.clone());
         let Some(source) = source else { return Some(None) };
         Selector::parse_optional(&source.value)
             .inspect_err(|error| self.reject(&source, &format!("a message selector ({error})")))
@@ -232,12 +236,13 @@ impl Planner<'_> {
         listener: &ListenerDef,
         overrides: Option<&ListenerConfig>,
     ) -> Option<Option<Destination>> {
-        let send_to = overrides
-            .and_then(|overrides| overrides.send_to.clone())
-            .or_else(|| listener.send_to.map(|name| in_attribute(listener, "send_to", name.to_owned())));
+        let send_to = overrides.and_then(|overrides| overrides.send_to.clone());
         let Some(send_to) = send_to else { return Some(None) };
         if listener.replies {
-            return self.resolve_destination(&send_to).map(Some);
+            let (destinations, name) = (&self.configuration.destinations, &send_to.value);
+            let is_topic = overrides.is_some_and(|overrides| overrides.replies_to_topic);
+            let found = if is_topic { destinations.topic(name) } else { destinations.resolve(name) };
+            return self.check_destination(&send_to.location, found).map(Some);
         }
         let expected = || "no `send_to`, because the handler does not return a reply".to_owned();
         self.problems.push(send_to.location.error(expected, |location| ConfigError::Value {
@@ -257,20 +262,17 @@ impl Planner<'_> {
         destination: &Destination,
         factory: &NamedFactory,
     ) -> Option<Option<DurableSubscription>> {
-        let lookup = |key, in_table: Option<&Setting<String>>, attribute: Option<&'static str>| {
-            let attribute = || attribute.map(|value| in_attribute(listener, key, value.to_owned()));
-            in_table.cloned().or_else(attribute)
+        let Some(ListenerConfig { durable, subscription, client_id, .. }) = overrides else {
+            return Some(None);
         };
-        let name = lookup(
-            "subscription",
-            overrides.and_then(|overrides| overrides.subscription.as_ref()),
-            listener.subscription,
-        );
-        let client_id = lookup(
-            "client_id",
-            overrides.and_then(|overrides| overrides.client_id.as_ref()),
-            listener.client_id,
-        );
+        let client_id = client_id.clone();
+        let name = match durable {
+            Some(Setting { value: false, .. }) => return Some(None),
+            Some(Setting { location, .. }) if subscription.is_none() => {
+                Some(Setting { value: listener.id.to_owned(), location: location.clone() })
+            }
+            _ => subscription.clone(),
+        };
         let mut is_valid = true;
         let named = [&name, &client_id].into_iter().flatten();
         for setting in named.filter(|configured| validate_name(&configured.value).is_some()) {
@@ -281,7 +283,7 @@ impl Planner<'_> {
             if let Some(client_id) = client_id {
                 self.reject(
                     &client_id,
-                    "`subscription` to be set too, because only durable subscriptions need a client id",
+                    "`durable` or `subscription` to be set too, because only durable subscriptions need a client id",
                 );
                 return None;
             }
@@ -330,7 +332,7 @@ impl Planner<'_> {
             let setting =
                 self.configuration.listeners.get(id).and_then(|setting| setting.subscription.as_ref());
             let location = setting.map_or_else(
-                || in_attribute(&listener.listener, "subscription", ()).location,
+                || in_definition(&listener.listener, "subscription"),
                 |setting| setting.location.clone(),
             );
             self.problems.push(ConfigError::Value {
@@ -411,14 +413,8 @@ impl Planner<'_> {
     }
 
     /// Resolves the listener's container. The `default` container exists even if it is not configured.
-    fn container(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-    ) -> Option<(String, ListenerContainerConfig)> {
-        let named = overrides
-            .and_then(|overrides| overrides.container.clone())
-            .or_else(|| listener.container.map(|name| in_attribute(listener, "container", name.to_owned())));
+    fn container(&mut self, overrides: Option<&ListenerConfig>) -> Option<(String, ListenerContainerConfig)> {
+        let named = overrides.and_then(|overrides| overrides.container.clone());
         let tables = &self.configuration.listener_containers;
         let name = named.as_ref().map_or(DEFAULT_CONTAINER, |named| &named.value);
         match (tables.get(name), &named) {
@@ -449,7 +445,6 @@ impl Planner<'_> {
             overrides.and_then(|overrides| overrides.transacted.as_ref()).or(table.transacted.as_ref());
         let configured = overrides
             .and_then(|overrides| overrides.acknowledge.clone())
-            .or_else(|| listener.acknowledge.map(|mode| in_attribute(listener, "ack", mode)))
             .or_else(|| table.acknowledge.clone());
         let (transacted, configured) = match (transacted, configured) {
             (None, configured) => return configured.map(|configured| configured.value),
@@ -481,14 +476,17 @@ impl Planner<'_> {
         let destinations = &self.configuration.destinations;
         let queue = overrides.and_then(|overrides| overrides.queue.as_ref());
         let topic = overrides.and_then(|overrides| overrides.topic.as_ref());
-        let (location, found) = match (queue, topic, listener.destination) {
-            (Some(queue), ..) => (queue.location.clone(), destinations.queue(&queue.value)),
-            (None, Some(topic), _) => (topic.location.clone(), destinations.topic(&topic.value)),
-            (None, None, ListenerDestination::Queue(name)) => {
-                (in_attribute(listener, "queue", ()).location, destinations.queue(name))
-            }
-            (None, None, ListenerDestination::Topic(name)) => {
-                (in_attribute(listener, "topic", ()).location, destinations.topic(name))
+        let (location, found) = match (queue, topic) {
+            (Some(queue), _) => (queue.location.clone(), destinations.queue(&queue.value)),
+            (None, Some(topic)) => (topic.location.clone(), destinations.topic(&topic.value)),
+            // The definition has a destination that is invalid, and that error has been reported.
+            (None, None) if listener.setting("queue").or(listener.setting("topic")).is_some() => return None,
+            (None, None) => {
+                self.problems.push(ConfigError::Missing {
+                    location: in_definition(listener, "queue"),
+                    expected: "a destination, set with `.queue(name)` or `.topic(name)`".to_owned(),
+                });
+                return None;
             }
         };
         Some((self.check_destination(&location, found)?, location))
@@ -500,14 +498,11 @@ impl Planner<'_> {
     /// higher value inherited from the container is capped at one.
     fn concurrency(
         &mut self,
-        listener: &ListenerDef,
         overrides: Option<&ListenerConfig>,
         table: &ListenerContainerConfig,
         destination: &Destination,
     ) -> Option<Concurrency> {
-        let configured = overrides.and_then(|overrides| overrides.concurrency.clone()).or_else(|| {
-            listener.concurrency.map(|concurrency| in_attribute(listener, "concurrency", concurrency))
-        });
+        let configured = overrides.and_then(|overrides| overrides.concurrency.clone());
         match configured {
             Some(configured) if destination.is_topic() && configured.value.upper() > 1 => {
                 let topic = destination.name();
@@ -530,12 +525,7 @@ impl Planner<'_> {
     }
 }
 
-fn in_attribute<T>(listener: &ListenerDef, key: &str, value: T) -> Setting<T> {
-    Setting {
-        value,
-        location: Location::in_attribute(
-            format!("#[jms_listener] {}: {key}", listener.id),
-            listener.location,
-        ),
-    }
+/// Returns the location of a listener's definition, for errors about `key`.
+pub(super) fn in_definition(listener: &ListenerDef, key: &str) -> Location {
+    Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
 }

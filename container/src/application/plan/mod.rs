@@ -5,6 +5,7 @@ pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
 mod converters;
+pub(super) mod defaults;
 pub(super) mod factories;
 mod listeners;
 mod notice;
@@ -69,6 +70,7 @@ impl Plan {
         planner.check_listener_ids();
         planner.beans();
         planner.templates();
+        planner.default_template();
         let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
         for plan in planner.listeners() {
             match plan {

@@ -26,6 +26,8 @@ pub enum ConfigNotice {
         /// Where the acknowledge mode is set.
         acknowledge: Location,
     },
+    /// No broker is configured, so the application uses an embedded broker without a data directory.
+    InMemoryBroker,
     /// A configuration key is accepted but has no effect.
     IgnoredKey(IgnoredKey),
 }
@@ -34,7 +36,7 @@ impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
             Self::ListenerDisabled { .. } | Self::IgnoredKey(_) => tracing::info!("{self}"),
-            Self::AckModeIgnored { .. } => tracing::warn!("{self}"),
+            Self::AckModeIgnored { .. } | Self::InMemoryBroker => tracing::warn!("{self}"),
         }
     }
 }
@@ -49,6 +51,10 @@ impl fmt::Display for ConfigNotice {
                 f,
                 "listener `{listener}` is transacted because of {transacted}; {acknowledge} has no \
                  effect"
+            ),
+            Self::InMemoryBroker => f.write_str(
+                "no broker is configured, so messages are kept in memory and are lost on exit; set \
+                 `broker.data_directory` to store them, or `connection_factories.default.url` to use a remote broker",
             ),
             Self::IgnoredKey(key) => key.fmt(f),
         }

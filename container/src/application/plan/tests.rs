@@ -6,39 +6,23 @@ use std::time::Duration;
 use super::*;
 use crate::application::embedded::{journal_options, settings as broker_settings};
 use crate::config::{Document, KeySchema, Kind, Shape, TABLES, TableSchema, samples};
-use crate::listener::{AckMode, Invocation, ListenerDestination, Outcome};
 
-const LISTENER: ListenerDef = ListenerDef {
-    id: "on_order",
-    module: "shop",
-    location: "src/shop.rs:1:1",
-    destination: ListenerDestination::Queue("orders"),
-    selector: None,
-    subscription: None,
-    client_id: None,
-    acknowledge: None,
-    concurrency: None,
-    send_to: None,
-    container: None,
-    beans: &[],
-    replies: false,
-    blocking: false,
-    invoke: |_: &mut Invocation| Box::pin(async { Outcome::DONE }),
-};
+fn on_order() -> ListenerDef {
+    ListenerDef::new("on_order", async || {}).queue("orders")
+}
 
 fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), String> {
     let document = Document::from_text("config.toml", text).map_err(|error| error.to_string())?;
-    let configuration = document.read(&["on_order"]).map_err(|error| error.to_string())?;
+    let (configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
     let (clock, listeners) = (Clock::system(), [listener]);
     let inputs = PlanInputs { factories: &[], beans: &[], url: None, listeners: &listeners, clock: &clock };
-    let mut problems = ConfigErrors::default();
     let plan = Plan::new(&configuration, &inputs, &mut problems);
     problems.into_result((configuration, plan)).map_err(|error| error.to_string())
 }
 
 /// Renders the effective settings of a configuration as a string, for comparison.
 fn effective_settings(text: &str) -> String {
-    let (configuration, plan) = plan_of(text, LISTENER).unwrap_or_else(|error| panic!("{text}{error}"));
+    let (configuration, plan) = plan_of(text, on_order()).unwrap_or_else(|error| panic!("{text}{error}"));
     let mut effective_settings = Vec::new();
     let broker = configuration.broker.expect("broker is configured");
     let mut store = broker.store.clone();
@@ -174,7 +158,8 @@ fn documented_preset_values_match_actual_values() {
 const FACTORY: &str = "[connection_factories.main]\nurl = \"vm://local\"\n";
 
 fn notices(text: &str) -> Vec<String> {
-    let (_, plan) = plan_of(&format!("{FACTORY}{text}"), LISTENER).unwrap_or_else(|error| panic!("{error}"));
+    let (_, plan) =
+        plan_of(&format!("{FACTORY}{text}"), on_order()).unwrap_or_else(|error| panic!("{error}"));
     plan.notices.iter().map(ToString::to_string).collect()
 }
 
@@ -196,7 +181,7 @@ fn notice_about_a_disabled_listener_points_to_the_responsible_configuration_key(
 #[test]
 fn ignored_configuration_key_produces_a_notice() {
     let (_, plan) =
-        plan_of("[broker]\nstore.use_nio = true\n", LISTENER).unwrap_or_else(|error| panic!("{error}"));
+        plan_of("[broker]\nstore.use_nio = true\n", on_order()).unwrap_or_else(|error| panic!("{error}"));
     assert!(
         matches!(&*plan.notices, [ConfigNotice::IgnoredKey(key)] if key.location.key() == "broker.store.use_nio")
     );
@@ -208,7 +193,7 @@ fn plan_error(text: &str, listener: ListenerDef) -> String {
 
 #[test]
 fn all_configuration_errors_of_a_listener_are_reported_at_once() {
-    let listener = ListenerDef { acknowledge: Some(AckMode::Transacted), ..LISTENER };
+    let listener = on_order().set("ack", "transacted");
     let text = format!(
         "{FACTORY}[destinations]\nknown = {{ queue = \"q\" }}\n[listeners.on_order]\nqueue = \"unknown\"\ntransacted = false\n\
          container = \"none\"\nmessage_converter = \"nothing\"\nsend_to = \"emails\"\n"

@@ -43,10 +43,10 @@ pub enum Origin {
     },
     /// The key was set programmatically.
     Code,
-    /// The key was set by an attribute in the application's source code.
+    /// The key was set by an attribute or a `ListenerDef` in the application's source code.
     Attribute {
         /// The position of the attribute in the Rust source, as `file:line:column`.
-        location: &'static str,
+        location: String,
     },
 }
 
@@ -59,8 +59,8 @@ impl Location {
     }
 
     /// Creates a `Location` for a setting that is specified in a Rust attribute such as `#[jms_listener]`.
-    pub(crate) fn in_attribute(key: impl Into<String>, location: &'static str) -> Self {
-        Self::new(key.into(), Origin::Attribute { location })
+    pub(crate) fn in_attribute(key: impl Into<String>, location: &str) -> Self {
+        Self::new(key.into(), Origin::Attribute { location: location.to_owned() })
     }
 
     pub(crate) fn new(key: String, origin: Origin) -> Self {

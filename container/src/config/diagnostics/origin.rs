@@ -10,6 +10,7 @@ use config::Value;
 
 const CODE: &str = "code";
 const VARIABLE: &str = "variable ";
+const DEFINITION: &str = "definition ";
 const FILE: &str = "file ";
 /// Separates the parts of an encoded origin string. NUL is used because it cannot occur in the name of a
 /// variable, key or file.
@@ -26,6 +27,8 @@ pub(crate) struct ValueOrigin<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base<'a> {
     Code,
+    /// A listener definition, identified by its position in the source code.
+    Definition(&'a str),
     Variable(&'a str),
     /// A configuration file, identified by its index in the list of loaded files.
     File(usize),
@@ -45,6 +48,11 @@ pub(crate) enum Substitution<'a> {
 /// Returns the origin string for a configuration value that was set programmatically.
 pub(crate) fn code() -> String {
     CODE.to_owned()
+}
+
+/// Encodes the origin of a value from the listener definition at `location`.
+pub(crate) fn definition(location: &str) -> String {
+    format!("{DEFINITION}{location}")
 }
 
 /// Encodes the origin of a value set by an environment variable.
@@ -80,7 +88,7 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
     let base = match (base.strip_prefix(VARIABLE), base.strip_prefix(FILE)) {
         (Some(name), _) => Base::Variable(name),
         (_, Some(number)) => number.parse().map_or(Base::Code, Base::File),
-        _ => Base::Code,
+        _ => base.strip_prefix(DEFINITION).map_or(Base::Code, Base::Definition),
     };
     let substitutions = parts
         .filter_map(|part| {
@@ -101,6 +109,6 @@ pub(crate) fn of(value: &Value) -> ValueOrigin<'_> {
 pub(crate) fn variable_of(value: &Value) -> Option<&str> {
     match of(value).base {
         Base::Variable(name) => Some(name),
-        Base::Code | Base::File(_) => None,
+        Base::Code | Base::Definition(_) | Base::File(_) => None,
     }
 }

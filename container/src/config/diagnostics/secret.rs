@@ -78,7 +78,7 @@ pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
         })
         || match origin.base {
             Base::Variable(name) => is_variable_secret(name),
-            Base::Code | Base::File(_) => false,
+            Base::Code | Base::Definition(_) | Base::File(_) => false,
         }
         || has_secret_item(path, value);
     is_secret.then(|| describe_sources(value, &sources).unwrap_or_else(|| format!("`{MASK}` (secret)")))

@@ -11,11 +11,14 @@ use config::{Map, Value, ValueKind};
 use corriere_core::nearest::nearest;
 
 use crate::config::diagnostics::{ConfigError, ConfigErrors, Location, Origin, Source, SourceSpan, origin};
-use crate::config::key_path;
 use crate::config::schema::{self, KeySchema, Kind, Shape};
+use crate::config::{DEFAULT_TEMPLATE, key_path};
 
 /// The environment variable that lists the active profiles.
 const PROFILE: &str = "CORRIERE_PROFILE";
+
+/// The environment variable that names the configuration file.
+pub(crate) const CONFIG: &str = "CORRIERE_CONFIG";
 
 const PREFIX: &str = "CORRIERE__";
 const CHECK: &str = "CORRIERE_CHECK";
@@ -86,10 +89,10 @@ pub(crate) fn overlay(
                     nearest: mismatch.nearest.map(|parts| format!("{PREFIX}{}", parts.join("__"))),
                 }),
             }
-        } else if upper.starts_with("CORRIERE_") && upper != PROFILE && upper != CHECK {
+        } else if upper.starts_with("CORRIERE_") && upper != PROFILE && upper != CHECK && variable != CONFIG {
             // Only warn, because other tools use this prefix: Kubernetes sets such variables for a service
             // named `corriere`.
-            let known = [PROFILE, CHECK];
+            let known = [PROFILE, CHECK, CONFIG];
             match nearest(&upper, known.map(str::to_owned))
                 .or_else(|| with_two_underscores(named, &upper, listeners))
             {
@@ -189,6 +192,13 @@ fn target(tree: &Map<String, Value>, parts: &[&str], listeners: &[&str]) -> Resu
     let mut names: Vec<&str> = defined;
     if table.name == "listeners" {
         names.extend(listeners.iter().filter(|id| !names.contains(id)).copied().collect::<Vec<_>>());
+    }
+    // The auto-configured components exist without a table, so a variable can refer to them.
+    match table.name {
+        "connection_factories" if names.is_empty() => names.push("default"),
+        "templates" if names.is_empty() => names.push(DEFAULT_TEMPLATE),
+        "listener_containers" if !names.contains(&"default") => names.push("default"),
+        _ => {}
     }
     let Some((name, length)) = match_name(&names, rest) else {
         return Err(if rest.len() < 2 {
@@ -321,7 +331,7 @@ pub(crate) fn parse_list(value: &str) -> Option<Vec<String>> {
     Some(value.split(',').map(str::trim).filter(|item| !item.is_empty()).map(str::to_owned).collect())
 }
 
-fn list(origin: &str, value: &str) -> ValueKind {
+pub(super) fn list(origin: &str, value: &str) -> ValueKind {
     // Keep a malformed list as a string, so that validation reports it with its location.
     let Some(items) = parse_list(value) else { return value.into() };
     let origin = origin.to_owned();

@@ -1,12 +1,14 @@
 //! Schema and parser of the `[listeners.ID]` tables.
 
+use corriere_core::SendOptions;
 use linkme::distributed_slice;
 
 use super::Named;
 use super::listener_containers::{
     ACKNOWLEDGE, PREFETCH, PREFETCH_EXPECTED, acknowledge, prefetch, reject_transacted_conflict,
 };
-use crate::config::reader::ConfigReader;
+use super::templates::{delivery_mode, priority};
+use crate::config::reader::{ConfigReader, TableReader};
 use crate::config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
 use crate::config::{AckMode, Concurrency, ConfigError, Location, Setting, value};
 
@@ -31,6 +33,11 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .equivalent("`@JmsListener(containerFactory)`"),
         KeySchema::new(
+            "connection_factory",
+            Kind::Name("a connection factory"),
+            "The connection factory to use. Overrides the container's setting.",
+        ),
+        KeySchema::new(
             "queue",
             Kind::Name("a destination"),
             "The queue to consume from. Overrides the attribute's destination.",
@@ -50,12 +57,19 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .equivalent("`@JmsListener(selector)`"),
         KeySchema::new(
+            "durable",
+            Kind::Boolean,
+            "Whether the topic subscription is durable. It is durable by default if `subscription` is set. \
+             Without `subscription`, it is named after the listener id.",
+        )
+        .equivalent("`spring.jms.subscription-durable`"),
+        KeySchema::new(
             "subscription",
             Kind::Text("a name"),
             "The durable subscription name. The broker retains messages published to the topic while \
              the application is offline.",
         )
-        .equivalent("`@JmsListener(subscription)`, `spring.jms.subscription-durable`"),
+        .equivalent("`@JmsListener(subscription)`"),
         KeySchema::new(
             "client_id",
             Kind::Text("a name"),
@@ -97,6 +111,7 @@ static SCHEMA: TableSchema = TableSchema {
             "The reply destination for requests without `JMSReplyTo`.",
         )
         .equivalent("`@SendTo`"),
+        KeySchema::new("reply", Kind::Table(REPLY_KEYS), "Settings for the listener's replies."),
         KeySchema::new(
             "message_converter",
             Kind::Name("a message converter"),
@@ -105,6 +120,33 @@ static SCHEMA: TableSchema = TableSchema {
         .equivalent("`MessageConverter`"),
     ],
 };
+
+const REPLY_KEYS: &[KeySchema] = &[
+    KeySchema::new(
+        "topic",
+        Kind::Boolean,
+        "Whether `send_to` names a topic even without a `topic://` prefix.",
+    )
+    .equivalent("`replyPubSubDomain`"),
+    KeySchema::new(
+        "delivery_mode",
+        Kind::OneOf(&["persistent", "non_persistent"]),
+        "The delivery mode of replies. Replies are persistent by default.",
+    )
+    .equivalent("`replyQosSettings`"),
+    KeySchema::new(
+        "priority",
+        Kind::Integer { min: 0, max: 9 },
+        "The priority of replies, which is 4 by default.",
+    )
+    .equivalent("`replyQosSettings`"),
+    KeySchema::new(
+        "time_to_live",
+        Kind::Duration { may_be_zero: true },
+        "Time after which replies expire. By default, they never expire.",
+    )
+    .equivalent("`replyQosSettings`"),
+];
 
 /// `[listeners.ID]`: settings that override a listener's `#[jms_listener]` attribute.
 #[derive(Clone, Debug)]
@@ -116,12 +158,16 @@ pub struct ListenerConfig {
     pub enabled: Option<Setting<bool>>,
     /// The name of the listener container whose settings this listener uses.
     pub container: Option<Setting<String>>,
+    /// The name of the connection factory.
+    pub connection_factory: Option<Setting<String>>,
     /// The queue to listen to.
     pub queue: Option<Setting<String>>,
     /// The topic to listen to.
     pub topic: Option<Setting<String>>,
     /// The message selector.
     pub selector: Option<Setting<String>>,
+    /// Whether the topic subscription is durable.
+    pub durable: Option<Setting<bool>>,
     /// The name of the durable subscription.
     pub subscription: Option<Setting<String>>,
     /// The client id of the listener's connection.
@@ -136,6 +182,10 @@ pub struct ListenerConfig {
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Setting<String>>,
+    /// Whether `send_to` names a topic even without a `topic://` prefix.
+    pub replies_to_topic: bool,
+    /// The quality of service of replies.
+    pub reply_options: SendOptions,
     /// The name of the message converter that decodes payloads and encodes replies.
     pub message_converter: Option<Setting<String>>,
 }
@@ -146,13 +196,16 @@ impl ListenerConfig {
             .named("listeners")
             .into_iter()
             .map(|(id, table)| {
+                let reply = table.table("reply");
                 let parsed = Self {
                     location: table.table_location(),
                     enabled: table.setting("enabled", value::boolean),
                     container: table.setting("container", value::string),
+                    connection_factory: table.setting("connection_factory", value::string),
                     queue: table.setting("queue", value::string),
                     topic: table.setting("topic", value::string),
                     selector: table.setting("selector", value::string),
+                    durable: table.setting("durable", value::boolean),
                     subscription: table.setting("subscription", value::string),
                     client_id: table.setting("client_id", value::string),
                     acknowledge: acknowledge(&table),
@@ -162,6 +215,11 @@ impl ListenerConfig {
                         .map(|value| Setting { value, location: table.location("concurrency") }),
                     prefetch: table.value("prefetch", prefetch),
                     send_to: table.setting("send_to", value::string),
+                    replies_to_topic: reply
+                        .as_ref()
+                        .and_then(|reply| reply.value("topic", value::boolean))
+                        .unwrap_or(false),
+                    reply_options: reply.as_ref().map(reply_options).unwrap_or_default(),
                     message_converter: table.setting("message_converter", value::string),
                 };
                 if let (Some(_), Some(_)) = (&parsed.queue, &parsed.topic) {
@@ -178,6 +236,15 @@ impl ListenerConfig {
     }
 }
 
+fn reply_options(table: &TableReader<'_>) -> SendOptions {
+    SendOptions {
+        delivery_mode: table.value("delivery_mode", delivery_mode),
+        priority: table.value("priority", priority),
+        time_to_live: table.value("time_to_live", value::duration),
+        ..SendOptions::default()
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -191,7 +258,12 @@ mod tests {
         let keys: Vec<_> = keys.expect("macro source defines KEYS").split('"').skip(1).step_by(2).collect();
         assert!(keys.contains(&"queue") && keys.len() >= 7, "{keys:?}");
         for key in keys.into_iter().filter(|key| *key != "id") {
-            assert!(SCHEMA.keys.iter().any(|known| known.name == key), "`[listeners.ID]` has no `{key}`");
+            let mut known = SCHEMA.keys;
+            for segment in key.split('.') {
+                let found = known.iter().find(|known| known.name == segment);
+                let found = found.unwrap_or_else(|| panic!("`[listeners.ID]` has no `{key}`"));
+                known = if let Kind::Table(inner) = found.kind { inner } else { &[] };
+            }
         }
     }
 }

@@ -184,7 +184,7 @@ fn receive_timeout(value: &Value) -> Option<ReceiveTimeout> {
     Some(if timeout.is_zero() { ReceiveTimeout::Indefinite } else { ReceiveTimeout::After(timeout) })
 }
 
-fn delivery_mode(value: &Value) -> Option<DeliveryMode> {
+pub(super) fn delivery_mode(value: &Value) -> Option<DeliveryMode> {
     match &value.kind {
         ValueKind::String(text) if text == "persistent" => Some(DeliveryMode::Persistent),
         ValueKind::String(text) if text == "non_persistent" => Some(DeliveryMode::NonPersistent),
@@ -192,7 +192,7 @@ fn delivery_mode(value: &Value) -> Option<DeliveryMode> {
     }
 }
 
-fn priority(value: &Value) -> Option<Priority> {
+pub(super) fn priority(value: &Value) -> Option<Priority> {
     Priority::new(u8::try_from(value::integer(value)?).ok()?).ok()
 }
 

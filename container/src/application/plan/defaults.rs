@@ -1,0 +1,45 @@
+//! Auto-configuration: the components that an application gets if it does not define its own.
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use corriere_templates::{JmsTemplate, JsonConverter};
+
+use super::beans::{PlannedConverter, PlannedTemplate};
+use super::{PlanInputs, Planner};
+use crate::beans::BeanRequest;
+use crate::config::{Configuration, DEFAULT_TEMPLATE, EmbeddedBrokerConfig, Location};
+
+/// Adds an in-memory broker if the application has neither a broker nor a connection factory. Returns whether
+/// the broker was added.
+pub(in crate::application) fn add_broker(configuration: &mut Configuration, inputs: &PlanInputs<'_>) -> bool {
+    static NEXT_NUMBER: AtomicU64 = AtomicU64::new(1);
+    let is_needed = cfg!(feature = "embedded")
+        && configuration.broker.is_none()
+        && configuration.connection_factories.names().next().is_none()
+        && inputs.factories.is_empty()
+        && inputs.url.is_none();
+    if is_needed {
+        // A unique name lets several applications run in one process, as they do in parallel tests.
+        let name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
+        configuration.broker = Some(EmbeddedBrokerConfig { name, ..EmbeddedBrokerConfig::default() });
+    }
+    is_needed
+}
+
+impl Planner<'_> {
+    /// Adds a JSON template if the application has no template and exactly one connection factory.
+    pub(super) fn default_template(&mut self) {
+        let [only] = &*self.factories else { return };
+        if self.beans.has_name_or_type(DEFAULT_TEMPLATE, BeanRequest::of::<JmsTemplate>()) {
+            return;
+        }
+        let template = PlannedTemplate {
+            builder: JmsTemplate::builder(only.factory.clone())
+                .destination_resolver(Arc::new(self.configuration.destinations.clone())),
+            converter: PlannedConverter::Instance(Arc::new(JsonConverter::new())),
+        };
+        let location = Location::in_code(format!("templates.{DEFAULT_TEMPLATE}"));
+        self.beans.add_template(DEFAULT_TEMPLATE, location, Some(template));
+    }
+}

@@ -1,0 +1,54 @@
+//! The lowest layer of `[listeners.ID]`: the settings in a `#[jms_listener]` attribute or a `ListenerDef`.
+//!
+//! These settings are part of the configuration tree, so they have the same parsers, placeholders and error
+//! messages as the settings in a file.
+
+use std::borrow::Cow;
+
+use config::{Map, Value, ValueKind};
+
+use super::environment;
+use crate::config::diagnostics::origin;
+use crate::config::key_path;
+use crate::config::schema::{self, Kind};
+
+/// The settings that the program's source code gives to one listener.
+#[derive(Clone, Debug)]
+pub(crate) struct ListenerDefaults {
+    pub(crate) id: &'static str,
+    /// The position of the listener's definition, as `file:line:column`.
+    pub(crate) location: &'static str,
+    pub(crate) settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
+}
+
+impl ListenerDefaults {
+    /// Adds the settings to `tree`, except those that another source has set.
+    pub(crate) fn apply_to(&self, tree: &mut Map<String, Value>) {
+        const DESTINATION_KEYS: [&str; 2] = ["queue", "topic"];
+        let origin = origin::definition(self.location);
+        // A configured queue also replaces the definition's topic, and vice versa.
+        let has_destination = DESTINATION_KEYS.iter().any(|key| is_set(tree, &["listeners", self.id, key]));
+        for (key, text) in &*self.settings {
+            let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
+            if is_set(tree, &path) || (has_destination && DESTINATION_KEYS.contains(key)) {
+                continue;
+            }
+            let kind = if is_list(key) { environment::list(&origin, text) } else { text.as_ref().into() };
+            key_path::put(tree, &path, Value::new(Some(&origin), kind));
+        }
+    }
+}
+
+/// Returns whether setting `path` would replace an existing value.
+fn is_set(table: &Map<String, Value>, path: &[&str]) -> bool {
+    let Some((first, rest)) = path.split_first() else { return true };
+    table.get(*first).is_some_and(|value| match &value.kind {
+        ValueKind::Table(inner) => is_set(inner, rest),
+        _ => true,
+    })
+}
+
+fn is_list(key: &str) -> bool {
+    let mut keys = schema::table("listeners").into_iter().flat_map(|table| table.keys);
+    keys.any(|known| known.name == key && matches!(known.kind, Kind::List(_)))
+}

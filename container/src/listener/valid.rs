@@ -1,0 +1,39 @@
+//! Payload validation with `garde`.
+
+use std::ops::Deref;
+
+use garde::{Report, Validate};
+use serde::de::DeserializeOwned;
+
+use super::from_delivery::payload;
+use super::{FromDelivery, Invocation, ListenerError};
+
+/// A payload that has passed its [`garde`] rules, like a parameter with `@Valid` in Spring.
+///
+/// An invalid message is dead-lettered without calling the handler, and the dead letter lists the violations.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Valid<T>(pub T);
+
+impl<T> Deref for Valid<T> {
+    type Target = T;
+
+    fn deref(&self) -> &T {
+        &self.0
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: DeserializeOwned + Validate<Context: Default> + Send> FromDelivery for Valid<T> {
+    const IS_PAYLOAD: bool = true;
+
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        let value: T = payload(invocation)?;
+        value.validate().map_err(|report| ListenerError::dead_letter(describe(&report)))?;
+        Ok(Self(value))
+    }
+}
+
+/// Formats the violations on one line, because a failure is logged as one line.
+fn describe(report: &Report) -> String {
+    format!("invalid payload: {}", report.to_string().trim_end().replace('\n', "; "))
+}

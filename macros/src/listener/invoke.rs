@@ -1,0 +1,138 @@
+//! Generates the code that checks a handler's signature and calls the handler.
+
+use proc_macro2::{Span, TokenStream};
+use quote::{format_ident, quote, quote_spanned};
+use syn::spanned::Spanned;
+use syn::{Ident, LitStr, Type};
+
+use super::function::{Function, Source};
+use crate::argument::Argument;
+
+/// Generates the `BeanArgument` value that describes a handler argument.
+pub(super) fn metadata(argument: &Argument) -> TokenStream {
+    let ty = &argument.ty;
+    argument.emit(&quote!(::corriere::__private::Probe::<#ty>::BEANS))
+}
+
+/// Generates a function value that extracts the arguments, calls the handler and converts its result. The
+/// generated code reuses the spans of the handler's signature, so that compile errors point at the offending
+/// argument or return type.
+pub(super) fn function(function: &Function) -> TokenStream {
+    let private = quote!(::corriere::__private);
+    let Function { path, arguments, returned, .. } = function;
+    // Mixed-site hygiene avoids clashes with user identifiers.
+    let local = |name: &str| Ident::new(name, Span::mixed_site());
+    let (invocation, converter, extracted, error) =
+        (local("invocation"), local("converter"), local("extracted"), local("error"));
+    let values: Vec<Ident> = (0..arguments.len())
+        .map(|index| format_ident!("argument_{index}", span = Span::mixed_site()))
+        .collect();
+    let passed = arguments.iter().zip(&values).map(|((_, source), value)| match source {
+        Source::Receiver => quote!(&*#value),
+        Source::Extractor | Source::Header(_) => quote!(#value),
+    });
+    let call = quote!(#path(#(#passed),*));
+    let arguments = arguments.iter().zip(&values).map(|((argument, source), value)| {
+        let (ty, span) = (&argument.ty, argument.ty.span());
+        let result = if let Source::Header(name) = source {
+            quote_spanned!(span=> <#ty as #private::FromHeader>::from_header(#invocation.message(), #name))
+        } else {
+            let (extractor, metadata) = (extractor(ty), metadata(argument));
+            quote_spanned!(span=> #extractor::from_delivery(#invocation.for_argument(&#metadata)).await)
+        };
+        quote_spanned! {span=>
+            let #value = match #result {
+                ::core::result::Result::Ok(#extracted) => #extracted,
+                ::core::result::Result::Err(#error) => return #private::Outcome::Failed(#error),
+            };
+        }
+    });
+    let ty = &returned.ty;
+    let into_outcome = |call: TokenStream, converter: TokenStream| {
+        let kind = quote_spanned!(returned.span=> <#private::ReturnKind<{ #private::Returns::<#ty>::IS_RESULT }> as #private::SelectReturn>::Of<_>);
+        quote_spanned!(returned.span=> <#ty as #private::IntoOutcome<#kind>>::into_outcome(#call, #converter))
+    };
+    let called = if function.blocking {
+        let outcome = into_outcome(call, quote!(#converter));
+        quote!(#private::call_blocking(#invocation, move |#converter| #outcome).await)
+    } else {
+        into_outcome(quote!(#call.await), quote!(&**#invocation.converter()))
+    };
+    let checks = [check_arguments(function), check_return_type(function)];
+    quote! {{
+        #(#checks)*
+
+        fn __corriere_invoke(#invocation: &mut #private::Invocation) -> #private::BoxFuture<'_, #private::Outcome> {
+            ::std::boxed::Box::pin(async move {
+                #(#arguments)*
+                #called
+            })
+        }
+
+        // Using the handler as a value stops clippy from suggesting changes to its signature.
+        let _ = #path;
+        __corriere_invoke
+    }}
+}
+
+/// Generates compile-time assertions that reject ambiguous argument types, multiple payload arguments and
+/// misplaced `#[bean]` attributes.
+fn check_arguments(function: &Function) -> TokenStream {
+    let private = quote!(::corriere::__private);
+    let probe = |ty: &Type| quote!(#private::Probe::<#ty>);
+    let types = || function.extractors();
+    let either = types().map(|ty| {
+        let probe = probe(ty);
+        let message = LitStr::new(
+            "ambiguous argument: the type implements both `Deserialize` and `FromDelivery`; wrap it \
+             in `Payload<T>`, or remove one implementation",
+            ty.span(),
+        );
+        quote_spanned!(ty.span()=> const _: () = ::core::assert!(!(#probe::IS_BODY && #probe::IS_CONTEXT), #message);)
+    });
+    let one_payload = types().enumerate().skip(1).map(|(index, ty)| {
+        let this = is_payload(ty);
+        let earlier = types().take(index).map(is_payload);
+        let message = LitStr::new(
+            "a listener can take only one payload argument; mark a header with `#[header(\"name\")]`; other valid \
+             arguments are `Headers`, `Properties`, `Delivery`, `Session`, `Bean<T>`, `Message` and types that \
+             implement `FromDelivery`",
+            ty.span(),
+        );
+        quote_spanned!(ty.span()=> const _: () = ::core::assert!(!(#this && (#(#earlier)||*)), #message);)
+    });
+    let named = function.arguments.iter().filter_map(|(argument, _)| {
+        let (bean, probe) = (argument.bean.as_ref()?, probe(&argument.ty));
+        let message = LitStr::new(
+            "`#[bean(\"…\")]` can only be applied to a bean argument; use `Bean<T>`",
+            bean.span(),
+        );
+        Some(quote_spanned!(bean.span()=> const _: () = ::core::assert!(#probe::BEANS.len() == 1, #message);))
+    });
+    quote!(#(#either)* #(#one_payload)* #(#named)*)
+}
+
+/// Generates a compile-time assertion that the handler does not return `Option<Result<..>>`. With that type,
+/// an `Err` would be serialised and sent as the reply.
+fn check_return_type(function: &Function) -> TokenStream {
+    let (ty, span) = (&function.returned.ty, function.returned.span);
+    let message = LitStr::new(
+        "an error inside this `Option` would be sent as a reply; return `Result<Option<T>, E>` instead",
+        span,
+    );
+    quote_spanned!(span=> const _: () = ::core::assert!(!::corriere::__private::Returns::<#ty>::HIDES_AN_ERROR, #message);)
+}
+
+/// Generates a constant expression that is true if an argument of type `ty` is the payload.
+pub(super) fn is_payload(ty: &Type) -> TokenStream {
+    let probe = quote!(::corriere::__private::Probe::<#ty>);
+    quote!((#probe::IS_PAYLOAD || (#probe::IS_BODY && !#probe::IS_CONTEXT)))
+}
+
+/// Generates `<T as FromDelivery<Via>>` with the marker type that applies to `ty`.
+pub(super) fn extractor(ty: &Type) -> TokenStream {
+    let (private, span) = (quote!(::corriere::__private), ty.span());
+    // Use the argument's span throughout, so that the compiler merges duplicate errors.
+    let via = quote_spanned!(span=> <#private::ArgumentKind<{ #private::Probe::<#ty>::IS_CONTEXT }, { #private::Probe::<#ty>::IS_BODY }> as #private::SelectVia>::Via);
+    quote_spanned!(span=> <#ty as #private::FromDelivery<#via>>)
+}
