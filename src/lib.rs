@@ -24,6 +24,10 @@ pub use corriere_templates as templates;
 #[cfg(feature = "embedded")]
 pub use corriere_broker as broker;
 
+/// Connection limits, TLS and users, which all network protocols share.
+#[cfg(feature = "openwire")]
+pub use corriere_net as net;
+
 /// OpenWire, the wire protocol of ActiveMQ.
 #[cfg(feature = "openwire")]
 pub use corriere_openwire as openwire;

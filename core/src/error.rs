@@ -98,6 +98,14 @@ pub enum UrlError {
         /// The URL.
         url: String,
     },
+    /// The TLS options contradict each other or the scheme.
+    #[error("`{url}`: {reason}")]
+    Tls {
+        /// The URL, without its options.
+        url: String,
+        /// A description of the conflict.
+        reason: &'static str,
+    },
     /// An option is unknown, duplicated or invalid.
     #[error(transparent)]
     Options(#[from] UrlOptionError),

@@ -31,6 +31,7 @@ pub(crate) const DESCRIPTIONS: &[(&str, &str)] = &[
     ("C-34", "A client id is exclusive to one connection and is released when that connection fails."),
     ("C-41", "Shutdown neither hangs nor requeues a message that was already handled."),
     ("C-46", "A full or failing store rejects sends without hanging, and loses no confirmed message."),
+    ("C-53", "Credentials and permissions are enforced, and dead-lettering needs no permission."),
     ("C-54", "Priority order holds across prefetch, rollbacks and restarts."),
     ("C-55", "Large bodies stay intact across disconnects, expiry and dead-lettering."),
     ("C-56", "Reading a body as the wrong type neither loses the message nor redelivers it forever."),
@@ -303,6 +304,12 @@ pub(crate) const CASES: &[Case] = &[
         "durability::full_store::blocked_send_resumes_when_space_is_freed",
         "durability::full_disk::all_messages_can_be_consumed_when_a_real_disk_is_full",
         "durability::failing_disk::send_fails_on_an_io_error_but_earlier_messages_survive_a_restart",
+    ]),
+    covered("C-53", "", &[
+        "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
+        "openwire::security::permissions::most_specific_rule_decides_each_operation",
+        "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",
+        "openwire::security::permissions::durable_subscription_is_unreachable_for_other_users_with_the_same_client_id",
     ]),
     covered("C-54", "", &["durability::paged_backlog::paged_backlog_stays_in_order_across_rollbacks_and_restarts"]),
     covered("C-55", "at every stage", &[

@@ -47,7 +47,9 @@ fn toml_snippets_are_valid_configuration() {
     let mut checked = 0;
     for page in guide.chain(["README.md", "docs/configuration.md"].map(String::from)) {
         for snippet in snippets(&page, "toml") {
-            let document = Document::from_text(&page, &snippet).unwrap();
+            let document = Document::from_text(&page, &snippet)
+                .unwrap()
+                .with_environment([("BROKER_PASSWORD", "secret")]);
             if !snippet.starts_with("# Cargo.toml") {
                 document.read(&["on_order"]).unwrap_or_else(|error| panic!("{error}"));
                 checked += 1;

@@ -10,6 +10,7 @@
 mod failover;
 mod java;
 mod programs;
+mod security;
 mod selectors;
 mod suite;
 mod test_broker;

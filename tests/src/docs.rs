@@ -33,6 +33,9 @@ mod testing {}
 #[doc = include_str!("../../docs/guide/flow-control.md")]
 mod flow_control {}
 
+#[doc = include_str!("../../docs/guide/security.md")]
+mod security {}
+
 #[doc = include_str!("../../docs/guide/persistence.md")]
 mod persistence {}
 

@@ -1,6 +1,7 @@
 //! Fixtures and the reference model shared by the integration tests.
 
 pub mod broker_helpers;
+pub mod certificates;
 pub mod client_helpers;
 pub mod fault_proxy;
 pub mod interceptor;

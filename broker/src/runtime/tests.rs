@@ -54,7 +54,7 @@ impl DeliverySink for BlockingSink {
 }
 
 fn options() -> ConnectOptions {
-    ConnectOptions { connection: ConnectionId::unique(), client_id: None, user: None, password: None }
+    ConnectOptions::new(ConnectionId::unique())
 }
 
 /// Builds a send command. `expires_in` is in milliseconds.

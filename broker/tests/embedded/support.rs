@@ -175,12 +175,7 @@ pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
 }
 
 pub(crate) fn options(client_id: Option<&str>) -> ConnectOptions {
-    ConnectOptions {
-        connection: ConnectionId::unique(),
-        client_id: client_id.map(Into::into),
-        user: None,
-        password: None,
-    }
+    ConnectOptions { client_id: client_id.map(Into::into), ..ConnectOptions::new(ConnectionId::unique()) }
 }
 
 /// Opens a connection, then creates a session and a producer, each with id 1. Returns the connection and the

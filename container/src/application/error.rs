@@ -7,7 +7,7 @@ use corriere_core::error::UrlError;
 use corriere_core::provider::ProviderError;
 use corriere_core::{DestinationError, MessageError};
 #[cfg(all(feature = "embedded", feature = "openwire"))]
-use corriere_openwire::acceptor::BindError;
+use corriere_net::BindError;
 use corriere_templates::{ConversionError, TemplateError};
 
 use crate::beans::BeanError;

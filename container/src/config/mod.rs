@@ -36,7 +36,8 @@ pub(crate) use tables::transacted_conflict;
 pub use tables::{
     ApplicationConfig, BeanConfig, BeanSettings, Configuration, ConnectionFactoryConfig, DeadLetterConfig,
     EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig, ListenerContainerConfig, MessageConverterConfig,
-    Named, PolicyConfig, Preset, StoreConfig, TemplateConfig,
+    Named, NetworkConfig, PermissionConfig, PolicyConfig, Preset, StoreConfig, TemplateConfig, TlsConfig,
+    UserConfig,
 };
 pub(crate) use value::boolean;
 

@@ -151,6 +151,8 @@ impl ConnectionFactory {
             client_id: self.client_id().map(Into::into),
             user: self.url.options.user.clone(),
             password: self.url.options.password.clone(),
+            tls: self.url.options.tls.clone(),
+            peer: None,
         };
         let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
         Connection::connect(self.clone(), &*provider, options, clock).await

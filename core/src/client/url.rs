@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
-use crate::provider::Password;
+use crate::provider::{Password, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
@@ -28,6 +28,7 @@ pub(super) struct Options {
     pub(super) client_id: Option<Arc<str>>,
     pub(super) user: Option<Arc<str>>,
     pub(super) password: Option<Password>,
+    pub(super) tls: TlsFiles,
     pub(super) queue_prefetch: Option<u32>,
     pub(super) topic_prefetch: Option<u32>,
     pub(super) durable_prefetch: Option<u32>,
@@ -59,6 +60,18 @@ const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
         name: PASSWORD,
         set: |options, value| non_empty(value).map(|text| options.password = Some(Password(text))),
+    },
+    UrlOption {
+        name: "tls.ca",
+        set: |options, value| non_empty(value).map(|_| options.tls.ca = Some(value.into())),
+    },
+    UrlOption {
+        name: "tls.certificate",
+        set: |options, value| non_empty(value).map(|_| options.tls.certificate = Some(value.into())),
+    },
+    UrlOption {
+        name: "tls.privateKey",
+        set: |options, value| non_empty(value).map(|_| options.tls.private_key = Some(value.into())),
     },
     UrlOption {
         name: "jms.sendTimeout",
@@ -223,6 +236,13 @@ impl FactoryUrl {
         }
         let mut options = Options::default();
         read_options(address, query, OPTIONS, &[PASSWORD], &mut options)?;
+        let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
+        if options.tls != TlsFiles::default() && !scheme.to_ascii_lowercase().ends_with("ssl") {
+            return Err(tls_error("TLS settings require an `ssl://` URL"));
+        }
+        if options.tls.private_key.is_some() && options.tls.certificate.is_none() {
+            return Err(tls_error("a TLS private key requires `tls.certificate`"));
+        }
         if let Some(percent) = jitter_percent(&options) {
             policy(&mut options).jitter_percent = Some(percent);
         }
@@ -284,8 +304,9 @@ mod tests {
     #[test]
     fn documented_options_match_implementation() {
         let text = include_str!("../../../docs/configuration.md");
-        let rows = text.lines().filter_map(|line| line.strip_prefix("| `jms.")?.split('`').next());
-        let documented: Vec<_> = rows.map(|name| format!("jms.{name}")).collect();
+        let rows = text.lines().filter_map(|line| line.strip_prefix("| `")?.split('`').next());
+        let documented: Vec<_> =
+            rows.filter(|name| name.starts_with("jms.") || name.starts_with("tls.")).collect();
         assert_eq!(documented, OPTIONS.iter().map(|option| option.name).collect::<Vec<_>>());
     }
 

@@ -52,6 +52,12 @@ pub enum ProviderError {
         /// The cause of the failure. May include a list of the available URL schemes or brokers.
         reason: String,
     },
+    /// The broker rejected the credentials, or the user lacks a permission (`JMSSecurityException`).
+    #[error("access denied: {reason}")]
+    Security {
+        /// The broker's explanation.
+        reason: String,
+    },
     /// The command refers to an unknown session, producer, subscription or transaction.
     #[error("{resource} not found on this connection")]
     NotFound {

@@ -11,6 +11,7 @@
 mod ack;
 mod capability;
 mod command;
+mod connect_options;
 mod error;
 mod event;
 mod receipt;
@@ -26,12 +27,12 @@ pub use capability::{Capabilities, Capability};
 pub use command::{
     AcknowledgeMode, Command, Credit, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES, SendMessage, Subscribe,
 };
+pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{AttemptToken, Dispatch, Event};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
 
-use crate::id::ConnectionId;
 use crate::time::Clock;
 
 /// A source of connections to an embedded or remote broker.
@@ -52,29 +53,6 @@ pub trait Provider: Debug + Send + Sync {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError>;
-}
-
-/// The identity and credentials of a new connection.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct ConnectOptions {
-    /// The connection id.
-    pub connection: ConnectionId,
-    /// The client id that scopes durable subscriptions.
-    pub client_id: Option<Arc<str>>,
-    /// The user name.
-    pub user: Option<Arc<str>>,
-    /// The password.
-    pub password: Option<Password>,
-}
-
-/// A password that is redacted in `Debug` output.
-#[derive(Clone, PartialEq, Eq)]
-pub struct Password(pub Arc<str>);
-
-impl Debug for Password {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("***")
-    }
 }
 
 /// A connection to a provider. Dropping it without [`Command::Close`] is treated as a client crash.

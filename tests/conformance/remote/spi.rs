@@ -44,7 +44,7 @@ impl Client {
         let (scheme, address) = peer.url().split_once(':').unwrap();
         let provider = provider_for(scheme, address.trim_start_matches('/')).unwrap();
         let (id, sink) = (ConnectionId::unique(), Arc::new(RecordingSink::default()));
-        let options = ConnectOptions { connection: id.clone(), client_id: None, user: None, password: None };
+        let options = ConnectOptions::new(id.clone());
         let connection = or_timeout(provider.connect(options, sink.clone())).await.unwrap();
         let client = Self { id, sink, connection };
         client

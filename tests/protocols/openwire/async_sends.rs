@@ -7,6 +7,7 @@ use corriere_core::provider::{
     AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, SendMessage,
 };
 use corriere_core::{ConnectionId, Message, MessageId, ProducerId, SessionId};
+use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::Structure;
 use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::{
@@ -165,9 +166,14 @@ async fn sends_that_time_out_after_the_client_disconnects_are_logged() {
 #[tokio::test]
 async fn blocked_sends_of_disconnected_clients_are_discarded_if_they_use_too_much_memory() {
     capture_warnings();
-    let (server, mut other, dispatch) =
-        full_server_with(AcceptorOptions { max_orphaned_send_bytes: 25_000, ..AcceptorOptions::default() })
-            .await;
+    let (server, mut other, dispatch) = full_server_with(AcceptorOptions {
+        network: Network::new(NetworkOptions {
+            max_orphaned_send_bytes: 25_000,
+            ..NetworkOptions::default()
+        }),
+        ..AcceptorOptions::default()
+    })
+    .await;
     let (mut one, mut another) = (server.client().await, server.client().await);
     for peer in [&mut one, &mut another] {
         peer.open_and_send(&queue("prices"), &[]).await;
@@ -246,8 +252,7 @@ async fn commands_received_before_a_tcp_reset_are_executed() {
     let ack = Peer::ack(AckType::Standard, &dispatch, &dispatch, None);
     peer.format.encode(&ack.into(), &mut bytes).unwrap();
 
-    let options =
-        ConnectOptions { connection: ConnectionId::unique(), client_id: None, user: None, password: None };
+    let options = ConnectOptions::new(ConnectionId::unique());
     let local = server.broker.connect(options, std::sync::Arc::new(NullSink)).await.unwrap();
     local.submit_oneway(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Auto });
     let producer = ProducerId(1);

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::Password;
+use corriere_net::BindError;
 use corriere_openwire::Structure;
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions, BindError};
+use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_openwire::structures::{ConnectionInfo, ShutdownInfo};
 
 use crate::peer::{Peer, queue};

@@ -1,5 +1,6 @@
 //! Tests the limit on the memory that the acceptor uses to buffer large, partially received frames.
 
+use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::ConnectionInfo;
 use tokio::io::AsyncWriteExt;
@@ -10,7 +11,10 @@ use crate::server::{Server, broker_config};
 /// Starts a server whose memory budget for partial frames is zero, so that it reads only one large frame at a
 /// time. The maximum frame size is 1 MB.
 async fn server_without_budget() -> Server {
-    let options = AcceptorOptions { max_partial_frame_bytes: 0, ..AcceptorOptions::default() };
+    let options = AcceptorOptions {
+        network: Network::new(NetworkOptions { max_partial_frame_bytes: 0, ..NetworkOptions::default() }),
+        ..AcceptorOptions::default()
+    };
     Server::start_with("?wireFormat.maxFrameSize=1000000", broker_config(), options).await
 }
 

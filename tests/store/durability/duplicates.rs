@@ -33,12 +33,7 @@ const IDENTITY: &str = "ID:sender:1";
 impl Sender {
     async fn connect(broker: &RunningBroker) -> Self {
         let provider = provider_for("vm", &format!("//{}", broker.broker.name())).unwrap();
-        let options = ConnectOptions {
-            connection: ConnectionId::unique(),
-            client_id: None,
-            user: None,
-            password: None,
-        };
+        let options = ConnectOptions::new(ConnectionId::unique());
         let connection = provider.connect(options, Arc::new(NullSink)).await.unwrap();
         let sender = Self { connection };
         sender.submit_ok(Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Auto }).await;

@@ -59,7 +59,7 @@ impl Client {
         let connection = ConnectionId::unique();
         let identity = format!("{connection}:1").into();
         let client_id = client_id.map(Into::into);
-        let options = ConnectOptions { connection, client_id, user: None, password: None };
+        let options = ConnectOptions { client_id, ..ConnectOptions::new(connection) };
         let sink = Arc::clone(&inbox) as Arc<dyn DeliverySink>;
         let connection = or_timeout(broker.broker.connect(options, sink)).await?;
         let (sent, subscriptions) = (AtomicU64::new(0), AtomicU64::new(0));

@@ -164,12 +164,8 @@ async fn duplicate_client_id_is_rejected_without_affecting_first_connection() {
     let broker = env.start();
     let client = Client::connect(&broker, Some("c")).await;
     let d = client.subscribe("d").await;
-    let options = ConnectOptions {
-        connection: ConnectionId::unique(),
-        client_id: Some("c".into()),
-        user: None,
-        password: None,
-    };
+    let options =
+        ConnectOptions { client_id: Some("c".into()), ..ConnectOptions::new(ConnectionId::unique()) };
     let result = broker.broker.connect(options, Arc::new(Inbox::default())).await;
     assert!(
         matches!(&result, Err(ProviderError::ClientIdInUse { client_id, .. }) if client_id == "c"),

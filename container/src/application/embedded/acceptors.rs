@@ -6,23 +6,32 @@
 use std::sync::Arc;
 
 use corriere_broker::Broker;
+use corriere_net::Network;
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use tokio_util::task::AbortOnDropHandle;
 
+use super::{network, reload};
 use crate::application::Error;
 use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig};
 
 /// The broker's acceptors. Dropping them closes client connections abruptly.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Acceptors {
     acceptors: Vec<Acceptor>,
+    network: Network,
+    _reload_task: Option<AbortOnDropHandle<()>>,
 }
 
 impl Acceptors {
-    /// Validates the listen addresses without binding them.
+    /// Validates the users, certificates and listen addresses without binding any port.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+        let network = match network::build(&table.network) {
+            Ok(network) => network,
+            Err(error) => return problems.push(error),
+        };
         let Some(listen) = &table.listen else { return };
         for address in &listen.value {
-            for error in Acceptor::validate_url(address) {
+            for error in Acceptor::validate_url(address, &network) {
                 problems.push(ConfigError::Listen {
                     location: listen.location.narrow_to(address),
                     error: Box::new(error),
@@ -34,11 +43,27 @@ impl Acceptors {
     /// Starts an acceptor on each configured address. If an address cannot be bound, stops the acceptors that
     /// were already started.
     pub(super) async fn start(table: &EmbeddedBrokerConfig, broker: &Broker) -> Result<Self, Error> {
-        let mut started = Self::default();
+        let config = &table.network;
+        if table.listen.is_some() {
+            corriere_net::raise_descriptor_limit();
+        }
+        let network = network::build(config)?;
+        let limit = network.max_connections();
+        if config.max_connections.is_some_and(|configured| configured as usize > limit) {
+            tracing::warn!(
+                "`broker.max_connections` is reduced to {limit} by the open file limit (ulimit -n)"
+            );
+        }
+        let has_files = config.users_file.is_some() || config.tls.is_some();
+        let reload_task = has_files.then(|| reload::spawn(network.clone()));
+        let mut started = Self { acceptors: Vec::new(), network, _reload_task: reload_task };
         let Some(listen) = &table.listen else { return Ok(started) };
         for address in &listen.value {
-            let options =
-                AcceptorOptions { broker_name: table.name.as_str().into(), ..AcceptorOptions::default() };
+            let options = AcceptorOptions {
+                broker_name: table.name.as_str().into(),
+                network: started.network().clone(),
+                ..AcceptorOptions::default()
+            };
             match Acceptor::bind(address, Arc::new(broker.clone()), options).await {
                 Ok(acceptor) => {
                     tracing::info!("broker `{}` listening on {}", table.name, acceptor.url());
@@ -51,6 +76,11 @@ impl Acceptors {
             }
         }
         Ok(started)
+    }
+
+    /// Returns the limits, users and certificates that the acceptors share.
+    pub(super) fn network(&self) -> &Network {
+        &self.network
     }
 
     /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the port that the

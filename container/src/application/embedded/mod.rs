@@ -2,6 +2,10 @@
 
 #[cfg_attr(not(feature = "openwire"), path = "no_acceptors.rs")]
 mod acceptors;
+#[cfg(feature = "openwire")]
+mod network;
+#[cfg(feature = "openwire")]
+mod reload;
 
 use std::fmt;
 use std::future::{pending, ready};
@@ -44,6 +48,7 @@ impl EmbeddedBroker {
 
     /// Reports the configuration errors that can be detected before startup.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+        table.network.check_features(problems);
         Acceptors::check(table, problems);
     }
 

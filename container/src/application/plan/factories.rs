@@ -168,8 +168,9 @@ fn without_option(url: &str, name: &str) -> Option<String> {
 fn check_address(factory: &ConnectionFactory, table: &ConnectionFactoryConfig) -> Result<(), ConfigError> {
     let Some((scheme, target)) = factory.url().split_once(':') else { return Ok(()) };
     let scheme = scheme.to_lowercase();
-    let schemes: Vec<_> =
+    let mut schemes: Vec<_> =
         inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();
+    schemes.sort_unstable();
     if !schemes.contains(&scheme) {
         let named = Setting { location: table.url.location.narrow_to(&scheme), value: scheme };
         return Err(unknown_name("URL scheme", &named, schemes));

@@ -243,7 +243,15 @@ pub enum ConfigError {
         location: Location,
         /// The bind error. It is not exposed through `Error::source`, because its message may contain a
         /// secret from an environment variable.
-        error: Box<corriere_openwire::acceptor::BindError>,
+        error: Box<corriere_net::BindError>,
+    },
+    /// The broker's users, permissions or certificates are unusable.
+    #[error("{location}: {reason}")]
+    Security {
+        /// Where the setting appears in the configuration.
+        location: Location,
+        /// A description of the problem.
+        reason: String,
     },
     /// `broker.listen` is set, but the `openwire` feature is disabled.
     #[cfg(all(feature = "embedded", not(feature = "openwire")))]

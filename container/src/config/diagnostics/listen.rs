@@ -1,7 +1,7 @@
 //! Error messages for invalid listen addresses.
 
 use corriere_core::url_option::UrlOptionError;
-use corriere_openwire::acceptor::{self, BindError};
+use corriere_net::BindError;
 
 use super::location::Location;
 
@@ -26,7 +26,8 @@ fn redacted_bind_error(error: &BindError) -> String {
              address such as `tcp://127.0.0.1:61616`"
                 .to_owned()
         }
-        BindError::Io { error, .. } => format!("cannot bind: {}", acceptor::describe_bind_error(error)),
+        BindError::Tls { reason, .. } => (*reason).to_owned(),
+        BindError::Io { error, .. } => format!("cannot bind: {}", corriere_net::describe_bind_error(error)),
         _ => "expected addresses such as `tcp://127.0.0.1:61616`".to_owned(),
     }
 }

@@ -5,6 +5,7 @@ use std::time::Duration;
 use corriere_core::RedeliveryPolicy;
 use linkme::distributed_slice;
 
+use super::network::{self, NetworkConfig};
 use super::policies::{self, PolicyConfig};
 use super::preset::{self, Preset};
 use super::redelivery;
@@ -35,6 +36,13 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .default("[]")
         .equivalent("`transportConnector`"),
+        network::MAX_CONNECTIONS,
+        network::ALLOW_ANONYMOUS,
+        network::USERS_FILE,
+        network::USERS,
+        network::PERMISSIONS,
+        network::TEMPORARY_DESTINATION_GROUPS,
+        network::TLS,
         KeySchema::new(
             "preset",
             Kind::OneOf(&["activemq"]),
@@ -147,6 +155,8 @@ pub struct EmbeddedBrokerConfig {
     pub name: String,
     /// Addresses on which to accept remote clients.
     pub listen: Option<Setting<Vec<String>>>,
+    /// The connection limit, users, permissions and certificates.
+    pub network: NetworkConfig,
     /// The preset that supplies defaults for unset keys.
     pub preset: Option<Preset>,
     /// Maximum memory used for messages, in bytes.
@@ -190,6 +200,7 @@ impl Default for EmbeddedBrokerConfig {
         Self {
             name: Self::DEFAULT_NAME.to_owned(),
             listen: None,
+            network: NetworkConfig::default(),
             preset: None,
             memory_limit: None,
             temp_limit: None,
@@ -217,6 +228,7 @@ impl EmbeddedBrokerConfig {
                 .value("name", |value| value::string(value).filter(|name| is_valid_name(name)))
                 .unwrap_or_else(|| Self::DEFAULT_NAME.to_owned()),
             listen: table.setting("listen", value::strings),
+            network: NetworkConfig::read(&table),
             preset: preset::read(&table),
             memory_limit: table.value("memory_limit", |value| value::size(value).filter(|size| *size > 0)),
             temp_limit: table.value("temp_limit", value::size),

@@ -4,12 +4,14 @@
 //! URL option.
 
 use std::borrow::Cow;
+use std::path::PathBuf;
 use std::time::Duration;
 
+use corriere_core::provider::TlsFiles;
 use linkme::distributed_slice;
 use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
 
-use super::Named;
+use super::{Named, network};
 use crate::config::reader::{ConfigReader, TableReader};
 use crate::config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
 use crate::config::{ConfigError, Setting, value};
@@ -37,6 +39,26 @@ static SCHEMA: TableSchema = TableSchema {
             .equivalent("`spring.activemq.user`, `jms.userName`"),
         KeySchema::new("password", NOT_EMPTY, "The password for authentication.")
             .equivalent("`spring.activemq.password`, `jms.password`"),
+        KeySchema::new(
+            "tls",
+            Kind::Table(&[
+                KeySchema::new(
+                    "ca",
+                    network::FILE,
+                    "The PEM file with the CAs that may issue the broker's certificate. If unset, the \
+                     operating system's trust store is used.",
+                )
+                .equivalent("`trustStore`"),
+                KeySchema::new(
+                    "certificate",
+                    network::FILE,
+                    "The PEM file with the client's certificate chain, if the broker requires one.",
+                )
+                .equivalent("`keyStore`"),
+                network::PRIVATE_KEY,
+            ]),
+            "The certificates for an `ssl://` URL.",
+        ),
         KeySchema::new(
             "client_id",
             NOT_EMPTY,
@@ -114,6 +136,8 @@ pub struct ConnectionFactoryConfig {
     pub user: Option<Setting<String>>,
     /// The password for authentication.
     pub password: Option<Setting<String>>,
+    /// The certificates for an `ssl://` URL.
+    pub tls: TlsFiles,
     /// The JMS client id.
     pub client_id: Option<Setting<String>>,
     /// The maximum time that a send waits when the broker's memory or store is full.
@@ -151,10 +175,17 @@ impl ConnectionFactoryConfig {
         let prefetch = table.table("prefetch");
         let prefetch = prefetch.as_ref();
         let count = |value: &_| value::count(value).filter(|count| *count <= MAXIMUM_PREFETCH);
+        let tls = table.table("tls");
+        let file = |key| tls.as_ref()?.value(key, network::file);
         let parsed = Self {
             url: url?,
             user,
             password,
+            tls: TlsFiles {
+                ca: file("ca"),
+                certificate: file("certificate"),
+                private_key: file("private_key"),
+            },
             client_id,
             send_timeout,
             queue_prefetch: prefetch.and_then(|table| table.value("queue", count)),
@@ -165,7 +196,7 @@ impl ConnectionFactoryConfig {
             bounded_extension: prefetch.and_then(|table| table.value("bounded_extension", value::boolean)),
             optimize_acknowledge: table.value("optimize_acknowledge", value::boolean),
         };
-        parsed.reject_duplicates(table, prefetch);
+        parsed.reject_duplicates(table);
         Some(parsed)
     }
 
@@ -188,31 +219,37 @@ impl ConnectionFactoryConfig {
         let text = |setting: &Option<Setting<String>>| setting.as_ref().map(|setting| setting.value.clone());
         let number = |number: Option<u32>| number.map(|number| number.to_string());
         let timeout = self.send_timeout.map(|timeout| timeout.as_millis().to_string());
+        let file = |path: &Option<PathBuf>| path.as_ref().map(|path| path.display().to_string());
         let flag = |flag: Option<bool>| flag.map(|flag| flag.to_string());
         [
-            (false, "user", "jms.userName", text(&self.user)),
-            (false, "password", "jms.password", text(&self.password)),
-            (false, "client_id", "jms.clientID", text(&self.client_id)),
-            (false, "send_timeout", "jms.sendTimeout", timeout),
-            (true, "queue", "jms.prefetchPolicy.queuePrefetch", number(self.queue_prefetch)),
-            (true, "topic", "jms.prefetchPolicy.topicPrefetch", number(self.topic_prefetch)),
-            (true, "durable", "jms.prefetchPolicy.durableTopicPrefetch", number(self.durable_prefetch)),
-            (true, "browser", "jms.prefetchPolicy.queueBrowserPrefetch", number(self.browser_prefetch)),
-            (true, "bounded_extension", "jms.prefetchPolicy.boundedExtension", flag(self.bounded_extension)),
-            (false, "optimize_acknowledge", "jms.optimizeAcknowledge", flag(self.optimize_acknowledge)),
+            ("user", "jms.userName", text(&self.user)),
+            ("password", "jms.password", text(&self.password)),
+            ("tls.ca", "tls.ca", file(&self.tls.ca)),
+            ("tls.certificate", "tls.certificate", file(&self.tls.certificate)),
+            ("tls.private_key", "tls.privateKey", file(&self.tls.private_key)),
+            ("client_id", "jms.clientID", text(&self.client_id)),
+            ("send_timeout", "jms.sendTimeout", timeout),
+            ("prefetch.queue", "jms.prefetchPolicy.queuePrefetch", number(self.queue_prefetch)),
+            ("prefetch.topic", "jms.prefetchPolicy.topicPrefetch", number(self.topic_prefetch)),
+            ("prefetch.durable", "jms.prefetchPolicy.durableTopicPrefetch", number(self.durable_prefetch)),
+            ("prefetch.browser", "jms.prefetchPolicy.queueBrowserPrefetch", number(self.browser_prefetch)),
+            (
+                "prefetch.bounded_extension",
+                "jms.prefetchPolicy.boundedExtension",
+                flag(self.bounded_extension),
+            ),
+            ("optimize_acknowledge", "jms.optimizeAcknowledge", flag(self.optimize_acknowledge)),
         ]
         .into_iter()
-        .filter_map(|(is_prefetch, key, option, value)| {
-            Some(KeyOption { is_prefetch, key, option, value: value? })
-        })
+        .filter_map(|(key, option, value)| Some(KeyOption { key, option, value: value? }))
         .collect()
     }
 
     /// Reports an error for each setting that is given both as a configuration key and as a URL option.
-    fn reject_duplicates(&self, table: &TableReader<'_>, prefetch: Option<&TableReader<'_>>) {
+    fn reject_duplicates(&self, table: &TableReader<'_>) {
         let (_, query) = self.url.value.split_once('?').unwrap_or_default();
         let in_url: Vec<_> = query.split('&').filter_map(|option| option.split('=').next()).collect();
-        for KeyOption { is_prefetch, key, option, .. } in self.key_options() {
+        for KeyOption { key, option, .. } in self.key_options() {
             let all = option.ends_with("Prefetch").then_some(ALL_PREFETCH);
             let equivalents = [Some(option), all];
             let Some(option) = equivalents.into_iter().flatten().find(|option| in_url.contains(option))
@@ -220,7 +257,7 @@ impl ConnectionFactoryConfig {
                 continue;
             };
             table.report(ConfigError::Value {
-                location: prefetch.filter(|_| is_prefetch).unwrap_or(table).location(key),
+                location: table.nested_location(&key.split('.').collect::<Vec<_>>()),
                 found: format!("also set by option `{option}` of {}", self.url.location),
                 expected: "only one of them".to_owned(),
             });
@@ -230,8 +267,7 @@ impl ConnectionFactoryConfig {
 
 /// A configured key and its equivalent URL option.
 struct KeyOption {
-    /// Whether the key is in the `prefetch` table.
-    is_prefetch: bool,
+    /// The dotted path of the key within the factory's table.
     key: &'static str,
     /// The name of the URL option.
     option: &'static str,

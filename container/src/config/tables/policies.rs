@@ -1,9 +1,9 @@
 //! Schema and parser of the `[broker.policies.NAME]` tables.
 
-use corriere_core::{DestinationPattern, PatternError, RedeliveryOverrides};
+use corriere_core::{DestinationPattern, RedeliveryOverrides};
 
 use super::broker::{self, DeadLetterConfig};
-use super::queue_or_topic::{ErrorMessages, QueueOrTopic};
+use super::queue_or_topic::pattern;
 use super::redelivery;
 use crate::config::reader::TableReader;
 use crate::config::schema::{KeySchema, Kind};
@@ -156,28 +156,4 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
         policies.push((name, policy));
     }
     policies.into_iter().map(|(_, policy)| policy).collect()
-}
-
-fn pattern(table: &TableReader<'_>) -> Option<Setting<DestinationPattern>> {
-    let messages = ErrorMessages {
-        both: "configured with both a queue and a topic",
-        none: "missing a destination pattern",
-        expected: "queue = \"…\" or topic = \"…\", such as \"orders.>\"",
-    };
-    let (result, location): (Result<_, PatternError>, _) = match QueueOrTopic::read(table, &messages)? {
-        QueueOrTopic::Queue(queue) => (DestinationPattern::queue(&queue.value), queue.location),
-        QueueOrTopic::Topic(topic) => (DestinationPattern::topic(&topic.value), topic.location),
-    };
-    match result {
-        Ok(value) => Some(Setting { value, location }),
-        Err(error) => {
-            let expected =
-                || "a queue or topic name, optionally with `*` or `>` wildcard segments".to_owned();
-            table.report(
-                location
-                    .error(expected, |location| ConfigError::Pattern { location, reason: error.to_string() }),
-            );
-            None
-        }
-    }
 }

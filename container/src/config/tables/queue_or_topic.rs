@@ -1,5 +1,7 @@
 //! Parses configuration tables that must set either the `queue` key or the `topic` key, but not both.
 
+use corriere_core::{DestinationPattern, PatternError};
+
 use crate::config::reader::TableReader;
 use crate::config::{ConfigError, Setting, value};
 
@@ -38,5 +40,30 @@ impl QueueOrTopic {
             expected: expected.to_owned(),
         });
         None
+    }
+}
+
+/// Reads the table's `queue` or `topic` key as a wildcard pattern.
+pub(super) fn pattern(table: &TableReader<'_>) -> Option<Setting<DestinationPattern>> {
+    let messages = ErrorMessages {
+        both: "configured with both a queue and a topic",
+        none: "missing a destination pattern",
+        expected: "queue = \"…\" or topic = \"…\", such as \"orders.>\"",
+    };
+    let (result, location): (Result<_, PatternError>, _) = match QueueOrTopic::read(table, &messages)? {
+        QueueOrTopic::Queue(queue) => (DestinationPattern::queue(&queue.value), queue.location),
+        QueueOrTopic::Topic(topic) => (DestinationPattern::topic(&topic.value), topic.location),
+    };
+    match result {
+        Ok(value) => Some(Setting { value, location }),
+        Err(error) => {
+            let expected =
+                || "a queue or topic name, optionally with `*` or `>` wildcard segments".to_owned();
+            table.report(
+                location
+                    .error(expected, |location| ConfigError::Pattern { location, reason: error.to_string() }),
+            );
+            None
+        }
     }
 }

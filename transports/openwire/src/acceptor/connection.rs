@@ -6,12 +6,11 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Command, Confirmation, ProviderConnection, ProviderError, Receipt};
 use corriere_core::{ProducerId, SessionId, SubscriptionId};
+use corriere_net::{Client, ReadHalf, Registration, Stream, shutdown_requested};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use tokio::net::TcpStream;
-use tokio::net::tcp::OwnedReadHalf;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
-use tokio::sync::{Notify, watch};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
 
 use super::confirmations::{CompletedCommand, PendingAction, PendingCommand, Responder};
@@ -20,8 +19,7 @@ use super::exceptions::Rejection;
 use super::limits::{InFlight, MAX_HANDSHAKE_FRAME_BYTES, MemoryUsage};
 use super::lost_sends::LostSends;
 use super::pulls::PullTimers;
-use super::registry::Registration;
-use super::shared::{Shared, shutdown_requested};
+use super::shared::Shared;
 use super::shutdown::{CloseReason, reject_handshake};
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
@@ -91,7 +89,7 @@ pub(super) struct Connection {
     pub(super) pull_timers: PullTimers,
     /// The frame size limit in bytes, which also limits the decoded size of a message.
     pub(super) maximum_frame_size: usize,
-    pub(super) takeover: Arc<Notify>,
+    pub(super) client: Arc<Client>,
     pub(super) pending_commands: FuturesUnordered<PendingCommand>,
     pub(super) in_flight: InFlight,
     /// Number of pending commands for which [`PendingAction::delays_close`] is true.
@@ -109,21 +107,21 @@ pub(super) struct Connection {
 }
 
 /// Serves a client until it disconnects or the acceptor stops.
-pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAddr) {
-    let mut stopping = shared.stopping.subscribe();
+pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Client>) {
+    let (peer, mut stopping) = (client.address(), client.stopping());
     // Best effort: this affects only latency.
-    let _ = stream.set_nodelay(shared.url_options.wire_options.tcp_no_delay);
+    let _ = stream.set_nodelay(shared.wire_options.tcp_no_delay);
     let (read, write) = stream.into_split();
     let reader = CommandReader::new(read, wire::WireFormatInfo::MAXIMUM_FRAME_SIZE);
-    let mut reader = reader.with_budget(shared.frame_budget.clone());
+    let mut reader = reader.with_budget(shared.options.network.frame_budget());
     let mut writer = CommandWriter::new(write);
     let handshake_result = tokio::select! {
-        handshake_result = handshake(&mut reader, &mut writer, &shared.url_options.wire_options) => handshake_result,
+        handshake_result = handshake(&mut reader, &mut writer, &shared.wire_options) => handshake_result,
         () = shutdown_requested(&mut stopping) => return,
     };
     let negotiated = match handshake_result {
         Ok(negotiated) => negotiated,
-        Err(error) => return reject_handshake(&shared, reader, writer, peer, &error).await,
+        Err(error) => return Box::pin(reject_handshake(&shared, reader, writer, peer, &error)).await,
     };
     tracing::debug!(%peer, version = %negotiated.format.version, "OpenWire format negotiated");
     let (sender, events) = unbounded_channel();
@@ -153,7 +151,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAd
         transactions: Transactions::default(),
         pull_timers: PullTimers::default(),
         maximum_frame_size: negotiated.format.maximum_frame_size,
-        takeover: Arc::new(Notify::new()),
+        client,
         pending_commands: FuturesUnordered::new(),
         in_flight: InFlight::default(),
         close_blockers: 0,
@@ -166,7 +164,8 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: TcpStream, peer: SocketAd
         last_number: 0,
     };
     let close_reason = connection.run(&mut reader, events, &mut writer_task, &mut stopping).await;
-    connection.shut_down(close_reason, reader, writer_task, stopping).await;
+    // The box keeps the large shutdown state out of the task of an idle connection.
+    Box::pin(connection.shut_down(close_reason, reader, writer_task, stopping)).await;
 }
 
 impl Shared {
@@ -184,12 +183,12 @@ impl Shared {
 impl Connection {
     async fn run(
         &mut self,
-        reader: &mut CommandReader<OwnedReadHalf>,
+        reader: &mut CommandReader<ReadHalf>,
         mut events: UnboundedReceiver<ConnectionEvent>,
         writer: &mut JoinSet<Result<(), LinkError>>,
         stopping: &mut watch::Receiver<bool>,
     ) -> CloseReason {
-        let takeover = Arc::clone(&self.takeover);
+        let eviction = self.client.eviction();
         let limits = self.shared.options.limits;
         loop {
             let has_capacity =
@@ -200,7 +199,7 @@ impl Connection {
             let step = tokio::select! {
                 biased;
                 () = shutdown_requested(stopping) => Err(CloseReason::Stopping),
-                () = takeover.notified() => Err(CloseReason::TakenOver),
+                () = eviction.notified() => Err(CloseReason::Evicted),
                 Some(event) = events.recv() => self.handle_event(event),
                 Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
                     self.on_completed(completed)
@@ -226,7 +225,7 @@ impl Connection {
     async fn handle_commands(
         &mut self,
         first: crate::Structure,
-        reader: &mut CommandReader<OwnedReadHalf>,
+        reader: &mut CommandReader<ReadHalf>,
     ) -> Result<(), CloseReason> {
         let limits = self.shared.options.limits;
         let mut next = Some(first);

@@ -55,6 +55,7 @@ impl From<ProviderError> for Rejection {
             return Self::new(class, message);
         }
         let class = match &error {
+            ProviderError::Security { reason } => return Self::new(JavaException::Security, reason),
             ProviderError::Unsupported(Capability::Authentication) => JavaException::Security,
             ProviderError::Unsupported(Capability::Selectors) => JavaException::InvalidSelector,
             ProviderError::ConnectionLost

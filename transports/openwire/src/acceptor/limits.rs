@@ -8,9 +8,8 @@
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use corriere_net::SMALL_FRAME_BYTES;
 use tokio::sync::Notify;
-
-use crate::link::SMALL_FRAME_BYTES;
 
 /// The maximum frame size that applies until the client's `ConnectionInfo` has been accepted. This is also
 /// the lowest value allowed for the `wireFormat.maxFrameSize` option.

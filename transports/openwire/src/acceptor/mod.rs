@@ -18,9 +18,7 @@
 //! order and queues the responses as they become ready. The writer (`writer.rs`) encodes and sends the queued
 //! responses and deliveries. The acceptor depends only on the provider SPI, not on the broker.
 
-mod address;
 mod advisories;
-mod bind_hint;
 mod confirmations;
 mod connection;
 mod consumer_info;
@@ -30,8 +28,8 @@ mod handlers;
 mod limits;
 mod listener;
 mod lost_sends;
+mod protocol;
 mod pulls;
-mod registry;
 mod shared;
 mod shutdown;
 mod transactions;
@@ -39,8 +37,6 @@ mod unacked;
 mod undeliverable_log;
 mod writer;
 
-pub use address::BindError;
-pub use bind_hint::describe_bind_error;
 pub use limits::ConnectionLimits;
 pub use listener::Acceptor;
 pub use shared::AcceptorOptions;

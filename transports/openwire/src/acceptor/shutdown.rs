@@ -8,9 +8,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use corriere_core::provider::Command;
+use corriere_net::{ReadHalf, Stream, WriteHalf, shutdown_requested};
 use futures_util::StreamExt;
-use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::sync::{OwnedSemaphorePermit, watch};
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -18,7 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use super::confirmations::Responder;
 use super::connection::Connection;
 use super::exceptions::Rejection;
-use super::shared::{Shared, shutdown_requested};
+use super::shared::Shared;
 use super::unacked::LAST_DELIVERED_UNKNOWN;
 use crate::codec::Structure;
 use crate::codec::structures::{ConnectionError, JavaException};
@@ -36,8 +35,8 @@ pub(super) enum CloseReason {
     Rejected(Rejection),
     /// The client's `ConnectionInfo` was rejected. The error response has already been added to the outbox.
     ConnectRejected,
-    /// A new connection replaced this one, because the client reconnected with the same connection id.
-    TakenOver,
+    /// The client reconnected with the same connection id, or its user was removed or changed groups.
+    Evicted,
     /// The acceptor is stopping.
     Stopping,
 }
@@ -53,7 +52,7 @@ impl CloseReason {
 
     /// Returns whether sends that are blocked by flow control may keep waiting after the socket has closed.
     fn allows_orphaned_sends(&self) -> bool {
-        !matches!(self, Self::TakenOver | Self::Stopping)
+        !matches!(self, Self::Evicted | Self::Stopping)
     }
 }
 
@@ -63,7 +62,7 @@ impl Connection {
     pub(super) async fn shut_down(
         mut self,
         close_reason: CloseReason,
-        mut reader: CommandReader<OwnedReadHalf>,
+        mut reader: CommandReader<ReadHalf>,
         mut writer: JoinSet<Result<(), LinkError>>,
         mut stopping: watch::Receiver<bool>,
     ) {
@@ -110,8 +109,8 @@ impl Connection {
                 rejection = Some(reason);
             }
             CloseReason::ConnectRejected => {}
-            CloseReason::TakenOver => {
-                tracing::info!(%peer, "client reconnected; closing its previous connection");
+            CloseReason::Evicted => {
+                tracing::info!(%peer, "closing connection: the client reconnected or its user changed");
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
             CloseReason::Stopping => {
@@ -171,11 +170,7 @@ impl Connection {
 
     /// Executes the commands that the client has already sent, without sending responses. Stops at the end of
     /// the input or at `deadline`.
-    async fn process_remaining_input(
-        &mut self,
-        reader: &mut CommandReader<OwnedReadHalf>,
-        deadline: Instant,
-    ) {
+    async fn process_remaining_input(&mut self, reader: &mut CommandReader<ReadHalf>, deadline: Instant) {
         self.close_output();
         self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
     }
@@ -186,7 +181,7 @@ impl Connection {
     ///
     /// A command that has not completed by `deadline` gets no response, so a failover client will resend it.
     /// Sending an error instead would raise an exception in the application.
-    async fn finish(&mut self, reader: &mut CommandReader<OwnedReadHalf>, deadline: Instant) {
+    async fn finish(&mut self, reader: &mut CommandReader<ReadHalf>, deadline: Instant) {
         self.deliveries.stop_dispatch();
         if self.upstream.is_some() {
             let is_idle = |connection: &Self| connection.pending_commands.is_empty();
@@ -205,7 +200,7 @@ impl Connection {
     /// - The loop is idle and `is_done` returns `true`.
     async fn process_until(
         &mut self,
-        reader: &mut CommandReader<OwnedReadHalf>,
+        reader: &mut CommandReader<ReadHalf>,
         deadline: Instant,
         filter: fn(&Structure) -> bool,
         is_done: fn(&Self) -> bool,
@@ -239,7 +234,7 @@ impl Connection {
     /// Processes acks and rejects all other commands until the client disconnects or `deadline` passes.
     async fn process_acks_only(
         &mut self,
-        reader: &mut CommandReader<OwnedReadHalf>,
+        reader: &mut CommandReader<ReadHalf>,
         rejection: &Rejection,
         deadline: Instant,
     ) {
@@ -281,7 +276,7 @@ impl Connection {
     /// sends are blocked or the memory budget is exhausted.
     fn reserve_orphaned_sends(&self) -> Option<OwnedSemaphorePermit> {
         let bytes = u32::try_from(self.in_flight.bytes()).ok().filter(|_| self.close_blockers > 0)?;
-        Arc::clone(&self.shared.orphaned_send_budget).try_acquire_many_owned(bytes).ok()
+        self.shared.options.network.reserve_orphaned_sends(bytes)
     }
 
     /// Drops the provider connection. If sends are still blocked by flow control, keeps the provider
@@ -324,12 +319,12 @@ impl Connection {
     /// client reconnects first, drops the provider connection and then waits at most `flush_timeout` for the
     /// send results.
     async fn wait_for_sends(&mut self, stopping: &mut watch::Receiver<bool>) {
-        let takeover = Arc::clone(&self.takeover);
+        let eviction = self.client.eviction();
         if self.upstream.is_some() {
             tokio::select! {
                 biased;
                 () = shutdown_requested(stopping) => {}
-                () = takeover.notified() => {}
+                () = eviction.notified() => {}
                 () = self.await_send_outcomes() => {}
             }
             self.upstream = None;
@@ -363,8 +358,8 @@ fn is_oneway(command: &Structure) -> bool {
 /// format, because no other format was negotiated.
 pub(super) async fn reject_handshake(
     shared: &Shared,
-    mut reader: CommandReader<OwnedReadHalf>,
-    mut writer: CommandWriter<OwnedWriteHalf>,
+    mut reader: CommandReader<ReadHalf>,
+    mut writer: CommandWriter<WriteHalf>,
     peer: SocketAddr,
     error: &LinkError,
 ) {
@@ -378,13 +373,13 @@ pub(super) async fn reject_handshake(
     send_error_and_close(shared, &mut reader, &mut writer, rejection).await;
 }
 
-/// Rejects a new client because `maximumConnections` has been reached. Sends an error, then closes the
+/// Rejects a new client because a connection limit has been reached. Sends an error, then closes the
 /// socket.
-pub(super) async fn reject_connection(shared: Arc<Shared>, stream: TcpStream, reason: String) {
+pub(super) async fn reject_connection(shared: Arc<Shared>, stream: Stream, reason: String) {
     let (read, write) = stream.into_split();
     let mut reader = CommandReader::new(read, 0);
     let mut writer = CommandWriter::new(write);
-    let Ok(info) = shared.url_options.wire_options.info() else { return };
+    let Ok(info) = shared.wire_options.info() else { return };
     if writer.put(&info.into()).is_ok() {
         let rejection = Rejection::new(JavaException::ResourceAllocation, reason);
         send_error_and_close(&shared, &mut reader, &mut writer, rejection).await;
@@ -393,8 +388,8 @@ pub(super) async fn reject_connection(shared: Arc<Shared>, stream: TcpStream, re
 
 async fn send_error_and_close(
     shared: &Shared,
-    reader: &mut CommandReader<OwnedReadHalf>,
-    writer: &mut CommandWriter<OwnedWriteHalf>,
+    reader: &mut CommandReader<ReadHalf>,
+    writer: &mut CommandWriter<WriteHalf>,
     rejection: Rejection,
 ) {
     let exception = Some(rejection.into_throwable());

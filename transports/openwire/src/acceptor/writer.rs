@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::net::tcp::OwnedWriteHalf;
+use corriere_net::WriteHalf;
 
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
@@ -22,9 +22,9 @@ impl WriteLoop {
     ///
     /// # Errors
     /// Fails on a socket error, or if a response exceeds the client's maximum frame size.
-    pub(super) async fn run(self, mut writer: CommandWriter<OwnedWriteHalf>) -> Result<(), LinkError> {
+    pub(super) async fn run(self, mut writer: CommandWriter<WriteHalf>) -> Result<(), LinkError> {
         let Self { shared, deliveries, is_corriere, keep_alive } = self;
-        let encode = |outgoing: Outgoing, writer: &mut CommandWriter<OwnedWriteHalf>| {
+        let encode = |outgoing: Outgoing, writer: &mut CommandWriter<WriteHalf>| {
             if outgoing.is_counted() {
                 deliveries.write_backlog.remove();
             }

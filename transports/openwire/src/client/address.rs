@@ -1,4 +1,4 @@
-//! Parses `tcp:` broker URLs.
+//! Parses `tcp:` and `ssl:` broker URLs.
 
 use std::fmt;
 
@@ -8,13 +8,14 @@ use corriere_core::user_info::redact_user_info;
 /// Host and port of a broker.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct Address {
+    pub(super) scheme: &'static str,
     pub(super) host: String,
     pub(super) port: u16,
 }
 
 impl Address {
-    /// Parses the part of a URL after `tcp:`, such as `//broker.example:61616`. The slashes are optional.
-    pub(super) fn parse(text: &str) -> Result<Self, ProviderError> {
+    /// Parses the part of a URL after `scheme`, such as `//broker.example:61616`. The slashes are optional.
+    pub(super) fn parse(scheme: &'static str, text: &str) -> Result<Self, ProviderError> {
         let text = text.strip_prefix("//").unwrap_or(text);
         let authority = text.strip_suffix('/').unwrap_or(text);
         let parts = authority.rsplit_once(':').and_then(|(host, port)| {
@@ -22,12 +23,17 @@ impl Address {
             // IPv6 addresses need brackets, or their last group would be parsed as the port.
             let host = bare.or_else(|| Some(host).filter(|host| !host.contains([':', '/', '@'])))?;
             let port = port.parse().ok().filter(|port| *port > 0)?;
-            Some(Self { host: host.to_owned(), port }).filter(|address| !address.host.is_empty())
+            Some(Self { scheme, host: host.to_owned(), port }).filter(|address| !address.host.is_empty())
         });
         parts.ok_or_else(|| {
-            let url = format!("tcp://{text}");
-            ProviderError::Address { url: redact_user_info(&url).unwrap_or(url), expected: "tcp://HOST:PORT" }
+            let url = format!("{scheme}://{text}");
+            let expected = if scheme.ends_with("ssl") { "ssl://HOST:PORT" } else { "tcp://HOST:PORT" };
+            ProviderError::Address { url: redact_user_info(&url).unwrap_or(url), expected }
         })
+    }
+
+    pub(super) fn is_tls(&self) -> bool {
+        self.scheme.ends_with("ssl")
     }
 
     /// Builds a [`ProviderError::Unreachable`] for this address.
@@ -39,9 +45,9 @@ impl Address {
 impl fmt::Display for Address {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         if self.host.contains(':') {
-            write!(f, "tcp://[{}]:{}", self.host, self.port)
+            write!(f, "{}://[{}]:{}", self.scheme, self.host, self.port)
         } else {
-            write!(f, "tcp://{}:{}", self.host, self.port)
+            write!(f, "{}://{}:{}", self.scheme, self.host, self.port)
         }
     }
 }
@@ -60,7 +66,7 @@ mod tests {
             ("//[::1]:5", "::1", 5),
             ("localhost:5", "localhost", 5),
         ] {
-            let address = Address::parse(text).unwrap();
+            let address = Address::parse("tcp", text).unwrap();
             assert_eq!((address.host.as_str(), address.port), (host, port));
             assert_eq!(address.to_string(), format!("tcp://{}", text.trim_matches('/')));
         }
@@ -71,7 +77,7 @@ mod tests {
         for text in
             ["", "//", "//localhost", "//localhost:", "//:1", "//a:0", "//a:65536", "//::1:5", "//a/b:1"]
         {
-            let error = Address::parse(text).unwrap_err().to_string();
+            let error = Address::parse("tcp", text).unwrap_err().to_string();
             let url = text.trim_start_matches('/');
             assert_eq!(error, format!("invalid broker URL `tcp://{url}`: expected `tcp://HOST:PORT`"));
         }
@@ -86,7 +92,7 @@ mod tests {
     #[test]
     fn url_with_credentials_fails_to_parse_and_the_error_does_not_reveal_them() {
         for text in ["//u:geheim@h:1", "//geheim@h:1", "//geheim@h"] {
-            let error = Address::parse(text).unwrap_err();
+            let error = Address::parse("tcp", text).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("geheim"), "{error}");
         }
     }

@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
+use corriere_net::{ReadHalf, Stream, WriteHalf};
 use tokio::net::TcpStream;
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::time::timeout;
 
 use super::address::Address;
@@ -26,8 +26,8 @@ pub(super) const FIRST_COMMAND_ID: i32 = 1;
 
 /// The read and write halves of a connected socket, together with the negotiated wire format.
 pub(super) struct Link {
-    pub(super) reader: CommandReader<OwnedReadHalf>,
-    pub(super) writer: CommandWriter<OwnedWriteHalf>,
+    pub(super) reader: CommandReader<ReadHalf>,
+    pub(super) writer: CommandWriter<WriteHalf>,
     pub(super) negotiated: NegotiatedFormat,
 }
 
@@ -37,7 +37,17 @@ pub(super) async fn connect(
     options: ConnectOptions,
     sink: Arc<dyn DeliverySink>,
 ) -> Result<TcpConnection, ProviderError> {
-    let mut link = open(address).await?;
+    let open = async {
+        let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
+        #[cfg(feature = "tls")]
+        if address.is_tls() {
+            return corriere_net::tls::connect(socket, &address.host, options.tls.clone()).await;
+        }
+        std::io::Result::Ok(Stream::from(socket))
+    };
+    let stream =
+        step(address, "to connect", Box::pin(open)).await?.map_err(|error| address.unreachable(error))?;
+    let mut link = negotiate(address, stream).await?;
     let connection = ConnectionId::from(&options.connection);
     let client_id = options.client_id.clone();
     send_connection_info(address, &mut link, connection.clone(), options).await?;
@@ -46,10 +56,7 @@ pub(super) async fn connect(
     Ok(TcpConnection::start(peer, link, sink))
 }
 
-async fn open(address: &Address) -> Result<Link, ProviderError> {
-    let target = (address.host.as_str(), address.port);
-    let stream = step(address, "to connect", TcpStream::connect(target)).await?;
-    let stream = stream.map_err(|error| address.unreachable(error))?;
+async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderError> {
     let mut wire_options =
         WireFormatOptions { host: Some(address.host.as_str().into()), ..WireFormatOptions::default() };
     extensions::announce(&mut wire_options.extra_properties);

@@ -48,6 +48,7 @@ pub(super) fn to_provider_error(
     }
     match (kind, context) {
         _ if &*class == STOPPED => ProviderError::Stopped { broker: peer.to_owned(), reason },
+        (Some(JavaException::Security | JavaException::JmsSecurity), _) => ProviderError::Security { reason },
         (Some(JavaException::InvalidClientId), RequestContext::Connection(client_id)) => {
             let markers = ["connected from ", "is in use by "].into_iter();
             let mut holders = markers.filter_map(|marker| Some(reason.rsplit_once(marker)?.1));

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Confirmation, DeliverySink, ProviderError};
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
+use corriere_net::{ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connect::Link;
@@ -52,7 +52,7 @@ pub(super) async fn run(
 /// Handles incoming commands until reading fails.
 async fn read_loop(
     shared: &Shared,
-    reader: &mut CommandReader<OwnedReadHalf>,
+    reader: &mut CommandReader<ReadHalf>,
     sink: &dyn DeliverySink,
 ) -> LinkError {
     loop {
@@ -127,10 +127,10 @@ async fn close_timeout(shared: &Shared) -> LinkError {
 async fn write_loop(
     shared: &Shared,
     outbox: &Outbox<Outgoing>,
-    mut writer: CommandWriter<OwnedWriteHalf>,
+    mut writer: CommandWriter<WriteHalf>,
     keep_alive: Option<Duration>,
 ) -> LinkError {
-    let put = |outgoing, writer: &mut CommandWriter<OwnedWriteHalf>| {
+    let put = |outgoing, writer: &mut CommandWriter<WriteHalf>| {
         encode(shared, outgoing, writer);
         Ok(())
     };
@@ -146,7 +146,7 @@ async fn write_loop(
 }
 
 /// Encodes a command. An encoding error fails only that command, not the connection.
-fn encode(shared: &Shared, outgoing: Outgoing, writer: &mut CommandWriter<OwnedWriteHalf>) {
+fn encode(shared: &Shared, outgoing: Outgoing, writer: &mut CommandWriter<WriteHalf>) {
     let Outgoing { structure, written } = outgoing;
     let outcome = writer.put(&structure).map(|()| Confirmation::Done).map_err(|error| {
         ProviderError::Remote { exception: "client-side error".to_owned(), reason: error.to_string() }

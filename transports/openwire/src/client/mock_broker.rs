@@ -53,7 +53,11 @@ pub(super) struct Client {
 impl MockBroker {
     pub(super) async fn bind() -> Self {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
-        let address = Address { host: "127.0.0.1".to_owned(), port: listener.local_addr().unwrap().port() };
+        let address = Address {
+            scheme: "tcp",
+            host: "127.0.0.1".to_owned(),
+            port: listener.local_addr().unwrap().port(),
+        };
         Self { listener, address }
     }
 
@@ -65,7 +69,7 @@ impl MockBroker {
         let sink = Arc::new(RecordingSink::default());
         let connection = ConnectionId::from_peer("ID:test-1");
         let client_id = client_id.map(Arc::from);
-        let options = ConnectOptions { connection, client_id, user: None, password: None };
+        let options = ConnectOptions { client_id, ..ConnectOptions::new(connection) };
         let provider = TcpProvider { address: self.address.clone() };
         let connection = provider.connect(options, Arc::clone(&sink) as Arc<dyn DeliverySink>).await?;
         Ok(Client { connection, sink })

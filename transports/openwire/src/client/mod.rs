@@ -1,4 +1,4 @@
-//! The OpenWire client. This provider handles `tcp:` URLs and connects to ActiveMQ or to a Corriere acceptor.
+//! The OpenWire client. This provider handles `tcp:` and `ssl:` URLs and connects to ActiveMQ or Corriere.
 //!
 //! [`ProviderConnection::submit`] queues commands in order under the connection's lock. A single task writes
 //! the commands, reads from the broker and calls the sink.
@@ -67,12 +67,17 @@ use corriere_core::provider::{
 
 use self::address::Address;
 
-inventory::submit! {
-    ProviderScheme { scheme: "tcp", open }
-}
+inventory::submit! { ProviderScheme { scheme: "tcp", open: |address| open("tcp", address) } }
+inventory::submit! { ProviderScheme { scheme: "nio", open: |address| open("nio", address) } }
+inventory::submit! { ProviderScheme { scheme: "ssl", open: |address| open("ssl", address) } }
+inventory::submit! { ProviderScheme { scheme: "nio+ssl", open: |address| open("nio+ssl", address) } }
 
-fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
-    Ok(Arc::new(TcpProvider { address: Address::parse(address)? }))
+fn open(scheme: &'static str, address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    let address = Address::parse(scheme, address)?;
+    if address.is_tls() && !cfg!(feature = "tls") {
+        return Err(address.unreachable("TLS requires the `tls` feature, which is not enabled in this build"));
+    }
+    Ok(Arc::new(TcpProvider { address }))
 }
 
 /// A provider that connects to a remote broker over TCP.

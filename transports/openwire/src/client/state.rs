@@ -30,12 +30,9 @@ pub(super) struct Peer {
 }
 
 impl Peer {
-    /// Returns the broker's capabilities. Only Corriere supports broker-side redelivery, and only ActiveMQ
-    /// supports authentication.
+    /// Returns the broker's capabilities. Only Corriere supports broker-side redelivery.
     pub(super) fn capabilities(&self) -> Capabilities {
-        let specific =
-            if self.is_corriere { Capability::BrokerRedelivery } else { Capability::Authentication };
-        Capabilities::of(&[
+        let mut capabilities = vec![
             Capability::ExplicitCredit,
             Capability::IndividualAcknowledge,
             Capability::DupsOkAcknowledge,
@@ -45,8 +42,10 @@ impl Peer {
             Capability::TemporaryDestinations,
             Capability::DurableSubscriptions,
             Capability::Events,
-            specific,
-        ])
+            Capability::Authentication,
+        ];
+        capabilities.extend(self.is_corriere.then_some(Capability::BrokerRedelivery));
+        Capabilities::of(&capabilities)
     }
 }
 

@@ -1,9 +1,9 @@
 //! The `WireFormatInfo` handshake.
 
+use corriere_net::detect_protocol;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
-use super::detect::detect_protocol;
 use super::{CommandReader, CommandWriter, LinkError};
 use crate::codec::Structure;
 use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};

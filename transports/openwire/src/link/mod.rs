@@ -1,16 +1,13 @@
 //! Socket I/O shared by the acceptor and the client: the handshake, reading and writing commands, keep-alives
 //! and inactivity timeouts.
 
-mod detect;
 mod error;
-mod frame_budget;
 mod handshake;
 mod outbox;
 mod reader;
 mod writer;
 
 pub(crate) use error::LinkError;
-pub(crate) use frame_budget::{FrameBudget, SMALL_FRAME_BYTES};
 pub(crate) use handshake::handshake;
 pub(crate) use outbox::Outbox;
 pub(crate) use reader::CommandReader;

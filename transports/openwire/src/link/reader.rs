@@ -3,11 +3,11 @@
 use std::time::Duration;
 
 use bytes::BufMut;
+use corriere_net::{FrameBudget, FrameReservation, SMALL_FRAME_BYTES};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, timeout_at};
 
 use super::LinkError;
-use super::frame_budget::{FrameBudget, FrameReservation, SMALL_FRAME_BYTES};
 use crate::codec::{FrameDecoder, Structure, WireFormat};
 
 /// The minimum buffer space to reserve before each socket read. The value is kept small because decoded

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use corriere_net::FrameBudget;
 use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, ReadHalf, WriteHalf, duplex, split};
 

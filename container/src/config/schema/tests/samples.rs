@@ -83,8 +83,10 @@ pub(crate) fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema
     if let Some(inner) = inner {
         text.push_str(&format!("[{header}.{inner}]\n"));
     }
-    // A policy requires a destination pattern.
-    if inner.is_some_and(|inner| inner.starts_with("policies.")) && !matches!(key.name, "queue" | "topic") {
+    // A policy or a permission rule requires a destination pattern.
+    if inner.is_some_and(|inner| inner.starts_with("policies.") || inner.starts_with("permissions."))
+        && !matches!(key.name, "queue" | "topic")
+    {
         text.push_str("queue = \"orders.>\"\n");
     }
     if key.name == "store_limit" {

@@ -105,18 +105,18 @@ impl Connection {
         let id = &info.connection_id.value;
         let text = |text: Option<Arc<str>>| text.filter(|text| !text.is_empty());
         let options = ConnectOptions {
-            connection: info.connection_id.to_core(),
             client_id: text(info.client_id),
             user: text(info.user_name),
             password: info.password.filter(|password| !password.0.is_empty()),
+            ..ConnectOptions::new(info.connection_id.to_core())
         };
         let rejection = if id.is_empty() {
             Rejection::illegal_state("connection id is empty")
-        } else if let Some(registration) = self.shared.registry.register(id, &options, &self.takeover).await {
+        } else {
             let client_id = options.client_id.clone();
             let sink = Arc::clone(&self.deliveries);
-            match self.shared.provider.connect(options, sink).await {
-                Ok(provider) => {
+            match Box::pin(self.client.connect(&*self.shared.provider, options, sink)).await {
+                Ok((provider, registration)) => {
                     let id = Arc::clone(id);
                     self.upstream = Some(Upstream::new(provider, id, registration));
                     self.is_closed = false;
@@ -130,10 +130,6 @@ impl Connection {
                 }
                 Err(error) => error.into(),
             }
-        } else {
-            let reason =
-                format!("connection id `{id}` is in use with different credentials or a different client id");
-            Rejection::new(JavaException::Security, reason)
         };
         tracing::warn!(peer = %self.peer, %rejection, "client connection rejected");
         self.respond_error(responder, rejection);

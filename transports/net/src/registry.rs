@@ -4,66 +4,75 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
-use corriere_core::provider::ConnectOptions;
+use corriere_core::ConnectionId;
+use corriere_core::provider::{ConnectOptions, ProviderError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 /// The active connections, keyed by connection id.
 #[derive(Debug, Default)]
-pub(super) struct Registry(Mutex<HashMap<Arc<str>, Entry>>);
+pub(crate) struct Registry(Mutex<HashMap<ConnectionId, Entry>>);
 
 #[derive(Debug)]
 struct Entry {
     options: ConnectOptions,
-    takeover: Arc<Notify>,
+    eviction: Arc<Notify>,
     /// Signalled when the connection has closed.
     closed: watch::Receiver<()>,
 }
 
 /// A guard that reserves a connection id until it is dropped.
 #[derive(Debug)]
-pub(super) struct Registration {
+pub struct Registration {
     registry: Arc<Registry>,
-    id: Arc<str>,
+    id: ConnectionId,
     closed: watch::Sender<()>,
 }
 
 impl Registry {
-    /// Registers a connection under `id`. If another connection already uses the id, closes that connection
+    /// Registers a connection under its id. If another connection already uses the id, closes that connection
     /// and waits for it to terminate.
     ///
-    /// If the two connections have different credentials or client ids, returns `None` and leaves the
+    /// If the two connections have different credentials or client ids, returns an error and leaves the
     /// existing connection open. Without this check, any client could disconnect another client by reusing
     /// its connection id, which is visible in every message id.
-    pub(super) async fn register(
+    pub(crate) async fn register(
         self: &Arc<Self>,
-        id: &Arc<str>,
         options: &ConnectOptions,
-        takeover: &Arc<Notify>,
-    ) -> Option<Registration> {
+        eviction: &Arc<Notify>,
+    ) -> Result<Registration, ProviderError> {
+        let id = &options.connection;
         loop {
             let mut earlier = {
                 let mut entries = self.0.lock();
                 let Some(entry) = entries.get(id) else {
                     let (sender, closed) = watch::channel(());
                     entries.insert(
-                        Arc::clone(id),
-                        Entry { options: options.clone(), takeover: Arc::clone(takeover), closed },
+                        id.clone(),
+                        Entry { options: options.clone(), eviction: Arc::clone(eviction), closed },
                     );
-                    return Some(Registration {
-                        registry: Arc::clone(self),
-                        id: Arc::clone(id),
-                        closed: sender,
-                    });
+                    return Ok(Registration { registry: Arc::clone(self), id: id.clone(), closed: sender });
                 };
                 if entry.options != *options {
-                    return None;
+                    let id = id.as_str().escape_debug();
+                    let reason = format!(
+                        "connection id `{id}` is in use with different credentials or a different client id"
+                    );
+                    return Err(ProviderError::Security { reason });
                 }
-                entry.takeover.notify_one();
+                entry.eviction.notify_one();
                 entry.closed.clone()
             };
             // Completes when the older `Registration` is dropped.
             let _ = earlier.changed().await;
+        }
+    }
+
+    /// Signals all connections of `user` to close.
+    #[cfg(feature = "security")]
+    pub(crate) fn evict_user(&self, user: &str) {
+        for entry in self.0.lock().values().filter(|entry| entry.options.user.as_deref() == Some(user)) {
+            entry.eviction.notify_one();
         }
     }
 }
@@ -84,14 +93,12 @@ mod tests {
     async fn reconnect_waits_for_old_connection_to_close() {
         let registry = Arc::new(Registry::default());
         let (first, second) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
-        let id: Arc<str> = "ID:a".into();
-        let connection = corriere_core::ConnectionId::from_peer("ID:a");
-        let options = ConnectOptions { connection, client_id: None, user: None, password: None };
-        let older = registry.register(&id, &options, &first).await.unwrap();
-        let other = registry.register(&"ID:b".into(), &options, &first).await.unwrap();
+        let options = |id| ConnectOptions::new(ConnectionId::from_peer(id));
+        let older = registry.register(&options("ID:a"), &first).await.unwrap();
+        let other = registry.register(&options("ID:b"), &first).await.unwrap();
         let reconnect = tokio::spawn({
-            let (registry, id, second) = (Arc::clone(&registry), Arc::clone(&id), Arc::clone(&second));
-            async move { registry.register(&id, &options, &second).await.unwrap() }
+            let (registry, second) = (Arc::clone(&registry), Arc::clone(&second));
+            async move { registry.register(&options("ID:a"), &second).await.unwrap() }
         });
         first.notified().await;
         assert!(!reconnect.is_finished());

@@ -1,5 +1,4 @@
-//! Detects a peer that speaks a protocol other than OpenWire, so that the handshake error can name that
-//! protocol.
+//! Detects a peer that speaks an unexpected protocol, so that the handshake error can name that protocol.
 
 /// The first four bytes of HTTP requests and responses. Longer method names are truncated, because only four
 /// bytes may have been received when detection runs.
@@ -7,7 +6,8 @@ const HTTP_PREFIXES: &[&[u8]] =
     &[b"GET ", b"POST", b"PUT ", b"HEAD", b"OPTI", b"DELE", b"PATC", b"TRAC", b"HTTP"];
 
 /// Guesses the peer's protocol from its first bytes. Returns `None` if the protocol is not recognised.
-pub(super) fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
+#[must_use]
+pub fn detect_protocol(bytes: &[u8]) -> Option<&'static str> {
     // `CONNECT` is followed by a space in HTTP and by a newline in STOMP.
     if bytes.starts_with(b"CONNECT ") || HTTP_PREFIXES.iter().any(|start| bytes.starts_with(start)) {
         return Some("HTTP");

@@ -11,7 +11,7 @@ use tokio::time::Instant;
 
 /// Frames up to this size are exempt from the memory budget, so acks and other small commands never wait.
 /// Larger frames reserve memory in steps of this size.
-pub(crate) const SMALL_FRAME_BYTES: usize = 64 * 1024;
+pub const SMALL_FRAME_BYTES: usize = 64 * 1024;
 
 /// The number of bytes that one semaphore permit represents. Permits are coarser than bytes because a single
 /// acquire is limited to `u32::MAX` permits.
@@ -37,13 +37,14 @@ const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 /// If partially received frames used up the whole budget, none of them could complete. To prevent this
 /// deadlock, one frame at a time may exceed the budget by acquiring a permit called the overflow slot.
 #[derive(Clone, Debug)]
-pub(crate) struct FrameBudget {
+pub struct FrameBudget {
     permits: Arc<Semaphore>,
     overflow: Arc<Semaphore>,
 }
 
 impl FrameBudget {
-    pub(crate) fn new(bytes: usize) -> Self {
+    /// Creates a budget of `bytes` bytes.
+    pub fn new(bytes: usize) -> Self {
         let permits = (bytes / BYTES_PER_PERMIT).min(Semaphore::MAX_PERMITS);
         Self { permits: Arc::new(Semaphore::new(permits)), overflow: Arc::new(Semaphore::new(1)) }
     }
@@ -65,7 +66,7 @@ enum Grant {
 }
 
 /// The budget reservation for the frame that a connection is receiving.
-pub(crate) struct FrameReservation {
+pub struct FrameReservation {
     budget: FrameBudget,
     allocation: Option<Allocation>,
     /// The pending request for more budget. It is stored here so that a cancelled read keeps its position in
@@ -97,7 +98,8 @@ struct PendingGrant {
 }
 
 impl FrameReservation {
-    pub(crate) fn new(budget: FrameBudget) -> Self {
+    /// Creates an empty reservation that draws on `budget`.
+    pub fn new(budget: FrameBudget) -> Self {
         Self { budget, allocation: None, waiting: None }
     }
 
@@ -105,7 +107,7 @@ impl FrameReservation {
     /// grew.
     ///
     /// This method is cancel safe. A cancelled call keeps its reservation and its place in the queue.
-    pub(crate) async fn reserve(&mut self, size: usize, received: usize) -> bool {
+    pub async fn reserve(&mut self, size: usize, received: usize) -> bool {
         let target = size.min(received.saturating_add(SMALL_FRAME_BYTES));
         let bytes = self.allocation.as_ref().map_or(0, |allocation| allocation.bytes);
         if bytes >= target {
@@ -137,32 +139,33 @@ impl FrameReservation {
         true
     }
 
-    pub(crate) fn release(&mut self) {
+    /// Returns the reserved memory to the budget when the frame is complete.
+    pub fn release(&mut self) {
         (self.allocation, self.waiting) = (None, None);
     }
 
     /// Returns whether the current frame has reserved memory or is waiting to reserve it.
-    pub(crate) fn is_active(&self) -> bool {
+    pub fn is_active(&self) -> bool {
         self.allocation.is_some() || self.waiting.is_some()
     }
 
     /// Returns how many more bytes of the frame may be read, given that `received` bytes have been read so
     /// far.
-    pub(crate) fn readable_bytes(&self, received: usize) -> usize {
+    pub fn readable_bytes(&self, received: usize) -> usize {
         self.allocation
             .as_ref()
             .map_or(SMALL_FRAME_BYTES, |allocation| allocation.bytes.saturating_sub(received))
     }
 
     /// Returns the minimum transfer rate of the current frame, in bytes per second.
-    pub(crate) fn min_rate(&self) -> usize {
+    pub fn min_rate(&self) -> usize {
         let is_overflow = self.allocation.as_ref().is_some_and(|allocation| allocation.overflow.is_some());
         if is_overflow { MIN_OVERFLOW_BYTES_PER_SEC } else { MIN_BYTES_PER_SEC }
     }
 
     /// Returns the time at which the frame will fall below the minimum transfer rate unless more data
     /// arrives. Returns `None` if no memory is reserved.
-    pub(crate) fn deadline(&self, received: usize) -> Option<Instant> {
+    pub fn deadline(&self, received: usize) -> Option<Instant> {
         let allocation = self.allocation.as_ref()?;
         let (since, bytes) = match &allocation.overflow {
             Some(overflow) => (overflow.since, received.saturating_sub(overflow.received)),

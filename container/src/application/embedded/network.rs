@@ -1,0 +1,70 @@
+//! Builds the broker's connection limits, users and certificates from the configuration.
+
+#[cfg(feature = "security")]
+use corriere_net::security::{Rule, Security, SecurityOptions, User, Users};
+#[cfg(feature = "tls")]
+use corriere_net::tls::ServerTls;
+use corriere_net::{Network, NetworkOptions};
+
+use crate::config::{ConfigError, NetworkConfig};
+
+/// Creates the network state. This function reads files and hashes passwords, so it blocks.
+pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
+    let default = NetworkOptions::default();
+    Ok(Network::new(NetworkOptions {
+        max_connections: config.max_connections.map_or(default.max_connections, |maximum| maximum as usize),
+        allow_anonymous: config.allow_anonymous,
+        #[cfg(feature = "security")]
+        security: security(config)?,
+        #[cfg(feature = "tls")]
+        tls: tls(config)?,
+        ..default
+    }))
+}
+
+#[cfg(any(feature = "security", feature = "tls"))]
+fn invalid(location: &crate::config::Location, reason: impl std::fmt::Display) -> ConfigError {
+    ConfigError::Security { location: location.clone(), reason: reason.to_string() }
+}
+
+#[cfg(feature = "security")]
+fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
+    let file = config.users_file.as_ref();
+    let Some(location) = file.map(|file| &file.location).or(config.users.first().map(|user| &user.location))
+    else {
+        let reason = "permissions require users; set `broker.users_file` or add `[broker.users.NAME]`";
+        return config.restriction_location().map_or(Ok(None), |location| Err(invalid(location, reason)));
+    };
+    let mut users = Users::default();
+    for table in &config.users {
+        let password =
+            table.value.password.as_ref().ok_or_else(|| invalid(&table.location, "`password` is missing"))?;
+        User::new(&password.value, table.value.groups.clone())
+            .and_then(|user| users.insert(&table.value.name, user))
+            .map_err(|error| invalid(&table.location, error))?;
+    }
+    let rules = config.permissions.iter().cloned().map(|rule| Rule {
+        name: rule.name,
+        pattern: rule.pattern.value,
+        read: rule.read,
+        write: rule.write,
+        admin: rule.admin,
+    });
+    let options = SecurityOptions {
+        users,
+        users_file: file.map(|file| file.value.clone()),
+        rules: rules.collect(),
+        temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
+    };
+    Security::new(options).map(Some).map_err(|error| invalid(location, error))
+}
+
+#[cfg(feature = "tls")]
+fn tls(config: &NetworkConfig) -> Result<Option<ServerTls>, ConfigError> {
+    let Some(crate::config::Setting { value: files, location }) = config.tls.clone() else { return Ok(None) };
+    let certificate = files.certificate.ok_or_else(|| invalid(&location, "`certificate` is missing"))?;
+    let private_key = files.private_key.unwrap_or_else(|| certificate.clone());
+    ServerTls::load(certificate, private_key, files.client_ca)
+        .map(Some)
+        .map_err(|error| invalid(&location, error))
+}

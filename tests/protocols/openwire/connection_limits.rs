@@ -1,0 +1,62 @@
+//! Tests of the broker-wide connection limit.
+
+use corriere::Application;
+
+use crate::peer::Peer;
+
+#[tokio::test]
+async fn connection_limit_applies_across_listen_addresses() {
+    let builder = Application::builder()
+        .set("broker.name", "shared-limit")
+        .set("broker.listen", vec!["tcp://127.0.0.1:0"; 2])
+        .set("broker.max_connections", 1);
+    let app = builder.listeners([]).start().await.unwrap();
+    let address = |index: usize| app.listen_urls()[index].trim_start_matches("tcp://").parse().unwrap();
+    let _first = Peer::handshake(address(0)).await;
+    let mut second = Peer::connect(address(1)).await;
+    second.next().await;
+    assert_eq!(second.expect_error().await.1, "connection limit of 1 reached (broker.max_connections)");
+}
+
+#[cfg(target_os = "linux")]
+#[tokio::test]
+async fn leaked_connections_leave_file_descriptors_for_the_store() {
+    use std::io::{BufRead, BufReader};
+    use std::process::{Command, Stdio};
+
+    let directory = tempfile::tempdir().unwrap();
+    let mut broker = Command::new("sh")
+        .args(["-c", "ulimit -n 256 && exec \"$0\" \"$1\"", env!("CARGO_BIN_EXE_chaos_broker")])
+        .arg(directory.path())
+        .env("RUST_LOG", "error")
+        .stdin(Stdio::piped())
+        .stdout(Stdio::piped())
+        .spawn()
+        .unwrap();
+    let url = BufReader::new(broker.stdout.as_mut().unwrap()).lines().next().unwrap().unwrap();
+    let address = url.trim_start_matches("tcp://").parse().unwrap();
+    let mut client = Peer::handshake(address).await;
+    client.open_connection().await;
+    // The backlog exceeds the broker's memory limit of 1 MiB, so the broker must read it from disk.
+    let (orders, body) = (crate::peer::queue("orders"), "x".repeat(200_000));
+    client.open_and_send(&orders, &[body.as_str(); 20]).await;
+
+    let mut leaked = Vec::new();
+    for _ in 0..300 {
+        let mut peer = Peer::connect(address).await;
+        // The broker has accepted or rejected the connection when it writes to the socket or closes it.
+        peer.read().await;
+        leaked.push(peer);
+    }
+    let descriptors = std::fs::read_dir(format!("/proc/{}/fd", broker.id())).unwrap().count();
+    assert!(descriptors < 200, "{descriptors} descriptors are open");
+
+    client.send(&orders, &[body.as_str(); 20]).await;
+    client.consumer((1, 1), &orders, 1).await;
+    for _ in 0..40 {
+        let dispatch = client.dispatches(&[&body]).await.remove(0);
+        client.settle(&dispatch).await;
+    }
+    // Waiting closes the broker's standard input, which stops it.
+    broker.wait().unwrap();
+}

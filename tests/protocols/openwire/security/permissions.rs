@@ -1,0 +1,166 @@
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{AcknowledgeMode, Destination, DestinationKind, Message, SendOptions};
+use corriere_openwire::Structure;
+use corriere_openwire::structures::{
+    self as wire, DestinationInfo, DestinationOperation, TransactionOperation,
+};
+use corriere_tests::client_helpers::{next, queue, send_text, text};
+
+use super::*;
+use crate::log::{capture_warnings, logged};
+
+fn is_allowed<T>(result: Result<T, Error>) -> bool {
+    match result {
+        Ok(_) => true,
+        Err(Error::Provider(ProviderError::Security { .. })) => false,
+        Err(error) => panic!("{error}"),
+    }
+}
+
+#[tokio::test]
+async fn most_specific_rule_decides_each_operation() {
+    capture_warnings();
+    for (column, user) in ["system", "user", "guest"].into_iter().enumerate() {
+        let app = start_example(&format!("matrix-{user}")).await;
+        let connection = connect_as(&app, user).await.unwrap();
+        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        let mut peer = peer(&app).await;
+        peer.request(login(&peer, user)).await;
+        for (name, permissions) in [
+            ("queue://USERS.A", ["rwa", "rwa", ""]),
+            ("queue://USERS.AUDIT", ["rwa", "w", ""]),
+            ("queue://GUEST.A", ["rwa", "wa", "rwa"]),
+            ("queue://TEST.Q", ["rwa", "", "rw"]),
+            ("topic://TEST.Q", ["rwa", "", ""]),
+            ("topic://USERS.AUDIT", ["rwa", "rwa", ""]),
+        ] {
+            let destination: Destination = name.parse().unwrap();
+            let [read, write, admin] = ['r', 'w', 'a'].map(|letter| permissions[column].contains(letter));
+            let delete = DestinationInfo {
+                destination: Some((&destination).into()),
+                operation_type: DestinationOperation::Remove,
+                ..DestinationInfo::default()
+            };
+            let request = peer.send_request(delete).await;
+            assert_eq!(
+                matches!(peer.response(request).await, Structure::Response(_)),
+                admin,
+                "{user} {name}"
+            );
+            assert_eq!(is_allowed(session.create_consumer(&destination).await), read, "{user} {name}");
+            if !destination.is_topic() {
+                assert_eq!(is_allowed(session.create_browser(&destination).await), read, "{user} {name}");
+            }
+            assert_eq!(is_allowed(session.create_producer(Some(&destination)).await), write, "{user} {name}");
+            let sent = session.send(&destination, &Message::text("x"), &SendOptions::default()).await;
+            assert_eq!(is_allowed(sent), write, "{user} {name}");
+            let exists = app.broker().unwrap().destinations().contains(&destination);
+            assert!(read || write || !exists, "denied operations of {user} created {name}");
+        }
+        assert_eq!(is_allowed(session.create_temporary_queue().await), user != "guest");
+    }
+    let denial = "user `user` has no read permission on queue://USERS.AUDIT (rule `audit`)";
+    assert!(logged().contains(denial));
+    assert!(!logged().contains(PASSWORD));
+}
+
+#[tokio::test]
+async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
+    let app = start_example("secure-dlq").await;
+    let (source, dead_letters) = (queue("TEST.Q"), queue("DLQ.TEST.Q"));
+    let (guest, admin) =
+        (connect_as(&app, "guest").await.unwrap(), connect_as(&app, "system").await.unwrap());
+    let admin_session = admin.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let admin_consumer = admin_session.create_consumer(&dead_letters).await.unwrap();
+    let session = guest.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    let expiring = SendOptions { time_to_live: Some(Duration::from_millis(50)), ..SendOptions::default() };
+    session.send(&source, &Message::text("expired"), &expiring).await.unwrap();
+    send_text(&session, &source, "failed").await;
+    session.commit().await.unwrap();
+    assert_eq!(text(next(&admin_consumer).await.message()), "expired");
+    let consumer = session.create_consumer(&source).await.unwrap();
+    next(&consumer).await;
+    session.rollback().await.unwrap();
+    assert_eq!(text(next(&admin_consumer).await.message()), "failed");
+    assert_fails(session.create_consumer(&dead_letters).await, "no rule matches");
+}
+
+#[tokio::test]
+async fn denied_send_rolls_back_its_transaction() {
+    let app = start_example("denied-transaction").await;
+    let mut peer = peer(&app).await;
+    peer.request(login(&peer, "guest")).await;
+    peer.session(1).await;
+    peer.producer(1, 1).await;
+    peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
+    let [allowed, denied] = ["TEST.Q", "SECRET"].map(|name| wire::Message {
+        transaction_id: Some(peer.transaction_id(1)),
+        ..peer.text(&crate::peer::queue(name), "x", true)
+    });
+    peer.request(allowed).await;
+    peer.expect_rejection(denied).await;
+    let (class, _) = peer.expect_rejection(peer.transaction(1, TransactionOperation::CommitOnePhase)).await;
+    assert_eq!(class, "javax.jms.TransactionRolledBackException");
+    assert_eq!(app.broker().unwrap().counts(&queue("TEST.Q")).unwrap_or_default().pending, 0);
+}
+
+#[tokio::test]
+async fn durable_subscription_is_unreachable_for_other_users_with_the_same_client_id() {
+    let app = start_example("durable-owner").await;
+    let topic = Destination::topic("USERS.NEWS").unwrap();
+    let owner = connect_as(&app, "system").await.unwrap();
+    let session = owner.create_session(AcknowledgeMode::Auto).await.unwrap();
+    session.create_durable_consumer(&topic, "news").await.unwrap().close().await.unwrap();
+    send_text(&session, &topic, "private").await;
+    owner.close().await.unwrap();
+
+    let intruder = connect_as(&app, "user").await.unwrap();
+    let session = intruder.create_session(AcknowledgeMode::Auto).await.unwrap();
+    assert_fails(session.unsubscribe("news").await, "not found");
+    let consumer = session.create_durable_consumer(&topic, "news").await.unwrap();
+    assert!(consumer.receive_no_wait().await.unwrap().is_none());
+
+    let owner = connect_as(&app, "system").await.unwrap();
+    let session = owner.create_session(AcknowledgeMode::Auto).await.unwrap();
+    assert_eq!(
+        text(next(&session.create_durable_consumer(&topic, "news").await.unwrap()).await.message()),
+        "private"
+    );
+}
+
+#[tokio::test]
+async fn user_cannot_take_over_the_connection_temporary_queue_or_producer_id_of_another_user() {
+    let app = start_example("takeover").await;
+    let orders = crate::peer::queue("USERS.A");
+    let mut owner = peer(&app).await;
+    owner.request(login(&owner, "system")).await;
+    let replies =
+        wire::Destination::new(DestinationKind::TemporaryQueue, format!("{}:1", owner.connection).as_str());
+    let create = DestinationInfo {
+        destination: Some(replies.clone()),
+        operation_type: DestinationOperation::Add,
+        ..DestinationInfo::default()
+    };
+    owner.request(create.clone()).await;
+    for forged in [login(&owner, "user"), ConnectionInfo { password: None, ..login(&owner, "system") }] {
+        assert_eq!(peer(&app).await.expect_rejection(forged).await.0, "java.lang.SecurityException");
+    }
+    owner.open_and_send(&orders, &["still connected"]).await;
+
+    let mut other = peer(&app).await;
+    other.request(login(&other, "user")).await;
+    other.open_and_send(&replies, &["reply"]).await;
+    let (_, reason) = other.expect_rejection(other.consumer_info((1, 1), &replies, 1)).await;
+    assert!(reason.contains("only its owner"), "{reason}");
+    let forged = owner.text(&orders, "forged", true);
+    let (_, reason) = other.expect_rejection(forged).await;
+    assert!(reason.contains("another user's producer id"), "{reason}");
+
+    owner.request(Peer::remove_info(owner.connection.clone(), -1)).await;
+    let mut successor = peer(&app).await;
+    successor.request(login(&owner, "user")).await;
+    let (_, reason) = successor.expect_rejection(create).await;
+    assert!(reason.contains("another user's temporary destination"), "{reason}");
+}

@@ -1,0 +1,102 @@
+//! Admits a remote client to the broker.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere_core::provider::{
+    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, RemotePeer,
+};
+use tokio::sync::{Notify, watch};
+
+use crate::network::Network;
+use crate::registry::Registration;
+use crate::user_id::UserIdConnection;
+
+/// The remote end of an accepted socket.
+#[derive(Debug)]
+pub struct Client {
+    network: Network,
+    peer: RemotePeer,
+    stopping: watch::Receiver<bool>,
+    eviction: Arc<Notify>,
+    has_connected: AtomicBool,
+}
+
+impl Client {
+    pub(crate) fn new(network: Network, peer: RemotePeer, stopping: watch::Receiver<bool>) -> Self {
+        Self { network, peer, stopping, eviction: Arc::default(), has_connected: AtomicBool::new(false) }
+    }
+
+    /// Returns the client's socket address.
+    #[must_use]
+    pub fn address(&self) -> SocketAddr {
+        self.peer.address
+    }
+
+    /// Returns a flag that becomes `true` when the listener stops. See [`shutdown_requested`].
+    #[must_use]
+    pub fn stopping(&self) -> watch::Receiver<bool> {
+        self.stopping.clone()
+    }
+
+    /// Returns the signal that requires the protocol to close the connection. It is notified when the client
+    /// reconnects on another socket, and when its user is removed or changes groups.
+    #[must_use]
+    pub fn eviction(&self) -> Arc<Notify> {
+        Arc::clone(&self.eviction)
+    }
+
+    pub(crate) fn has_connected(&self) -> bool {
+        self.has_connected.load(Ordering::Relaxed)
+    }
+
+    /// Authenticates the client, closes its previous connection if that is still open, and connects it to
+    /// `provider`. The returned connection enforces the user's permissions and sets `JMSXUserID`. The caller
+    /// must drop the connection before the registration. Dropping the future leaks neither.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::Security`] if the credentials are invalid or another client is using the
+    /// connection id. Errors from the provider are passed through.
+    pub async fn connect(
+        &self,
+        provider: &dyn Provider,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
+        #[cfg(feature = "security")]
+        if let Some(security) = self.network.security() {
+            let password = options.password.as_ref().map(|password| &*password.0);
+            let principal =
+                self.network.authenticate(options.user.as_deref(), password, self.address().ip()).await?;
+            // The broker keys durable subscriptions by client id. The prefix gives each user a namespace that
+            // other users cannot reach, even while the user is offline or after a restart.
+            let client_id = options.client_id.map(|id| format!("{principal}/{id}").into());
+            let options = ConnectOptions { client_id, password: None, ..options };
+            let (connection, registration) =
+                self.open(provider, options, principal.user().cloned(), sink).await?;
+            return Ok((security.authorize(connection, principal, self.address()), registration));
+        }
+        self.open(provider, options, None, sink).await
+    }
+
+    async fn open(
+        &self,
+        provider: &dyn Provider,
+        mut options: ConnectOptions,
+        user: Option<Arc<str>>,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
+        let registration = self.network.registry().register(&options, &self.eviction).await?;
+        options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer.clone() });
+        let inner = provider.connect(options, sink).await?;
+        self.has_connected.store(true, Ordering::Relaxed);
+        Ok((Arc::new(UserIdConnection { inner, user }), registration))
+    }
+}
+
+/// Waits until the listener stops. This function is cancel safe.
+pub async fn shutdown_requested(stopping: &mut watch::Receiver<bool>) {
+    // A dropped sender also means shutdown.
+    let _ = stopping.wait_for(|stopping| *stopping).await;
+}

@@ -1,0 +1,227 @@
+//! The listening socket and its accept loop.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::RemotePeer;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{Mutex, OwnedSemaphorePermit, watch};
+use tokio::task::{JoinError, JoinHandle, JoinSet};
+use tokio::time::{sleep, timeout};
+
+use crate::bind_error::BindError;
+use crate::client::{Client, shutdown_requested};
+use crate::listen_url::{Encryption, ListenUrl};
+use crate::network::Network;
+use crate::protocol::Protocol;
+use crate::stream::Stream;
+
+/// A socket that accepts the clients of one [`Protocol`]. Dropping the listener shuts it down in the
+/// background; use [`Listener::stop`] to wait for the shutdown.
+#[derive(Debug)]
+pub struct Listener {
+    url: String,
+    local_address: SocketAddr,
+    stopping: watch::Sender<bool>,
+    accept_task: Mutex<Option<JoinHandle<()>>>,
+}
+
+impl Listener {
+    /// Starts listening on `url`. `create_protocol` receives the URL that was bound and the protocol's options.
+    /// When the listener stops, its connections get `shutdown_timeout` to close. This function is cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid or requires certificates that `network` lacks. See also [`Network::bind`].
+    pub async fn bind<P: Protocol>(
+        url: &str,
+        network: Network,
+        shutdown_timeout: Duration,
+        create_protocol: impl FnOnce(&str, P::Options) -> P,
+    ) -> Result<Self, BindError> {
+        let parsed = ListenUrl::<P>::parse(url)?;
+        let encryption = parsed.encryption(&network)?;
+        let ListenUrl { url, scheme, target, options } = parsed;
+        let socket = network.bind_url(&url, &target).await?;
+        let local_address = socket.local_addr().map_err(|error| BindError::Io { url, error })?;
+        let url = format!("{scheme}://{local_address}");
+        if matches!(encryption, Encryption::None) && !local_address.ip().is_loopback() {
+            tracing::warn!(url, "listener does not use TLS; passwords and messages are sent unencrypted");
+        }
+        let stopping = watch::Sender::new(false);
+        let accept_loop = Arc::new(AcceptLoop {
+            protocol: Arc::new(create_protocol(&url, options.protocol)),
+            network,
+            encryption,
+            maximum_connections: options.maximum_connections,
+            stopping: stopping.subscribe(),
+        });
+        let accept_task = Mutex::new(Some(tokio::spawn(accept_loop.run(socket, shutdown_timeout))));
+        Ok(Self { url, local_address, stopping, accept_task })
+    }
+
+    /// Returns the listen URL, including the port that was actually bound.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Returns the bound socket address.
+    #[must_use]
+    pub fn local_address(&self) -> SocketAddr {
+        self.local_address
+    }
+
+    /// Stops accepting connections and waits for the open connections to close. Concurrent callers all wait
+    /// for the same shutdown. Dropping the future does not cancel the shutdown.
+    pub async fn stop(&self) {
+        self.stopping.send_replace(true);
+        let mut accept_task = self.accept_task.lock().await;
+        if let Some(task) = accept_task.as_mut() {
+            // The task enforces its own timeout.
+            let _ = task.await;
+            *accept_task = None;
+        }
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        self.stopping.send_replace(true);
+    }
+}
+
+struct AcceptLoop<P> {
+    protocol: Arc<P>,
+    network: Network,
+    encryption: Encryption,
+    maximum_connections: Option<usize>,
+    stopping: watch::Receiver<bool>,
+}
+
+impl<P: Protocol> AcceptLoop<P> {
+    async fn run(self: Arc<Self>, listener: TcpListener, shutdown_timeout: Duration) {
+        let mut stopping = self.stopping.clone();
+        let mut connections = JoinSet::new();
+        let mut rejections = JoinSet::new();
+        let mut is_failing = false;
+        loop {
+            tokio::select! {
+                biased;
+                () = shutdown_requested(&mut stopping) => break,
+                Some(result) = connections.join_next() => log_if_panicked(result),
+                Some(result) = rejections.join_next() => log_if_panicked(result),
+                (socket, peer) = accept(&listener, &mut is_failing) => match self.reserve_connection(connections.len()) {
+                    Ok(permit) => {
+                        connections.spawn(Arc::clone(&self).serve(socket, peer, permit));
+                    }
+                    Err(reason) => {
+                        tracing::warn!(%peer, "connection rejected: {reason}");
+                        if let Some(permit) = self.network.reserve_rejection() {
+                            rejections.spawn(Arc::clone(&self).reject(socket, peer, reason, permit));
+                        }
+                    }
+                },
+            }
+        }
+        drop((listener, rejections));
+        let join_all = async {
+            while let Some(result) = connections.join_next().await {
+                log_if_panicked(result);
+            }
+        };
+        if timeout(shutdown_timeout, join_all).await.is_err() {
+            connections.shutdown().await;
+        }
+    }
+
+    fn reserve_connection(&self, open: usize) -> Result<OwnedSemaphorePermit, String> {
+        match self.maximum_connections {
+            Some(maximum) if open >= maximum => {
+                Err(format!("connection limit of {maximum} reached (maximumConnections)"))
+            }
+            _ => self.network.reserve_connection(),
+        }
+    }
+
+    async fn serve(self: Arc<Self>, socket: TcpStream, address: SocketAddr, _permit: OwnedSemaphorePermit) {
+        let Some(stream) = self.encrypt(socket, address).await else { return };
+        let is_tls = !matches!(self.encryption, Encryption::None);
+        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None };
+        let client = Arc::new(Client::new(self.network.clone(), peer, self.stopping.clone()));
+        let mut connection = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
+        if let Some(limit) = self.network.authentication_timeout() {
+            if timeout(limit, &mut connection).await.is_ok() {
+                return;
+            }
+            if !client.has_connected() {
+                tracing::warn!(peer = %address, "closing connection: not authenticated within {limit:?}");
+                return;
+            }
+        }
+        connection.await;
+    }
+
+    async fn reject(
+        self: Arc<Self>,
+        socket: TcpStream,
+        peer: SocketAddr,
+        reason: String,
+        _permit: OwnedSemaphorePermit,
+    ) {
+        if let Some(stream) = self.encrypt(socket, peer).await {
+            Arc::clone(&self.protocol).reject(stream, reason).await;
+        }
+    }
+
+    /// Performs the TLS handshake if the listener uses TLS. Logs a failure and returns `None`.
+    #[cfg_attr(
+        not(feature = "tls"),
+        allow(unused_variables, clippy::unused_async, reason = "used only by TLS")
+    )]
+    async fn encrypt(&self, socket: TcpStream, peer: SocketAddr) -> Option<Stream> {
+        match &self.encryption {
+            Encryption::None => Some(socket.into()),
+            #[cfg(feature = "tls")]
+            Encryption::Tls { tls, is_mutual } => {
+                use std::io::ErrorKind::{ConnectionReset, UnexpectedEof};
+                // The box frees the handshake state, which would otherwise enlarge every connection's task.
+                match Box::pin(tls.accept(socket, *is_mutual)).await {
+                    Ok(stream) => return Some(stream),
+                    // Health checks connect and close without a handshake.
+                    Err(error) if matches!(error.kind(), ConnectionReset | UnexpectedEof) => {
+                        tracing::debug!(%peer, %error, "client disconnected during the TLS handshake");
+                    }
+                    Err(error) => tracing::warn!(%peer, %error, "connection rejected: TLS handshake failed"),
+                }
+                None
+            }
+        }
+    }
+}
+
+/// Accepts the next socket, retrying after errors. This function is cancel safe.
+async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, SocketAddr) {
+    loop {
+        let result = listener.accept().await;
+        let was_failing = std::mem::replace(is_failing, result.is_err());
+        match result {
+            Ok(accepted) => {
+                if was_failing {
+                    tracing::info!("accepting connections again");
+                }
+                return accepted;
+            }
+            // The process has probably run out of file descriptors. The error will repeat, so warn only once.
+            Err(error) if was_failing => tracing::debug!(%error, "still failing to accept connections"),
+            Err(error) => tracing::warn!(%error, "failed to accept connection"),
+        }
+        sleep(Duration::from_millis(100)).await;
+    }
+}
+
+fn log_if_panicked(result: Result<(), JoinError>) {
+    if let Err(error) = result {
+        tracing::error!(%error, "connection task panicked");
+    }
+}

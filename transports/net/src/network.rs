@@ -1,0 +1,249 @@
+//! The state that all listeners of a broker share.
+
+use std::io;
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::net::{TcpListener, TcpSocket, lookup_host};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::bind_error::BindError;
+use crate::descriptors;
+use crate::frame_budget::FrameBudget;
+use crate::registry::Registry;
+#[cfg(feature = "security")]
+use crate::security::{AuthenticationError, Principal, Security, UsersError};
+#[cfg(feature = "tls")]
+use crate::tls::ServerTls;
+
+/// The size of the TCP listen backlog, matching ActiveMQ's default. The value is large because an overflow
+/// forces clients to retransmit their SYN, which delays the connection by a second or more.
+const BACKLOG: u32 = 5_000;
+
+/// The maximum number of excess connections that are being sent an error. Further sockets are closed without
+/// an error, because these connections use reserved file descriptors.
+const MAX_CONCURRENT_REJECTIONS: usize = 16;
+
+/// The settings of a [`Network`].
+#[derive(Debug)]
+pub struct NetworkOptions {
+    /// Maximum number of connections on all listeners together. The effective limit is lower if the process
+    /// has too few file descriptors. Default: 50,000.
+    pub max_connections: usize,
+    /// Memory limit for partially received large frames (over 64 KiB), shared by all connections. When the
+    /// limit is reached, large frames are read one at a time. Default: 32 MiB.
+    pub max_partial_frame_bytes: usize,
+    /// Maximum total size of the sends that are still blocked by flow control after their client has
+    /// disconnected. Sends beyond this limit are discarded and logged. Default: 16 MiB.
+    pub max_orphaned_send_bytes: usize,
+    /// Time after which a client that has not authenticated is disconnected. It applies only if users are
+    /// configured. Default: 60 s.
+    pub authentication_timeout: Duration,
+    /// Whether clients without credentials are admitted on any address. Default: `false`.
+    pub allow_anonymous: bool,
+    /// The users and their permissions. If `None`, any credentials are accepted.
+    #[cfg(feature = "security")]
+    pub security: Option<Security>,
+    /// The certificates for TLS listeners.
+    #[cfg(feature = "tls")]
+    pub tls: Option<ServerTls>,
+}
+
+impl Default for NetworkOptions {
+    fn default() -> Self {
+        Self {
+            max_connections: 50_000,
+            max_partial_frame_bytes: 32 * 1024 * 1024,
+            max_orphaned_send_bytes: 16 * 1024 * 1024,
+            authentication_timeout: Duration::from_secs(60),
+            allow_anonymous: false,
+            #[cfg(feature = "security")]
+            security: None,
+            #[cfg(feature = "tls")]
+            tls: None,
+        }
+    }
+}
+
+/// The limits, users and certificates that all listeners of a broker share. Clones share the same state.
+#[derive(Clone, Debug)]
+pub struct Network(Arc<State>);
+
+#[derive(Debug)]
+struct State {
+    options: NetworkOptions,
+    max_connections: usize,
+    connections: Arc<Semaphore>,
+    rejections: Arc<Semaphore>,
+    orphaned_send_bytes: Arc<Semaphore>,
+    frame_budget: FrameBudget,
+    registry: Arc<Registry>,
+}
+
+impl Default for Network {
+    fn default() -> Self {
+        Self::new(NetworkOptions::default())
+    }
+}
+
+impl Network {
+    /// Creates the shared state. This does not open any socket.
+    #[must_use]
+    pub fn new(options: NetworkOptions) -> Self {
+        let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
+        let max_connections = options.max_connections.min(descriptors::available_for_connections());
+        Self(Arc::new(State {
+            max_connections,
+            connections: semaphore(max_connections),
+            rejections: semaphore(MAX_CONCURRENT_REJECTIONS),
+            orphaned_send_bytes: semaphore(options.max_orphaned_send_bytes),
+            frame_budget: FrameBudget::new(options.max_partial_frame_bytes),
+            registry: Arc::default(),
+            options,
+        }))
+    }
+
+    /// Returns the effective connection limit, which takes the file descriptor limit into account.
+    #[must_use]
+    pub fn max_connections(&self) -> usize {
+        self.0.max_connections
+    }
+
+    /// Returns whether the broker verifies credentials.
+    #[must_use]
+    pub fn has_users(&self) -> bool {
+        #[cfg(feature = "security")]
+        if self.security().is_some() {
+            return true;
+        }
+        false
+    }
+
+    /// Returns the broker's certificates, if any are configured.
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn tls(&self) -> Option<&ServerTls> {
+        self.0.options.tls.as_ref()
+    }
+
+    /// Returns the memory budget for partially received frames.
+    #[must_use]
+    pub fn frame_budget(&self) -> FrameBudget {
+        self.0.frame_budget.clone()
+    }
+
+    /// Reserves memory for the blocked sends of a client that has disconnected. Returns `None` if
+    /// [`NetworkOptions::max_orphaned_send_bytes`] would be exceeded.
+    #[must_use]
+    pub fn reserve_orphaned_sends(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(bytes).ok()
+    }
+
+    /// Binds `HOST:PORT` for a server that runs its own accept loop. Its connections do not count towards the
+    /// connection limit. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound. Also fails if it is not a loopback address, unless users are
+    /// configured or anonymous access is allowed.
+    pub async fn bind(&self, address: &str) -> Result<TcpListener, BindError> {
+        self.bind_url(address, address).await
+    }
+
+    /// Binds the first usable address of `target`. Errors name `url`.
+    pub(crate) async fn bind_url(&self, url: &str, target: &str) -> Result<TcpListener, BindError> {
+        let io_error = |error| BindError::Io { url: url.to_owned(), error };
+        let candidates: Vec<_> = lookup_host(target).await.map_err(io_error)?.collect();
+        self.check_exposure(url, &candidates)?;
+        let unresolved = io::Error::new(io::ErrorKind::InvalidInput, "host did not resolve to any address");
+        let mut result = Err(unresolved);
+        for candidate in candidates {
+            result = result.or_else(|_| listen_on(candidate));
+        }
+        result.map_err(io_error)
+    }
+
+    /// Returns an error if binding one of `candidates` would expose an unprotected broker by accident.
+    pub(crate) fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
+        match candidates.iter().find(|candidate| !candidate.ip().is_loopback()) {
+            Some(&address) if !self.has_users() && !self.0.options.allow_anonymous => {
+                Err(BindError::NotLoopback { url: url.to_owned(), address })
+            }
+            _ => Ok(()),
+        }
+    }
+
+    /// Counts a connection towards the limit. The error names the setting that imposes the limit.
+    pub(crate) fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, String> {
+        Arc::clone(&self.0.connections).try_acquire_owned().map_err(|_| {
+            let maximum = self.0.max_connections;
+            let is_configured = maximum == self.0.options.max_connections;
+            let setting = if is_configured { "broker.max_connections" } else { "open file limit, ulimit -n" };
+            format!("connection limit of {maximum} reached ({setting})")
+        })
+    }
+
+    pub(crate) fn reserve_rejection(&self) -> Option<OwnedSemaphorePermit> {
+        Arc::clone(&self.0.rejections).try_acquire_owned().ok()
+    }
+
+    pub(crate) fn authentication_timeout(&self) -> Option<Duration> {
+        self.has_users().then_some(self.0.options.authentication_timeout)
+    }
+
+    pub(crate) fn registry(&self) -> &Arc<Registry> {
+        &self.0.registry
+    }
+}
+
+#[cfg(feature = "security")]
+impl Network {
+    pub(crate) fn security(&self) -> Option<&Security> {
+        self.0.options.security.as_ref()
+    }
+
+    /// Verifies the credentials of a client at `address`. Verifying the same password again is cheap. If no
+    /// users are configured, every client is an anonymous principal with all permissions.
+    ///
+    /// If the future is dropped during verification, the attempt counts as a failure.
+    ///
+    /// # Errors
+    /// Fails if the credentials are invalid, or if too many attempts for this user and address have failed.
+    pub async fn authenticate(
+        &self,
+        user: Option<&str>,
+        password: Option<&str>,
+        address: std::net::IpAddr,
+    ) -> Result<Principal, AuthenticationError> {
+        match (self.security(), user) {
+            (None, _) => Ok(Principal::unrestricted()),
+            (Some(security), None) if self.0.options.allow_anonymous => Ok(security.anonymous()),
+            (Some(_), None) => Err(AuthenticationError::Invalid),
+            (Some(security), Some(user)) => {
+                security.authenticate(user, password.unwrap_or_default(), address).await
+            }
+        }
+    }
+
+    /// Rereads the users file, and disconnects the users that were removed or changed groups. This method
+    /// blocks on file I/O.
+    ///
+    /// # Errors
+    /// Fails if the file is unreadable or invalid. The previous users then remain in effect.
+    pub fn reload_users(&self) -> Result<(), UsersError> {
+        if let Some(security) = self.security() {
+            security.reload()?.iter().for_each(|user| self.0.registry.evict_user(user));
+        }
+        Ok(())
+    }
+}
+
+fn listen_on(address: SocketAddr) -> io::Result<TcpListener> {
+    let socket = if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }?;
+    // Allow rebinding during `TIME_WAIT`. On non-Unix platforms, this option would let two listeners share a
+    // port.
+    #[cfg(unix)]
+    socket.set_reuseaddr(true)?;
+    socket.bind(address)?;
+    socket.listen(BACKLOG)
+}

@@ -1,0 +1,44 @@
+//! The interface between a listener and a wire protocol.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::url_option::UrlOption;
+
+use crate::client::Client;
+use crate::stream::Stream;
+
+/// The server side of a wire protocol.
+#[async_trait]
+pub trait Protocol: Send + Sync + 'static {
+    /// The settings that the protocol reads from its listen URL.
+    type Options: Default + Send + 'static;
+
+    /// The name shown to operators, such as `OpenWire`.
+    const NAME: &'static str;
+    /// The URL schemes that select the protocol without TLS.
+    const SCHEMES: &'static [&'static str];
+    /// The URL schemes that select the protocol over TLS.
+    const TLS_SCHEMES: &'static [&'static str];
+    /// The URL options that the protocol accepts in addition to the options of every listener.
+    const URL_OPTIONS: &'static [UrlOption<ListenOptions<Self::Options>>];
+
+    /// Serves a client until it disconnects, [`Client::eviction`] is notified or [`Client::stopping`] becomes
+    /// `true`. The listener drops the future if the client does not authenticate in time, or if the shutdown
+    /// timeout expires.
+    async fn serve(self: Arc<Self>, stream: Stream, client: Arc<Client>);
+
+    /// Sends `reason` to a client that exceeds a connection limit. The implementation must apply a timeout.
+    async fn reject(self: Arc<Self>, stream: Stream, reason: String);
+}
+
+/// The options of a listen URL.
+#[derive(Clone, Debug, Default)]
+pub struct ListenOptions<T> {
+    /// The listener's own connection limit, which applies in addition to the broker-wide limit.
+    pub maximum_connections: Option<usize>,
+    /// Whether TLS clients must present a certificate. Default: `true` if a client CA is configured.
+    pub need_client_auth: Option<bool>,
+    /// The protocol's options.
+    pub protocol: T,
+}

@@ -1,0 +1,228 @@
+//! Verifies passwords against the current set of users.
+
+use std::collections::HashMap;
+use std::fs;
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::sync::{Arc, OnceLock};
+use std::time::Instant;
+
+use corriere_core::provider::{ProviderConnection, ProviderError};
+use parking_lot::Mutex;
+use thiserror::Error;
+use tokio::sync::Semaphore;
+
+use super::authorized::AuthorizedConnection;
+use super::ownership::Ownership;
+use super::password::{Hash, MAX_PASSWORD_BYTES};
+use super::principal::{ANONYMOUS, Principal, Rule, sort_by_specificity};
+use super::throttle::{Throttle, source};
+use super::users::{User, Users, UsersError, file_error, is_valid_name};
+
+/// The number of passwords that are hashed at the same time. Each hash occupies a core and 19 MiB of memory.
+const MAX_CONCURRENT_HASHES: usize = 2;
+
+/// The error returned when a client cannot be authenticated.
+#[derive(Clone, Copy, Debug, Error, PartialEq, Eq)]
+pub enum AuthenticationError {
+    /// The credentials are missing or wrong. The error does not reveal whether the user exists.
+    #[error("user name or password is invalid")]
+    Invalid,
+    /// The password was not checked, because too many attempts for this user and address have failed.
+    #[error("too many failed authentication attempts; check the user name and password, and retry later")]
+    Throttled,
+}
+
+impl From<AuthenticationError> for ProviderError {
+    fn from(error: AuthenticationError) -> Self {
+        Self::Security { reason: error.to_string() }
+    }
+}
+
+/// The settings of [`Security`].
+#[derive(Debug, Default)]
+pub struct SecurityOptions {
+    /// The users that stay fixed while the broker runs.
+    pub users: Users,
+    /// A file with further users, which can be reloaded.
+    pub users_file: Option<PathBuf>,
+    /// The permission rules. Without rules, every client may read from and write to every destination.
+    /// Otherwise only the group `admins` may use a destination that no rule matches.
+    pub rules: Vec<Rule>,
+    /// The groups that may create temporary destinations. Default: every client.
+    pub temporary_destination_groups: Option<Vec<String>>,
+}
+
+/// A broker's users and permission rules. Pass it to [`Network::new`](crate::Network::new).
+#[derive(Debug)]
+pub struct Security {
+    fixed_users: Users,
+    users_file: Option<PathBuf>,
+    rules: Arc<[Rule]>,
+    temporary_destination_groups: Option<Vec<String>>,
+    accounts: Mutex<HashMap<String, Arc<Account>>>,
+    ownership: Arc<Mutex<Ownership>>,
+    /// The key includes the address, so that an attacker cannot lock a user out from another machine.
+    attempts: Throttle<(IpAddr, String)>,
+    /// Admits one attempt per address to `hashing`, so that one machine cannot fill the semaphore's queue.
+    sources: Throttle<IpAddr>,
+    hashing: Arc<Semaphore>,
+}
+
+#[derive(Debug)]
+struct Account {
+    user: User,
+    principal: Principal,
+    /// A cheap hash of the password, set after the first successful attempt. Without it, a reconnect storm
+    /// would admit only a few dozen clients per second.
+    cached_hash: OnceLock<Hash>,
+}
+
+impl Security {
+    /// Loads the users.
+    ///
+    /// # Errors
+    /// Fails if the users file is unreadable or invalid, or if it redefines one of the fixed users.
+    pub fn new(mut options: SecurityOptions) -> Result<Self, UsersError> {
+        sort_by_specificity(&mut options.rules);
+        let file_users = options.users_file.as_deref().map(Users::load).transpose()?;
+        let security = Self {
+            fixed_users: options.users,
+            users_file: options.users_file,
+            rules: options.rules.into(),
+            temporary_destination_groups: options.temporary_destination_groups,
+            accounts: Mutex::default(),
+            ownership: Arc::default(),
+            attempts: Throttle::new(),
+            sources: Throttle::new(),
+            hashing: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
+        };
+        let users = security.with_fixed_users(file_users.unwrap_or_default())?;
+        let accounts = users.iter().map(|(name, user)| (name.to_owned(), security.account(name, user, None)));
+        security.accounts.lock().extend(accounts);
+        Ok(security)
+    }
+
+    fn with_fixed_users(&self, mut users: Users) -> Result<Users, UsersError> {
+        for (name, user) in self.fixed_users.iter() {
+            if let (Some(path), Some(_)) = (&self.users_file, users.get(name)) {
+                return Err(file_error(
+                    path,
+                    format_args!("user `{name}` is also defined in the configuration"),
+                ));
+            }
+            users.insert(name, user.clone())?;
+        }
+        Ok(users)
+    }
+
+    fn account(&self, name: &str, user: &User, principal: Option<Principal>) -> Arc<Account> {
+        let principal = principal.unwrap_or_else(|| Principal::new(Some(name), &user.groups, &self.rules));
+        Arc::new(Account { user: user.clone(), principal, cached_hash: OnceLock::new() })
+    }
+
+    /// Rereads the users file. Returns the names of the users whose principals were revoked.
+    pub(crate) fn reload(&self) -> Result<Vec<String>, UsersError> {
+        let Some(path) = &self.users_file else { return Ok(Vec::new()) };
+        let text = fs::read_to_string(path).map_err(|error| file_error(path, error))?;
+        // Editors truncate a file before they write it. That must not disconnect every client.
+        if text.is_empty() {
+            return Err(file_error(path, "the file is empty"));
+        }
+        let users = self.with_fixed_users(Users::parse(path, &text)?)?;
+        let mut accounts = self.accounts.lock();
+        let mut revoked = Vec::new();
+        for (name, account) in accounts
+            .extract_if(|name, account| users.get(name).is_none_or(|user| user.groups != account.user.groups))
+        {
+            tracing::info!(target: "corriere::audit", user = name, "user was removed or changed groups");
+            account.principal.revoke();
+            revoked.push(name);
+        }
+        for (name, user) in users.iter() {
+            let previous = accounts.get(name);
+            if previous.is_none_or(|account| account.user != *user) {
+                tracing::info!(target: "corriere::audit", user = name, "user was loaded from the users file");
+                let account = self.account(name, user, previous.map(|account| account.principal.clone()));
+                accounts.insert(name.to_owned(), account);
+            }
+        }
+        Ok(revoked)
+    }
+
+    pub(crate) fn anonymous(&self) -> Principal {
+        Principal::new(None, &[ANONYMOUS.to_owned()], &self.rules)
+    }
+
+    pub(crate) async fn authenticate(
+        &self,
+        user: &str,
+        password: &str,
+        peer: IpAddr,
+    ) -> Result<Principal, AuthenticationError> {
+        if !is_valid_name(user) || password.len() > MAX_PASSWORD_BYTES {
+            return Err(AuthenticationError::Invalid);
+        }
+        let mut failures = self.attempts.lock((source(peer), user.to_owned())).await;
+        // The charge precedes the cache lookup. Otherwise a client could guess at the speed of the cache by
+        // abandoning every attempt that does not succeed immediately.
+        if !failures.charge(Instant::now()) {
+            return Err(AuthenticationError::Throttled);
+        }
+        let Some(account) = self.verify(user, password, peer).await else {
+            tracing::warn!(target: "corriere::audit", user, %peer, "authentication failed");
+            return Err(AuthenticationError::Invalid);
+        };
+        failures.refund();
+        Ok(account.principal.clone())
+    }
+
+    async fn verify(&self, user: &str, password: &str, peer: IpAddr) -> Option<Arc<Account>> {
+        let account = self.accounts.lock().get(user).cloned();
+        if account
+            .as_ref()
+            .and_then(|account| account.cached_hash.get())
+            .is_some_and(|hash| hash.matches(password))
+        {
+            return account;
+        }
+        let turn = self.sources.lock(source(peer)).await;
+        let permit = Arc::clone(&self.hashing).acquire_owned().await.ok()?;
+        let password = password.to_owned();
+        let verification = tokio::task::spawn_blocking(move || {
+            // The closure owns the guards, because it keeps running if the caller is cancelled.
+            let _guards = (turn, permit);
+            let Some(account) = account else {
+                // An unknown user must take as long as a wrong password.
+                drop(std::hint::black_box(Hash::new(&password)));
+                return None;
+            };
+            if !account.user.password_hash.matches(&password) {
+                return None;
+            }
+            if let Ok(hash) = Hash::for_cache(&password) {
+                account.cached_hash.get_or_init(|| hash);
+            }
+            Some(account)
+        });
+        verification.await.ok()?
+    }
+
+    /// Wraps a connection so that it accepts only the commands that `principal` is permitted to submit.
+    pub(crate) fn authorize(
+        &self,
+        inner: Arc<dyn ProviderConnection>,
+        principal: Principal,
+        peer: SocketAddr,
+    ) -> Arc<dyn ProviderConnection> {
+        let may_create_temporary = principal.is_admin()
+            || self.temporary_destination_groups.as_ref().is_none_or(|groups| principal.is_in(groups));
+        Arc::new(AuthorizedConnection::new(
+            inner,
+            principal,
+            peer,
+            may_create_temporary,
+            Arc::clone(&self.ownership),
+        ))
+    }
+}

@@ -1,0 +1,25 @@
+//! Authentication and authorization of remote clients.
+//!
+//! ```
+//! use corriere_net::security::{Security, SecurityOptions, User, Users};
+//! use corriere_net::{Network, NetworkOptions};
+//!
+//! # fn main() -> Result<(), Box<dyn std::error::Error>> {
+//! let mut users = Users::default();
+//! users.insert("ada", User::new("correct horse", vec!["admins".into()])?)?;
+//! let security = Security::new(SecurityOptions { users, ..SecurityOptions::default() })?;
+//! let network = Network::new(NetworkOptions { security: Some(security), ..NetworkOptions::default() });
+//! # Ok(()) }
+//! ```
+
+mod accounts;
+mod authorized;
+mod ownership;
+mod password;
+mod principal;
+mod throttle;
+mod users;
+
+pub use accounts::{AuthenticationError, Security, SecurityOptions};
+pub use principal::{AccessDenied, Permission, Principal, Rule};
+pub use users::{User, Users, UsersError};

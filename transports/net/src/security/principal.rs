@@ -1,0 +1,168 @@
+//! Permissions and the rules that grant them.
+
+use std::fmt;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DestinationPattern};
+use thiserror::Error;
+
+/// The name and the only group of a client without credentials.
+pub(super) const ANONYMOUS: &str = "anonymous";
+/// The group whose members have every permission.
+const ADMINS: &str = "admins";
+/// The group that contains every authenticated user.
+const ALL_USERS: &str = "*";
+
+/// A class of operations on a destination. No permission implies another.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Permission {
+    /// Consuming and browsing messages.
+    Read,
+    /// Sending messages.
+    Write,
+    /// Purging or moving messages, and deleting the destination.
+    Admin,
+}
+
+impl fmt::Display for Permission {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(match self {
+            Self::Read => "read",
+            Self::Write => "write",
+            Self::Admin => "admin",
+        })
+    }
+}
+
+/// The groups that may use the destinations that match a pattern. The group `*` contains every authenticated
+/// user, and the group `anonymous` contains the clients without credentials.
+#[derive(Clone, Debug)]
+pub struct Rule {
+    /// The name that identifies the rule in errors and logs.
+    pub name: String,
+    /// The destinations to which the rule applies. Only the most specific matching rule applies.
+    pub pattern: DestinationPattern,
+    /// The groups with [`Permission::Read`].
+    pub read: Vec<String>,
+    /// The groups with [`Permission::Write`].
+    pub write: Vec<String>,
+    /// The groups with [`Permission::Admin`].
+    pub admin: Vec<String>,
+}
+
+/// The error returned when a principal lacks a permission.
+#[derive(Clone, Debug, Error)]
+#[error("user `{user}` {reason}")]
+pub struct AccessDenied {
+    user: String,
+    reason: String,
+}
+
+impl From<AccessDenied> for ProviderError {
+    fn from(error: AccessDenied) -> Self {
+        Self::Security { reason: error.to_string() }
+    }
+}
+
+/// The identity and permissions of a client. It is displayed as the user name, or as `anonymous`.
+#[derive(Clone, Debug)]
+pub struct Principal {
+    user: Option<Arc<str>>,
+    groups: Arc<[String]>,
+    rules: Arc<[Rule]>,
+    is_revoked: Arc<AtomicBool>,
+}
+
+impl Principal {
+    pub(super) fn new(user: Option<&str>, groups: &[String], rules: &Arc<[Rule]>) -> Self {
+        Self {
+            user: user.map(Into::into),
+            groups: groups.into(),
+            rules: Arc::clone(rules),
+            is_revoked: Arc::default(),
+        }
+    }
+
+    /// Returns the principal of every client of a broker that has no users.
+    pub(crate) fn unrestricted() -> Self {
+        Self::new(None, &[ADMINS.to_owned()], &Arc::default())
+    }
+
+    /// Returns the verified user name, or `None` for an anonymous client.
+    #[must_use]
+    pub fn user(&self) -> Option<&Arc<str>> {
+        self.user.as_ref()
+    }
+
+    /// Returns whether the principal has every permission, including for actions on the whole broker.
+    #[must_use]
+    pub fn is_admin(&self) -> bool {
+        !self.is_revoked() && self.groups.iter().any(|group| group == ADMINS)
+    }
+
+    /// Returns whether the principal has `permission` on `destination`. Every principal may send to a
+    /// temporary destination, so that services can reply to requests.
+    #[must_use]
+    pub fn may(&self, permission: Permission, destination: &Destination) -> bool {
+        let is_granted = match (self.rule_for(destination), permission) {
+            (Some(rule), Permission::Read) => self.is_in(&rule.read),
+            (Some(rule), Permission::Write) => self.is_in(&rule.write),
+            (Some(rule), Permission::Admin) => self.is_in(&rule.admin),
+            (None, _) if destination.is_temporary() => permission == Permission::Write,
+            (None, _) => self.rules.is_empty() && permission != Permission::Admin,
+        };
+        (is_granted && !self.is_revoked()) || self.is_admin()
+    }
+
+    /// Checks that the principal has `permission` on `destination`.
+    ///
+    /// # Errors
+    /// Returns an error that names the deciding rule.
+    pub fn check(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
+        if self.may(permission, destination) {
+            return Ok(());
+        }
+        let cause = match self.rule_for(destination) {
+            _ if self.is_revoked() => "the user was removed or changed".to_owned(),
+            Some(rule) => format!("rule `{}`", rule.name),
+            None => "no rule matches".to_owned(),
+        };
+        Err(self.denial(format_args!("has no {permission} permission on {destination} ({cause})")))
+    }
+
+    pub(super) fn denial(&self, reason: impl fmt::Display) -> AccessDenied {
+        AccessDenied { user: self.to_string(), reason: reason.to_string() }
+    }
+
+    pub(super) fn is_in(&self, groups: &[String]) -> bool {
+        groups.iter().any(|group| self.groups.contains(group) || (group == ALL_USERS && self.user.is_some()))
+    }
+
+    /// Withdraws all permissions from this principal and its clones.
+    pub(super) fn revoke(&self) {
+        self.is_revoked.store(true, Ordering::Relaxed);
+    }
+
+    fn is_revoked(&self) -> bool {
+        self.is_revoked.load(Ordering::Relaxed)
+    }
+
+    /// Returns the most specific matching rule. The rules were ordered by [`sort_by_specificity`].
+    fn rule_for(&self, destination: &Destination) -> Option<&Rule> {
+        self.rules.iter().find(|rule| rule.pattern.matches(destination))
+    }
+}
+
+impl fmt::Display for Principal {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.write_str(self.user.as_deref().unwrap_or(ANONYMOUS))
+    }
+}
+
+/// Orders `rules` from the most specific pattern to the least specific pattern.
+pub(super) fn sort_by_specificity(rules: &mut [Rule]) {
+    let precedes = |a: &Rule, b: &Rule| a.pattern.is_more_specific_than(&b.pattern);
+    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)));
+}

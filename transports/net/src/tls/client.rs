@@ -1,0 +1,53 @@
+//! The client side of TLS.
+
+use std::io;
+use std::sync::Arc;
+
+use corriere_core::provider::TlsFiles;
+use rustls::pki_types::ServerName;
+use rustls::{CertificateError, ClientConfig, RootCertStore};
+use tokio::net::TcpStream;
+use tokio_rustls::TlsConnector;
+
+use super::crypto;
+use super::pem::{self, TlsError};
+use crate::stream::Stream;
+
+/// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The files are read
+/// on every call, so a renewed certificate applies to the next connection. Dropping the future closes the
+/// socket.
+///
+/// # Errors
+/// Fails if a file is invalid or the handshake fails. With TLS 1.3, the first read from the stream reports
+/// that the broker has rejected the client's certificate.
+pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
+    let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
+    let config = tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)?;
+    let result = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
+    result.map(Stream::from_tls).map_err(|error| {
+        let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(rustls::Error::InvalidCertificate(CertificateError::UnknownIssuer)) => {
+                "; set `tls.ca` to the CA that issued the broker's certificate"
+            }
+            Some(rustls::Error::InvalidMessage(_)) => "; the port probably does not use TLS",
+            _ => "",
+        };
+        io::Error::new(error.kind(), format!("TLS handshake failed: {error}{hint}"))
+    })
+}
+
+fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
+    let roots = files.ca.as_deref().map_or_else(|| Ok(system_roots()), pem::roots)?;
+    let builder = ClientConfig::builder_with_provider(crypto::provider())
+        .with_safe_default_protocol_versions()?
+        .with_root_certificates(roots);
+    let Some(certificate) = &files.certificate else { return Ok(builder.with_no_client_auth()) };
+    let key = pem::private_key(files.private_key.as_ref().unwrap_or(certificate))?;
+    Ok(builder.with_client_auth_cert(pem::certificates(certificate)?, key)?)
+}
+
+fn system_roots() -> RootCertStore {
+    let mut roots = RootCertStore::empty();
+    roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
+    roots
+}

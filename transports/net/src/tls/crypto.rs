@@ -1,0 +1,16 @@
+//! Selects the cryptographic library.
+
+use std::sync::Arc;
+
+use rustls::crypto::CryptoProvider;
+
+/// Returns the provider that the application has installed as the process default, or else `ring`.
+#[expect(
+    deprecated,
+    reason = "`ring` lacks post-quantum key exchange, but it is much cheaper to build than AWS-LC"
+)]
+pub(super) fn provider() -> Arc<CryptoProvider> {
+    CryptoProvider::get_default()
+        .cloned()
+        .unwrap_or_else(|| Arc::new(rustls::crypto::ring::default_provider()))
+}

@@ -1,0 +1,10 @@
+//! TLS 1.2 and 1.3 for listeners and clients. Certificates and keys are read from PEM files.
+
+mod client;
+mod crypto;
+mod pem;
+mod server;
+
+pub use client::connect;
+pub use pem::TlsError;
+pub use server::ServerTls;

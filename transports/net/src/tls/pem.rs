@@ -1,0 +1,54 @@
+//! Loads certificates and keys from PEM files.
+
+use std::fmt::Display;
+use std::path::{Path, PathBuf};
+
+use rustls::RootCertStore;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use thiserror::Error;
+
+/// An error in the certificates or keys of a TLS endpoint.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum TlsError {
+    /// A file is unreadable or has invalid contents.
+    #[error("cannot load `{}`: {reason}", path.display())]
+    File {
+        /// The path of the file.
+        path: PathBuf,
+        /// A description of the problem.
+        reason: String,
+    },
+    /// The TLS library rejected the certificate or the key.
+    #[error("the certificate and private key are invalid or do not belong together: {0}")]
+    Identity(#[from] rustls::Error),
+}
+
+pub(super) fn file_error(path: &Path, reason: impl Display) -> TlsError {
+    TlsError::File { path: path.to_owned(), reason: reason.to_string() }
+}
+
+pub(super) fn certificates(path: &Path) -> Result<Vec<CertificateDer<'static>>, TlsError> {
+    match CertificateDer::pem_file_iter(path).and_then(Iterator::collect::<Result<Vec<_>, _>>) {
+        Ok(certificates) if !certificates.is_empty() => Ok(certificates),
+        Err(pem::Error::Io(error)) => Err(file_error(path, error)),
+        _ => Err(file_error(path, "expected certificates in PEM format")),
+    }
+}
+
+pub(super) fn private_key(path: &Path) -> Result<PrivateKeyDer<'static>, TlsError> {
+    PrivateKeyDer::from_pem_file(path).map_err(|error| match error {
+        pem::Error::Io(error) => file_error(path, error),
+        // Parse errors can quote the file.
+        _ => file_error(path, "expected an unencrypted private key in PEM format"),
+    })
+}
+
+pub(super) fn roots(path: &Path) -> Result<RootCertStore, TlsError> {
+    let mut roots = RootCertStore::empty();
+    for certificate in certificates(path)? {
+        roots.add(certificate).map_err(|error| file_error(path, error))?;
+    }
+    Ok(roots)
+}

@@ -1,0 +1,144 @@
+//! The server side of TLS.
+
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::Duration;
+use std::{fmt, fs, io};
+
+use parking_lot::Mutex;
+use rustls::ServerConfig;
+use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use tokio::io::AsyncWriteExt;
+use tokio::net::TcpStream;
+use tokio::time::timeout;
+use tokio_rustls::TlsAcceptor;
+
+use super::crypto;
+use super::pem::{self, TlsError};
+use crate::stream::Stream;
+
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// Time that a client gets to read a TLS alert before its socket is closed.
+const ALERT_LINGER: Duration = Duration::from_secs(1);
+
+/// The broker's certificate and the CAs that it trusts to issue client certificates. Reloading one clone
+/// updates all clones.
+#[derive(Clone)]
+pub struct ServerTls {
+    files: Arc<Files>,
+    acceptors: Arc<Mutex<Acceptors>>,
+}
+
+#[derive(Debug)]
+struct Files {
+    certificate: PathBuf,
+    private_key: PathBuf,
+    client_ca: Option<PathBuf>,
+}
+
+struct Acceptors {
+    /// The contents of the certificate files, which are compared to detect a change.
+    contents: [Option<Vec<u8>>; 2],
+    server_only: TlsAcceptor,
+    mutual: Option<TlsAcceptor>,
+}
+
+impl ServerTls {
+    /// Loads the broker's certificate chain, its private key and, optionally, the CAs for client certificates.
+    ///
+    /// # Errors
+    /// Fails if a file is unreadable or invalid, or if the key does not belong to the certificate.
+    pub fn load(
+        certificate: PathBuf,
+        private_key: PathBuf,
+        client_ca: Option<PathBuf>,
+    ) -> Result<Self, TlsError> {
+        let files = Arc::new(Files { certificate, private_key, client_ca });
+        Ok(Self { acceptors: Arc::new(Mutex::new(files.load()?)), files })
+    }
+
+    /// Loads the files again if a certificate has changed. Established connections are unaffected. This
+    /// method blocks on file I/O.
+    ///
+    /// # Errors
+    /// See [`ServerTls::load`]. After an error, the previous certificates remain in effect.
+    pub fn reload(&self) -> Result<(), TlsError> {
+        if self.files.contents() != self.acceptors.lock().contents {
+            let acceptors = self.files.load()?;
+            *self.acceptors.lock() = acceptors;
+            tracing::info!(target: "corriere::audit", "TLS certificates reloaded");
+        }
+        Ok(())
+    }
+
+    /// Returns whether client certificates can be verified.
+    #[must_use]
+    pub fn has_client_ca(&self) -> bool {
+        self.files.client_ca.is_some()
+    }
+
+    /// Performs a TLS handshake. Dropping the future closes the socket.
+    ///
+    /// # Errors
+    /// Fails if the handshake fails or takes longer than 10 s, or if a client certificate is required but no
+    /// client CA is configured.
+    pub async fn accept(&self, socket: TcpStream, require_client_certificate: bool) -> io::Result<Stream> {
+        let acceptor = if require_client_certificate {
+            self.acceptors
+                .lock()
+                .mutual
+                .clone()
+                .ok_or_else(|| io::Error::other("no client CA is configured"))?
+        } else {
+            self.acceptors.lock().server_only.clone()
+        };
+        match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket).into_fallible()).await? {
+            Ok(stream) => Ok(Stream::from_tls(stream)),
+            Err((error, mut socket)) => {
+                // Closing a socket with unread input resets it, and the client would then miss the alert.
+                let _ = socket.shutdown().await;
+                let _ = timeout(ALERT_LINGER, tokio::io::copy(&mut socket, &mut tokio::io::sink())).await;
+                Err(error)
+            }
+        }
+    }
+}
+
+impl Files {
+    fn contents(&self) -> [Option<Vec<u8>>; 2] {
+        [Some(&self.certificate), self.client_ca.as_ref()].map(|path| fs::read(path?).ok())
+    }
+
+    fn load(&self) -> Result<Acceptors, TlsError> {
+        Ok(Acceptors {
+            contents: self.contents(),
+            server_only: self.acceptor(None)?,
+            mutual: self.client_ca.as_deref().map(|ca| self.acceptor(Some(ca))).transpose()?,
+        })
+    }
+
+    fn acceptor(&self, client_ca: Option<&Path>) -> Result<TlsAcceptor, TlsError> {
+        let provider = crypto::provider();
+        let verifier = match client_ca {
+            Some(path) => {
+                WebPkiClientVerifier::builder_with_provider(pem::roots(path)?.into(), Arc::clone(&provider))
+                    .build()
+                    .map_err(|error| pem::file_error(path, error))?
+            }
+            None => WebPkiClientVerifier::no_client_auth(),
+        };
+        let mut config = ServerConfig::builder_with_provider(provider)
+            .with_safe_default_protocol_versions()?
+            .with_client_cert_verifier(verifier)
+            .with_single_cert(pem::certificates(&self.certificate)?, pem::private_key(&self.private_key)?)?;
+        // A resumed session would skip the check that the client's certificate has not expired.
+        config.session_storage = Arc::new(NoServerSessionStorage {});
+        Ok(Arc::new(config).into())
+    }
+}
+
+impl fmt::Debug for ServerTls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ServerTls").field("files", &self.files).finish_non_exhaustive()
+    }
+}
