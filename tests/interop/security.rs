@@ -27,30 +27,31 @@ async fn java_client_connects_only_with_valid_passwords_and_certificates() {
     }
     let [plain, tls, mutual] = brokers[0].listen_urls().try_into().unwrap();
     let [expired, untrusted, other_host] = [1, 2, 3].map(|index| brokers[index].listen_urls().remove(1));
-    // With TLS 1.3, Java reports a rejected client certificate asynchronously, and the exception text varies.
-    let mutual_12 = format!("{mutual}?socket.enabledProtocols=TLSv1.2");
-    let cases: [([&str; 4], &str); _] = [
-        ([&plain, "right", "", "orders"], "sent by ada"),
-        ([&plain, "wrong", "", "orders"], "JMSSecurityException: user name or password is invalid"),
-        ([&plain, "right", "", "payroll"], "JMSSecurityException: user `ada` has no write permission"),
-        ([&tls, "right", "", "orders"], "sent by ada"),
-        ([&mutual, "right", &files.path("valid"), "orders"], "sent by ada"),
-        ([&mutual_12, "right", &files.path("valid"), "orders"], "sent by ada"),
-        ([&mutual, "wrong", &files.path("valid"), "orders"], "JMSSecurityException"),
-        ([&mutual, "right", "", "orders"], "Exception"),
-        ([&mutual_12, "right", "", "orders"], "certificate_required"),
-        ([&mutual_12, "right", &files.path("expired"), "orders"], "certificate_expired"),
-        ([&mutual_12, "right", &files.path("untrusted"), "orders"], "certificate_required"),
-        ([&expired, "right", "", "orders"], "validity check failed"),
-        ([&untrusted, "right", "", "orders"], "unable to find valid certification path"),
-        ([&other_host, "right", "", "orders"], "No subject alternative names matching"),
-    ];
-    let ca = files.path("ca");
-    let arguments: Vec<_> = [ca.as_str()].into_iter().chain(cases.iter().flat_map(|case| case.0)).collect();
-    let output = java::run("SecureClient", &arguments).await.expect_success();
-    println!("{output}");
-    assert_eq!(output.lines().count(), cases.len());
-    for (line, (case, expected)) in output.lines().zip(cases) {
-        assert!(line.contains(expected), "{case:?}: {line}");
+    for version in ["TLSv1.2", "TLSv1.3"] {
+        // With TLS 1.3, Java learns of a rejected client certificate asynchronously, and the exception text varies.
+        let alert = |name| if version == "TLSv1.2" { name } else { "Exception" };
+        let cases: [([&str; 4], &str); _] = [
+            ([&plain, "right", "", "orders"], "sent by ada"),
+            ([&plain, "wrong", "", "orders"], "JMSSecurityException: user name or password is invalid"),
+            ([&plain, "right", "", "payroll"], "JMSSecurityException: user `ada` has no write permission"),
+            ([&tls, "right", "", "orders"], "sent by ada"),
+            ([&mutual, "right", &files.path("valid"), "orders"], "sent by ada"),
+            ([&mutual, "wrong", &files.path("valid"), "orders"], "JMSSecurityException"),
+            ([&mutual, "right", "", "orders"], alert("certificate_required")),
+            ([&mutual, "right", &files.path("expired"), "orders"], alert("certificate_expired")),
+            ([&mutual, "right", &files.path("untrusted"), "orders"], alert("certificate_required")),
+            ([&expired, "right", "", "orders"], "validity check failed"),
+            ([&untrusted, "right", "", "orders"], "unable to find valid certification path"),
+            ([&other_host, "right", "", "orders"], "No subject alternative names matching"),
+        ];
+        let ca = files.path("ca");
+        let arguments: Vec<_> =
+            [version, &ca].into_iter().chain(cases.iter().flat_map(|case| case.0)).collect();
+        let output = java::run("SecureClient", &arguments).await.expect_success();
+        println!("{output}");
+        assert_eq!(output.lines().count(), cases.len());
+        for (line, (case, expected)) in output.lines().zip(cases) {
+            assert!(line.contains(expected), "{case:?}: {line}");
+        }
     }
 }

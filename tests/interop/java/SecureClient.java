@@ -20,13 +20,14 @@ import org.apache.activemq.ActiveMQSslConnectionFactory;
 /**
  * Sends and receives a message as the user "ada" once for each group of arguments, and prints each outcome on one line.
  *
- * <p>Usage: {@code java SecureClient CA_PEM (URL PASSWORD CLIENT_PEM QUEUE)...}. CLIENT_PEM may be empty.
+ * <p>Usage: {@code java SecureClient TLS_VERSION CA_PEM (URL PASSWORD CLIENT_PEM QUEUE)...}. CLIENT_PEM may be empty.
  */
 public final class SecureClient {
     public static void main(String[] arguments) throws Exception {
-        for (int i = 1; i < arguments.length; i += 4) {
+        System.setProperty("jdk.tls.client.protocols", arguments[0]);
+        for (int i = 2; i < arguments.length; i += 4) {
             try {
-                ActiveMQSslConnectionFactory factory = factory(arguments[i], arguments[0], arguments[i + 2]);
+                ActiveMQSslConnectionFactory factory = factory(arguments[i], arguments[1], arguments[i + 2]);
                 System.out.println(roundTrip(factory.createConnection("ada", arguments[i + 1]), arguments[i + 3]));
             } catch (JMSException error) {
                 System.out.println(error);

@@ -225,17 +225,16 @@ async fn exhaust_file_descriptors() {
     crate::log::capture_logs(tracing::Level::DEBUG);
     let server = Server::start().await;
     let address = server.acceptor.local_address();
-    let mut peers = Vec::new();
-    while let Ok(peer) = std::net::TcpStream::connect(address) {
-        peers.push(peer);
-        assert!(peers.len() < 1_000, "file descriptor limit is not in effect");
-    }
+    let _waiting = std::net::TcpStream::connect(address).unwrap();
+    // The connection limit prevents clients from using up the descriptors, but the application still can.
+    let files: Vec<_> = (0..1_000).map_while(|_| std::fs::File::open("/dev/null").ok()).collect();
+    assert!(files.len() < 1_000, "file descriptor limit is not in effect");
     let has_retried = || logged().matches("still failing to accept connections").count() >= 3;
     server.wait_until("accept retries", |_| has_retried()).await;
     let log = logged();
     let warnings =
         log.lines().filter(|line| line.contains("WARN") && line.contains("failed to accept connection"));
     assert_eq!(warnings.count(), 1, "{log}");
-    drop(peers);
+    drop(files);
     server.client().await;
 }
