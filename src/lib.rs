@@ -15,7 +15,7 @@ pub use corriere_container::application::{
 pub use corriere_container::beans::{Bean, BeanBuildError, BeanError, Beans};
 #[cfg(feature = "testing")]
 pub use corriere_container::testing;
-pub use corriere_container::{application, beans, config, listener, listener_container};
+pub use corriere_container::{application, beans, config, listener, listener_container, middleware};
 pub use corriere_core as core;
 pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};
 pub use corriere_templates as templates;
@@ -42,7 +42,8 @@ pub mod prelude {
     #[cfg(feature = "validation")]
     pub use corriere_container::listener::Valid;
     pub use corriere_container::listener::{
-        FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload, Reply, secs,
+        Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
+        Reply, secs,
     };
     #[cfg(feature = "testing")]
     pub use corriere_container::testing::TestApp;

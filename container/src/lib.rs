@@ -5,19 +5,21 @@ pub mod beans;
 pub mod config;
 pub mod listener;
 pub mod listener_container;
+pub mod middleware;
 #[cfg(feature = "testing")]
 pub mod testing;
 
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]
 pub mod __private {
+    pub use corriere_templates::MessageConverter;
     pub use inventory;
 
     pub use crate::application::runtime::run_main;
     pub use crate::beans::{
         ArgumentProbe, Bean, BeanArgument, BeanArgumentKind, BeanBuildError, BeanConstructor, BeanInstance,
         BeanRequest, BeanSettings, BeanType, CloseOutput, CloseProbe, CloseResult, ConstructorArgument,
-        ConstructorOutput, ConverterProbe, IntoBean, NoBean, NoConfiguration, NoConverter, NotAsync,
+        ConstructorOutput, InterfaceProbe, IntoBean, NoBean, NoConfiguration, NoInterface, NotAsync,
         SelectBeanVia, SyncClose,
     };
     pub use crate::listener::{
@@ -25,6 +27,7 @@ pub mod __private {
         ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn, Probe, ReturnKind,
         Returns, SelectReturn, SelectVia, call_blocking,
     };
+    pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
     #[cfg(feature = "testing")]
     pub use crate::testing::run_test;
 }

@@ -63,6 +63,20 @@ pub struct RedeliveryOverrides {
 }
 
 impl RedeliveryOverrides {
+    /// Returns these overrides, with every unset field taken from `base`.
+    #[must_use]
+    pub fn or(&self, base: &Self) -> Self {
+        Self {
+            maximum_redeliveries: self.maximum_redeliveries.or(base.maximum_redeliveries),
+            initial_delay: self.initial_delay.or(base.initial_delay),
+            delay: self.delay.or(base.delay),
+            backoff_multiplier: self.backoff_multiplier.or(base.backoff_multiplier),
+            maximum_delay: self.maximum_delay.or(base.maximum_delay),
+            jitter_percent: self.jitter_percent.or(base.jitter_percent),
+            non_blocking: self.non_blocking.or(base.non_blocking),
+        }
+    }
+
     /// Returns a copy of `policy` with these overrides applied.
     #[must_use]
     pub fn apply_to(&self, policy: &RedeliveryPolicy) -> RedeliveryPolicy {

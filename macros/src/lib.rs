@@ -34,6 +34,12 @@ use proc_macro::TokenStream;
 /// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
 /// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
 /// | `send_to` | The reply destination for requests without `JMSReplyTo`. |
+/// | `batch(size, linger)` | The batches of a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
+/// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
+/// | `redelivery(maximum_redeliveries, initial_delay, …)` | Overrides for the keys of `[broker.redelivery]`. |
+/// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
+/// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
+/// | `auto_start`, `phase`, `poll`, `no_local`, `maximum_recovery_attempts` | See `[listeners.ID]` in the configuration reference. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///

@@ -21,6 +21,9 @@ mod ordering {}
 #[doc = include_str!("../../docs/guide/errors.md")]
 mod errors {}
 
+#[doc = include_str!("../../docs/guide/middleware.md")]
+mod middleware {}
+
 #[doc = include_str!("../../docs/guide/transactions.md")]
 mod transactions {}
 

@@ -16,4 +16,6 @@ pub use error::Error;
 pub(crate) use lifecycle::runtime;
 pub use lifecycle::{Application, ApplicationBuilder};
 pub use plan::check::{PlannedBean, PlannedFactory, ValidationReport};
+#[cfg(feature = "testing")]
+pub(crate) use plan::factories::TEST_SCHEME;
 pub use plan::{ConfigNotice, PlannedListener};

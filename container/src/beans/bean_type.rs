@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_templates::MessageConverter;
 
-use super::{Bean, BeanArgument, BeanBuildError, BeanConstructor, BeanRequest, BeanSettings};
+use super::{BeanArgument, BeanBuildError, BeanConstructor, BeanRequest, BeanSettings};
 
 /// A bean type that `#[corriere::bean]` registers for use in `[beans.NAME] type = "…"`.
 ///
@@ -16,8 +16,9 @@ pub struct BeanType {
     pub name: &'static str,
     /// The Rust type of the bean.
     pub bean: BeanRequest,
-    /// Whether the type implements `MessageConverter`.
-    pub is_converter: bool,
+    /// One entry for each framework trait, such as `MessageConverter`. The entry is `None` if the type does not
+    /// implement the trait.
+    pub interfaces: &'static [Option<BeanRequest>],
     /// The constructor's arguments.
     pub arguments: &'static [BeanArgument],
     /// Parses a bean's configuration and returns its constructor without calling it.
@@ -34,34 +35,48 @@ impl BeanType {
 
     /// Returns the Rust types that a bean of this type can be injected as.
     pub(crate) fn provided_types(&self) -> Vec<BeanRequest> {
-        let converter = self.is_converter.then(BeanRequest::of::<dyn MessageConverter>);
-        std::iter::once(self.bean).chain(converter).collect()
+        std::iter::once(self.bean).chain(self.interfaces.iter().flatten().copied()).collect()
+    }
+
+    pub(crate) fn is_converter(&self) -> bool {
+        self.interfaces.contains(&Some(BeanRequest::of::<dyn MessageConverter>()))
     }
 }
 
-/// Function that casts a bean to a message converter.
-pub type AsConverter<T> = fn(Bean<T>) -> Bean<dyn MessageConverter>;
+/// Converts a bean to the trait object `I` of a framework trait that the bean implements.
+pub trait Upcast<I: ?Sized>: Send + Sync + 'static {
+    /// Returns the bean as a trait object.
+    fn upcast(this: Arc<Self>) -> Arc<I>;
+}
 
-/// Compile-time probe for whether `T` implements `MessageConverter`.
+impl<T: MessageConverter> Upcast<dyn MessageConverter> for T {
+    fn upcast(this: Arc<Self>) -> Arc<dyn MessageConverter> {
+        this
+    }
+}
+
+/// The type of [`Upcast::upcast`].
+pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;
+
+/// Compile-time probe for whether `T` implements the trait of the trait object `I`.
 #[derive(Debug)]
-pub struct ConverterProbe<T>(PhantomData<T>);
+pub struct InterfaceProbe<T, I: ?Sized>(PhantomData<UpcastFn<T, I>>);
 
-impl<T: MessageConverter> ConverterProbe<T> {
-    /// The function that casts a `Bean<T>` to a `Bean<dyn MessageConverter>`.
-    pub const AS_CONVERTER: Option<AsConverter<T>> =
-        Some(|bean| Bean::from(bean.into_arc() as Arc<dyn MessageConverter>));
+impl<T: Upcast<I>, I: ?Sized + 'static> InterfaceProbe<T, I> {
+    /// The request that the bean satisfies.
+    pub const REQUEST: Option<BeanRequest> = Some(BeanRequest::of::<I>());
+
+    /// The function that converts the bean.
+    pub const UPCAST: Option<UpcastFn<T, I>> = Some(T::upcast);
 }
 
-/// Fallback trait that supplies the result of [`ConverterProbe`] for types that do not implement
-/// `MessageConverter`.
-pub trait NoConverter {
-    /// The probed type.
-    type Value;
+/// Fallback for [`InterfaceProbe`] when the type does not implement the trait.
+pub trait NoInterface<T, I: ?Sized> {
+    /// Always `None`, because the bean cannot be injected as `I`.
+    const REQUEST: Option<BeanRequest> = None;
 
-    /// Always `None`, because the type cannot be cast to a message converter.
-    const AS_CONVERTER: Option<AsConverter<Self::Value>> = None;
+    /// Always `None`, because the bean cannot be converted to `I`.
+    const UPCAST: Option<UpcastFn<T, I>> = None;
 }
 
-impl<T> NoConverter for ConverterProbe<T> {
-    type Value = T;
-}
+impl<T, I: ?Sized> NoInterface<T, I> for InterfaceProbe<T, I> {}

@@ -7,7 +7,7 @@ use corriere_templates::MessageConverter;
 use futures_core::future::BoxFuture;
 
 use super::close::Closer;
-use super::{Bean, BeanRequest, CloseKind, CloseResult};
+use super::{Bean, BeanRequest, CloseKind, CloseResult, UpcastFn};
 
 /// A type-erased bean. Holds a `Bean<T>` handle for each type `T` that the bean can be injected as.
 pub struct BeanInstance {
@@ -38,10 +38,17 @@ impl BeanInstance {
         Self { type_name: (request.type_name)(), handles: vec![handle], value: |_| None, closer: None }
     }
 
-    /// Makes the bean also injectable as `dyn MessageConverter`.
+    /// Makes the bean also injectable as the trait object `I`, unless `upcast` is `None`.
     #[must_use]
-    pub fn and_converter(mut self, converter: Bean<dyn MessageConverter>) -> Self {
-        self.handles.extend(Self::converter(converter).handles);
+    pub fn and_interface<T, I: ?Sized + Send + Sync + 'static>(
+        mut self,
+        bean: &Bean<T>,
+        upcast: Option<UpcastFn<T, I>>,
+    ) -> Self {
+        if let Some(upcast) = upcast {
+            let bean = Box::new(Bean::from(upcast(bean.clone().into_arc())));
+            self.handles.push(TypedHandle { request: BeanRequest::of::<I>(), bean });
+        }
         self
     }
 

@@ -24,7 +24,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 pub use argument::BeanArgument;
-pub use bean_type::{AsConverter, BeanType, ConverterProbe, NoConverter};
+pub use bean_type::{BeanType, InterfaceProbe, NoInterface, Upcast, UpcastFn};
 pub use close::{
     CloseError, CloseKind, CloseOutput, CloseProbe, CloseResult, IntoCloseResult, NotAsync, SyncClose,
 };

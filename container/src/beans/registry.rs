@@ -69,6 +69,11 @@ impl Beans {
         self.entries.get(index).map(|entry| Arc::clone(&entry.bean))
     }
 
+    /// Returns all beans of type `T`, in creation order.
+    pub(crate) fn all<T: ?Sized + 'static>(&self) -> impl Iterator<Item = Bean<T>> {
+        self.entries.iter().filter_map(|entry| entry.bean.downcast())
+    }
+
     /// Returns the only bean of type `T`.
     ///
     /// # Errors

@@ -10,6 +10,7 @@ mod diagnostics;
 mod document;
 mod effective;
 mod key_path;
+mod listener_options;
 mod reader;
 mod schema;
 mod source;
@@ -26,6 +27,7 @@ pub use diagnostics::{ConfigError, Location, Origin, Setting};
 pub(crate) use diagnostics::{ConfigErrors, known_names, unknown_name};
 pub use document::Document;
 pub use effective::EffectiveConfig;
+pub use listener_options::{CircuitBreakerSettings, IdempotentSettings, ListenerOptions};
 pub use reader::IgnoredKey;
 pub use schema::json_schema;
 #[cfg(test)]

@@ -33,6 +33,8 @@ pub struct ListenerDef {
     pub replies: bool,
     /// Whether the handler is a plain `fn`, which runs on the blocking thread pool and cannot be aborted.
     pub blocking: bool,
+    /// Whether the handler has a [`Batch`](super::Batch) argument.
+    pub batch: bool,
     /// The code that handles each message.
     pub handler: Handler,
 }
@@ -63,6 +65,7 @@ impl ListenerDef {
             beans: H::ARGUMENTS,
             replies: H::replies(),
             blocking: false,
+            batch: H::IS_BATCH,
             handler: handler.into_handler(),
         }
     }

@@ -34,6 +34,11 @@ pub enum Disposition {
         /// The delay before redelivery. If `None`, the redelivery policy determines the delay.
         delay: Option<Duration>,
     },
+    /// Redeliver the message without counting the attempt towards the redelivery limit.
+    Postpone {
+        /// The delay before redelivery.
+        delay: Duration,
+    },
     /// Move the message to the dead-letter queue immediately.
     DeadLetter,
     /// Acknowledge and drop the message.
@@ -76,6 +81,12 @@ impl ListenerError {
     #[must_use]
     pub fn disposition(&self) -> Disposition {
         self.disposition
+    }
+
+    /// Returns the same error with a different disposition.
+    #[must_use]
+    pub fn with_disposition(self, disposition: Disposition) -> Self {
+        Self { disposition, ..self }
     }
 
     /// Returns the underlying error.

@@ -48,6 +48,10 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// Whether this argument is the message payload. A handler can have at most one payload argument.
     const IS_PAYLOAD: bool = false;
 
+    /// Whether this argument consumes all of [`Invocation::deliveries`], which makes the handler a batch
+    /// listener.
+    const IS_BATCH: bool = false;
+
     /// The bean types that this extractor looks up with [`Invocation::bean`]. The application checks at
     /// startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
@@ -143,7 +147,14 @@ fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> 
 }
 
 pub(super) fn payload<T: DeserializeOwned>(invocation: &Invocation) -> Result<T, ListenerError> {
-    let message = invocation.message();
+    decode(invocation, invocation.message())
+}
+
+/// Decodes the body of `message` with the listener's converter.
+pub(super) fn decode<T: DeserializeOwned>(
+    invocation: &Invocation,
+    message: &Message,
+) -> Result<T, ListenerError> {
     let converted = invocation.converter().decode::<T>(message);
     converted.or_else(|error| {
         // The converter cannot decode an empty body, but `Option<T>` and `()` can represent it.

@@ -38,6 +38,9 @@ pub trait IntoHandler<Signature> {
     /// The beans that each argument requires.
     const ARGUMENTS: &'static [BeanArgument];
 
+    /// Whether the handler has a [`Batch`](super::Batch) argument.
+    const IS_BATCH: bool;
+
     /// Returns whether the handler can return a reply.
     fn replies() -> bool;
 
@@ -56,6 +59,8 @@ macro_rules! into_handler {
         {
             const ARGUMENTS: &'static [BeanArgument] =
                 &[$(BeanArgument { name: None, bean: None, requests: $argument::BEANS }),*];
+
+            const IS_BATCH: bool = false $(|| $argument::IS_BATCH)*;
 
             fn replies() -> bool {
                 TypeId::of::<<Call::Output as IntoOutcome<Kind>>::Reply>() != TypeId::of::<()>()

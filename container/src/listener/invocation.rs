@@ -1,11 +1,13 @@
 //! The context of one handler call.
 
+use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::{Delivery, Message, Session};
 use corriere_templates::MessageConverter;
+use parking_lot::Mutex;
 
-use super::ListenerThread;
+use super::{BoxFuture, ListenerThread};
 use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 
 /// The context of one handler call, from which the arguments are extracted.
@@ -13,6 +15,9 @@ use crate::beans::{Bean, BeanArgument, BeanError, Beans};
 pub struct Invocation {
     listener: &'static str,
     delivery: Delivery,
+    /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
+    batch: Vec<Delivery>,
+    success_actions: SuccessActions,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Arc<ListenerThread>,
@@ -30,7 +35,16 @@ impl Invocation {
         beans: Arc<Beans>,
     ) -> Self {
         let argument = BeanArgument { name: None, bean: None, requests: &[] };
-        Self { listener, delivery, converter, beans, thread: Arc::default(), argument }
+        Self {
+            listener,
+            delivery,
+            batch: Vec::new(),
+            success_actions: SuccessActions::default(),
+            converter,
+            beans,
+            thread: Arc::default(),
+            argument,
+        }
     }
 
     /// Attaches the shared [`ListenerThread`] flag, which tells the container whether a blocking handler is
@@ -60,6 +74,34 @@ impl Invocation {
     #[must_use]
     pub fn delivery(&self) -> &Delivery {
         &self.delivery
+    }
+
+    /// Returns all deliveries of this call. Only a batch listener has more than one, and
+    /// [`Invocation::delivery`] then returns the first.
+    #[must_use]
+    pub fn deliveries(&self) -> &[Delivery] {
+        if self.batch.is_empty() { std::slice::from_ref(&self.delivery) } else { &self.batch }
+    }
+
+    /// Replaces the deliveries that the handler receives. Does nothing if `deliveries` is empty.
+    pub(crate) fn set_deliveries(&mut self, deliveries: Vec<Delivery>) {
+        if let Some(first) = deliveries.first() {
+            self.delivery = first.clone();
+            self.batch = deliveries;
+        }
+    }
+
+    /// Registers an action that runs once the handler's results are final.
+    ///
+    /// A transacted listener runs the action after its commit. Any other listener runs the action after it has
+    /// sent the reply and before it acknowledges the message. If the delivery fails before that point, the
+    /// action is dropped without running.
+    pub fn on_success(&mut self, action: impl Future<Output = ()> + Send + 'static) {
+        self.success_actions.0.get_mut().push(Box::pin(action));
+    }
+
+    pub(crate) fn take_success_actions(&mut self) -> Vec<BoxFuture<'static, ()>> {
+        std::mem::take(self.success_actions.0.get_mut())
     }
 
     /// Returns the received message.
@@ -99,5 +141,15 @@ impl Invocation {
     #[must_use]
     pub fn beans(&self) -> &Beans {
         &self.beans
+    }
+}
+
+/// The actions of [`Invocation::on_success`]. The mutex is never locked; it only makes `Invocation` `Sync`.
+#[derive(Default)]
+struct SuccessActions(Mutex<Vec<BoxFuture<'static, ()>>>);
+
+impl fmt::Debug for SuccessActions {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("SuccessActions").finish_non_exhaustive()
     }
 }

@@ -3,6 +3,7 @@
 //! A message is dead-lettered if its body cannot be converted or a required header is missing. The dead
 //! letter records the reason. If a handler panics, the panic is caught and the message is redelivered.
 
+mod batch;
 mod blocking;
 pub(crate) mod current;
 mod definition;
@@ -18,6 +19,7 @@ mod reply;
 #[cfg(feature = "validation")]
 mod valid;
 
+pub use batch::Batch;
 pub(crate) use blocking::ListenerThread;
 pub use blocking::call_blocking;
 pub use definition::{ListenerDef, ListenerRegistration};

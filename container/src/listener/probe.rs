@@ -26,6 +26,9 @@ impl<T: FromDelivery<via::Context>> Probe<T> {
     /// Whether the extractor consumes the payload.
     pub const IS_PAYLOAD: bool = T::IS_PAYLOAD;
 
+    /// Whether the extractor consumes a batch of messages.
+    pub const IS_BATCH: bool = T::IS_BATCH;
+
     /// The beans that the extractor requires.
     pub const BEANS: &'static [BeanRequest] = T::BEANS;
 }
@@ -43,6 +46,9 @@ pub trait NoContext {
 
     /// Always `false`, because the type is not an extractor such as `Payload<T>`.
     const IS_PAYLOAD: bool = false;
+
+    /// Always `false`, because the type is not an extractor such as `Batch<T>`.
+    const IS_BATCH: bool = false;
 
     /// Always empty, because the type requires no beans.
     const BEANS: &'static [BeanRequest] = &[];

@@ -45,8 +45,8 @@ impl Connector {
     }
 
     /// Returns an open connection, retrying until a connection attempt succeeds. If the future is dropped,
-    /// the next caller takes over reconnecting.
-    pub(super) async fn connection(&self) -> Connection {
+    /// the next caller takes over reconnecting. `on_error` is called for each failed attempt.
+    pub(super) async fn connection(&self, on_error: impl Fn(&Error)) -> Connection {
         let mut connection = self.connection.lock().await;
         if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
             return open.clone();
@@ -69,6 +69,7 @@ impl Connector {
                 Err(error) => {
                     self.backoff.restart_delay(Instant::now());
                     self.report(attempt, &error);
+                    on_error(&error);
                 }
             }
         }
@@ -86,13 +87,18 @@ impl Connector {
 
     /// Records a receive failure. If the connection is still open, this method sleeps for the backoff delay.
     /// Otherwise it returns immediately, because the next reconnect attempt applies the delay.
-    pub(super) async fn on_failure(&self, error: &Error, connection: &Connection) {
+    ///
+    /// If several workers observe the same failure, `on_error` is called for only one of them.
+    pub(super) async fn on_failure(&self, error: &Error, connection: &Connection, on_error: impl Fn(&Error)) {
         if !connection.is_open() {
-            self.set_failure(Some(error.to_string()));
+            if self.failure.send_replace(Some(error.to_string())).is_none() {
+                on_error(error);
+            }
             return;
         }
         if let Some(attempt) = self.backoff.count_failure(Instant::now()) {
             self.report(attempt, error);
+            on_error(error);
         }
         self.backoff.wait().await;
     }

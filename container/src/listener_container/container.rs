@@ -4,9 +4,13 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use tokio::runtime::Handle;
+use tokio::sync::watch;
 
+use super::chain::Chain;
 use super::shared::Shared;
-use super::{ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain};
+use super::{
+    ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
+};
 use crate::listener::current::ContainerId;
 use crate::listener::{Concurrency, ListenerDef};
 
@@ -14,28 +18,32 @@ use crate::listener::{Concurrency, ListenerDef};
 /// handle starts a graceful stop in the background.
 #[derive(Clone, Debug)]
 pub struct ListenerContainer {
-    owner: Arc<Owner>,
+    pub(super) owner: Arc<Owner>,
 }
 
 /// Drop guard shared by all `ListenerContainer` handles. Stops the container when the last handle is dropped.
 #[derive(Debug)]
-struct Owner(Arc<Shared>);
+pub(super) struct Owner(Arc<Shared>);
 
 impl ListenerContainer {
     /// Starts a container for `listener`. The container connects to the broker in the background and retries
-    /// indefinitely. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
+    /// after failures. Use [`ListenerContainer::ready`] to wait until the container has subscribed.
     ///
     /// # Errors
     /// - [`ContainerError::ConcurrentTopic`] if a topic listener is configured with concurrent consumers.
     /// - [`ContainerError::SubscriptionWithoutTopic`] if a subscription is configured but the destination is
     ///   not a topic.
     /// - [`ContainerError::NoClientId`] if a durable subscription has no client id.
-    /// - [`ContainerError::Bean`] if a bean argument of the handler cannot be resolved.
+    /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
+    /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
     /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
-    pub fn start(listener: ListenerDef, settings: ContainerSettings) -> Result<Self, ContainerError> {
+    pub fn start(listener: ListenerDef, mut settings: ContainerSettings) -> Result<Self, ContainerError> {
         let id = || listener.id.to_owned();
         check_bounds(&listener, &settings, settings.concurrency)?;
         check_subscription(&listener, &settings)?;
+        if let Some((found, expected)) = settings.conflict(&listener) {
+            return Err(ContainerError::Conflict { listener: id(), found, expected });
+        }
         for argument in listener.beans {
             let checked = settings.beans.check(argument);
             checked.map_err(|source| ContainerError::Bean { listener: id(), source })?;
@@ -48,6 +56,49 @@ impl ListenerContainer {
                  JMSReplyTo will be dropped"
             );
         }
+        let beans = std::mem::take(&mut settings.beans);
+        let chain =
+            Chain::new(&settings, beans).map_err(|source| ContainerError::Bean { listener: id(), source })?;
+        let shared = Arc::new(Shared::new(listener, settings, chain, runtime));
+        let container = Self { owner: Arc::new(Owner(shared)) };
+        if container.shared().settings.options.auto_start {
+            container.start_workers();
+        }
+        Ok(container)
+    }
+
+    /// Starts a container that was stopped or that has `auto_start = false`. Does nothing if the container is
+    /// running or paused. If the container is still stopping, this method first waits for it. Cancel safe.
+    ///
+    /// The container connects in the background. Its counters and the state of its middleware are preserved.
+    ///
+    /// # Errors
+    /// Returns [`ContainerError::Stopped`] if the application is shutting down, or if the caller is a handler
+    /// that the stopping container is waiting for.
+    pub async fn restart(&self) -> Result<(), ContainerError> {
+        if !self.is_current() {
+            let mut state = self.shared().state.subscribe();
+            // The watch sender is owned by `self`, so the channel cannot close during this wait.
+            let _ = state.wait_for(|state| *state != ContainerState::Stopping).await;
+        }
+        self.start_workers();
+        self.check_not_stopped("start")
+    }
+
+    fn start_workers(&self) {
+        let shared = self.shared();
+        let started = shared.state.send_if_modified(|state| {
+            let can_start = *state == ContainerState::Stopped && !shared.is_closed.load(Ordering::SeqCst);
+            if can_start {
+                *shared.report.lock() = watch::Sender::new(None);
+                *state = ContainerState::Running;
+            }
+            can_start
+        });
+        if !started {
+            return;
+        }
+        let Shared { listener, settings, .. } = &**shared;
         tracing::info!(
             listener = listener.id,
             module = listener.module,
@@ -59,9 +110,26 @@ impl ListenerContainer {
             send_to = settings.send_to.as_ref().map(tracing::field::display),
             "listener started"
         );
-        let shared = Arc::new(Shared::new(listener, settings, runtime));
+        shared.connection_failures.store(0, Ordering::Relaxed);
+        shared.runtime().spawn(watchdog::watch(Arc::clone(shared)));
         shared.fill();
-        Ok(Self { owner: Arc::new(Owner(shared)) })
+    }
+
+    /// Returns the settings that the container was created with, except for the beans.
+    #[must_use]
+    pub fn settings(&self) -> &ContainerSettings {
+        &self.shared().settings
+    }
+
+    pub(crate) fn phase(&self) -> i32 {
+        self.settings().options.phase
+    }
+
+    /// Returns whether the container is running and no middleware has paused it.
+    #[cfg(feature = "testing")]
+    pub(crate) fn is_receiving(&self) -> bool {
+        let shared = self.shared();
+        shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
     }
 
     /// Returns the listener definition.
@@ -91,21 +159,21 @@ impl ListenerContainer {
     /// after the handler returns. Dropping the future does not cancel the shutdown.
     pub async fn stop(&self) -> StopReport {
         let shared = self.shared();
-        self.begin_stop();
-        let mut report = shared.report.subscribe();
+        let mut report = shared.report.lock().subscribe();
+        drain::begin(shared);
         if self.is_current() {
             // Waiting inside the handler would deadlock.
             let final_report = report.borrow().clone();
             return final_report.unwrap_or(StopReport { deferred: true, abandoned: Vec::new() });
         }
-        // The watch sender is owned by `shared`, so the channel cannot close during this wait.
+        // The channel closes only after it has received the report.
         let final_report = report.wait_for(Option::is_some).await.ok().and_then(|report| report.clone());
         final_report.unwrap_or_default()
     }
 
-    /// Starts a graceful shutdown and returns without waiting for the container to stop.
-    pub(crate) fn begin_stop(&self) {
-        drain::begin(self.shared());
+    /// Starts a graceful and permanent shutdown, and returns without waiting for the container to stop.
+    pub(crate) fn close(&self) {
+        drain::close(self.shared());
     }
 
     /// Simulates a process crash. See [`drain::kill`].
@@ -162,6 +230,7 @@ impl ListenerContainer {
     pub fn status(&self) -> ContainerStatus {
         let shared = self.shared();
         let summary = shared.pool().summary();
+        let stalled = shared.pool().stalled(shared.settings.options.stall_threshold);
         ContainerStatus {
             state: shared.state(),
             workers: summary.workers,
@@ -171,6 +240,12 @@ impl ListenerContainer {
             failed: shared.counters.failed.load(Ordering::Relaxed),
             panicked: shared.counters.panicked.load(Ordering::Relaxed),
             connection_error: shared.connector.failure(),
+            stalled,
+            suspended: shared
+                .chain()
+                .pause(&shared.settings.clock)
+                .and_then(|pause| pause.fault)
+                .map(str::to_owned),
         }
     }
 
@@ -229,6 +304,6 @@ fn check_subscription(listener: &ListenerDef, settings: &ContainerSettings) -> R
 
 impl Drop for Owner {
     fn drop(&mut self) {
-        drain::begin(&self.0);
+        drain::close(&self.0);
     }
 }

@@ -1,4 +1,4 @@
-//! Processes one delivery: calls the handler, sends its reply and settles the message.
+//! Processes one delivery or batch: calls the handler, sends its reply and settles the message.
 //!
 //! Panics in user code are caught. User code includes the handler, the observer, and the `Display` and `Drop`
 //! implementations of handler errors.
@@ -9,83 +9,28 @@ use std::time::Instant;
 
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
 use corriere_core::{Delivery, Destination, Error, Release, Session};
-use corriere_templates::TemplateError;
+use futures_util::future::try_join_all;
 use tracing::field::Empty;
 use tracing::{Instrument, Span, info_span};
 
+use super::chain::Chain;
+use super::failure::{self, Failure, ReplyError};
 use super::pool::ActiveInvocation;
 use super::shared::{Counters, Shared};
 use super::{DeliveryOutcome, DeliveryReport};
 use crate::listener::{
     AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply,
 };
+use crate::middleware::Next;
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 
 /// Whether the session is still usable after a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionState {
     Usable,
+    /// The session is usable, but its batch failed and was requeued.
+    Requeued,
     Broken,
-}
-
-/// An error from running the handler or sending its reply. It is stored as text, so formatting or dropping it
-/// cannot run user code.
-struct Failure {
-    kind: CauseKind,
-    text: String,
-    disposition: Disposition,
-    panicked: bool,
-}
-
-impl Failure {
-    /// Converts a handler error, catching panics from its `Display` and `Drop` implementations.
-    fn from_error(error: ListenerError) -> Self {
-        let disposition = error.disposition();
-        let kind = catch_panic_sync(|| classify(error.source())).unwrap_or(CauseKind::Failure);
-        let text = catch_panic_sync(|| error.chain())
-            .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
-        let dropped = catch_panic_sync(|| drop(error))
-            .map_err(|panic| format!("listener failed, and dropping its error panicked: {panic}"));
-        let panicked = text.is_err() || dropped.is_err();
-        // If dropping the error panicked, still report the handler's error message, which is more useful than
-        // the panic message.
-        Self { kind, text: text.unwrap_or_else(|panic| panic), disposition, panicked }
-    }
-
-    fn from_reply_error(error: &Error) -> Self {
-        let disposition = Disposition::Redeliver { delay: None };
-        Self {
-            kind: classify(error),
-            text: format!("cannot send reply: {error}"),
-            disposition,
-            panicked: false,
-        }
-    }
-
-    fn panic(panic: &str) -> Self {
-        let text = format!("the listener panicked: {panic}");
-        let disposition = Disposition::Redeliver { delay: None };
-        Self { kind: CauseKind::Failure, text, disposition, panicked: true }
-    }
-}
-
-/// Classifies a handler error as an ordinary failure or a resource failure. A resource failure means that the
-/// handler could not send because the broker is full. It does not count towards the redelivery limit.
-fn classify(error: &(dyn std::error::Error + 'static)) -> CauseKind {
-    let is_exhausted =
-        |error: &Error| matches!(error, Error::Provider(error) if error.is_resource_exhausted());
-    let mut next = Some(error);
-    while let Some(error) = next {
-        let template_cause = || match error.downcast_ref() {
-            Some(TemplateError::Client(error)) => Some(error),
-            _ => None,
-        };
-        if error.downcast_ref().or_else(template_cause).is_some_and(is_exhausted) {
-            return CauseKind::Resource;
-        }
-        next = error.source();
-    }
-    CauseKind::Failure
 }
 
 /// The result of settling a delivery.
@@ -99,19 +44,21 @@ struct Settlement {
 /// Marks a worker as busy until the returned guard is dropped.
 pub(super) fn begin(shared: &Arc<Shared>, worker: u64, delivery: &Delivery) -> BusyGuard {
     let (finished, thread) = (Arc::new(AtomicBool::new(false)), Arc::<ListenerThread>::default());
+    let started_at = Instant::now();
     let invocation = ActiveInvocation {
         delivery: delivery.clone(),
-        started_at: Instant::now(),
+        started_at,
         finished: Arc::clone(&finished),
         thread: Arc::clone(&thread),
     };
     shared.update(|pool| pool.set_invocation(worker, Some(invocation)));
-    BusyGuard { shared: Arc::clone(shared), worker, finished, thread }
+    BusyGuard { shared: Arc::clone(shared), worker, started_at, finished, thread }
 }
 
 pub(super) struct BusyGuard {
     shared: Arc<Shared>,
     worker: u64,
+    started_at: Instant,
     finished: Arc<AtomicBool>,
     thread: Arc<ListenerThread>,
 }
@@ -122,25 +69,49 @@ impl Drop for BusyGuard {
     }
 }
 
-/// Invokes the handler and settles `delivery` according to the result.
+/// Invokes the handler and settles `deliveries` according to the result. Only a batch listener has more than one
+/// delivery.
 pub(super) async fn handle(
     shared: &Shared,
+    chain: &Chain,
     session: &Session,
-    delivery: Delivery,
+    deliveries: &[Delivery],
     busy: BusyGuard,
 ) -> SessionState {
-    let span = span(shared, &delivery);
-    let handled = call_and_settle(shared, session, &delivery, &busy.thread);
+    let Some(first) = deliveries.first() else { return SessionState::Usable };
+    let span = span(shared, first);
+    let converter = Arc::clone(&shared.settings.converter);
+    let mut invocation =
+        Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
+            .on_thread(Arc::clone(&busy.thread));
+    let handled = call_and_settle(shared, chain, session, deliveries, &mut invocation);
     let handled = shared.id.scope(session.run_handler(handled));
-    let (report, session_state) = handled.instrument(span.clone()).await;
+    let settlement = handled.instrument(span.clone()).await;
     busy.finished.store(true, Ordering::Release);
-    record(&span, &report);
-    drop(delivery);
+    drop(invocation);
     // Report before marking the worker idle, so that counters and observer are up to date whenever no worker
-    // is busy.
-    notify(shared, &report);
-    drop(busy);
-    session_state
+    // is busy. The messages of a requeued batch have no outcome yet.
+    if settlement.session_state != SessionState::Requeued {
+        let elapsed = busy.started_at.elapsed();
+        for (index, delivery) in deliveries.iter().enumerate() {
+            let report = DeliveryReport {
+                listener: shared.listener.id,
+                message_id: delivery.headers().message_id.clone(),
+                delivery_count: delivery.delivery_count(),
+                outcome: settlement.outcome,
+                panicked: settlement.panicked,
+                failure: settlement.failure.clone(),
+                elapsed,
+            };
+            if index == 0 {
+                record(&span, &report);
+                failure::log(&report);
+            }
+            notify(shared, &report);
+        }
+    }
+    // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
+    if busy.thread.is_running() { SessionState::Broken } else { settlement.session_state }
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
@@ -168,46 +139,37 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 /// the handler calls `close`.
 async fn call_and_settle(
     shared: &Shared,
+    chain: &Chain,
     session: &Session,
-    delivery: &Delivery,
-    thread: &Arc<ListenerThread>,
-) -> (DeliveryReport, SessionState) {
-    let started_at = Instant::now();
-    let result = match call(shared, delivery, thread).await {
-        Ok(Some(reply)) => send_reply(shared, session, delivery, *reply).await,
-        Ok(None) => Ok(()),
-        Err(failure) => Err(failure),
+    deliveries: &[Delivery],
+    invocation: &mut Invocation,
+) -> Settlement {
+    if deliveries.len() > 1 {
+        invocation.set_deliveries(deliveries.to_vec());
+    }
+    invocation.delivery().yield_to_transport().await;
+    let result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
+        Outcome::Handled { reply: Some(reply) } => {
+            send_reply(shared, session, invocation.delivery(), *reply).await
+        }
+        Outcome::Handled { reply: None } => Ok(()),
+        Outcome::Failed(error) => Err(error),
     };
-    let settlement = match result {
-        Ok(()) => succeed(shared, session, delivery).await,
-        Err(failure) => fail(shared, session, delivery, failure).await,
-    };
-    let report = DeliveryReport {
-        listener: shared.listener.id,
-        message_id: delivery.headers().message_id.clone(),
-        delivery_count: delivery.delivery_count(),
-        outcome: settlement.outcome,
-        panicked: settlement.panicked,
-        failure: settlement.failure,
-        elapsed: started_at.elapsed(),
-    };
-    (report, settlement.session_state)
+    match (result, deliveries) {
+        (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
+        (Err(error), [delivery]) => {
+            let failure = Failure::resolve(error, invocation, chain.error_handler.as_deref()).await;
+            fail(shared, session, delivery, failure).await
+        }
+        (Err(error), _) => requeue_batch(shared, session, deliveries.len(), Failure::from_error(error)).await,
+    }
 }
 
-/// Calls the handler and returns its reply, if any.
-async fn call(
-    shared: &Shared,
-    delivery: &Delivery,
-    thread: &Arc<ListenerThread>,
-) -> Result<Option<Box<OutgoingReply>>, Failure> {
-    let converter = Arc::clone(&shared.settings.converter);
-    let mut invocation = Invocation::new(shared.listener.id, delivery.clone(), converter, shared.beans())
-        .on_thread(Arc::clone(thread));
-    delivery.yield_to_transport().await;
-    match catch_panic(|| shared.listener.invoke(&mut invocation)).await {
-        Ok(Outcome::Handled { reply }) => Ok(reply),
-        Ok(Outcome::Failed(error)) => Err(Failure::from_error(error)),
-        Err(panic) => Err(Failure::panic(&panic)),
+async fn run_success_actions(invocation: &mut Invocation) {
+    for action in invocation.take_success_actions() {
+        if let Err(panic) = catch_panic(|| action).await {
+            tracing::error!(listener = invocation.listener(), panic, "`on_success` action panicked");
+        }
     }
 }
 
@@ -215,19 +177,31 @@ async fn call(
 ///
 /// The reply is sent before the ack. Without a transaction, a crash between the two steps can duplicate the
 /// reply, but never loses it.
-async fn succeed(shared: &Shared, session: &Session, delivery: &Delivery) -> Settlement {
+async fn succeed(
+    shared: &Shared,
+    session: &Session,
+    deliveries: &[Delivery],
+    invocation: &mut Invocation,
+) -> Settlement {
+    if !session.is_transacted() {
+        run_success_actions(invocation).await;
+    }
     let (settled, outcome) = match shared.settings.acknowledge {
         AckMode::Manual => (Ok(()), DeliveryOutcome::LeftToListener),
         AckMode::Transacted => (session.commit().await, DeliveryOutcome::Settled),
         AckMode::Auto | AckMode::Client | AckMode::DupsOk | AckMode::Individual => {
-            // The handler may already have acknowledged the message.
-            let settled = if delivery.is_settled() { Ok(()) } else { delivery.acknowledge().await };
+            let settled = match deliveries {
+                [delivery] => acknowledge(delivery).await,
+                batch => try_join_all(batch.iter().map(acknowledge)).await.map(drop),
+            };
             (settled, DeliveryOutcome::Settled)
         }
     };
     let Err(error) = settled else {
+        run_success_actions(invocation).await;
         return Settlement { outcome, failure: None, panicked: false, session_state: SessionState::Usable };
     };
+    shared.report_error(&error);
     // A rollback has already released the message.
     let rolled_back = matches!(error, Error::TransactionRolledBack { .. });
     Settlement {
@@ -238,6 +212,28 @@ async fn succeed(shared: &Shared, session: &Session, delivery: &Delivery) -> Set
     }
 }
 
+async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
+    // The handler may already have acknowledged the message.
+    if delivery.is_settled() { Ok(()) } else { delivery.acknowledge().await }
+}
+
+/// Returns a failed batch to the broker. No attempt is counted, because the message that caused the failure is
+/// not known yet.
+async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure: Failure) -> Settlement {
+    let (outcome, session_state) = match session.requeue().await {
+        Ok(()) => {
+            let (listener, error) = (shared.listener.id, &failure.text);
+            tracing::warn!(listener, size, error, "batch failed; retrying in smaller batches");
+            (DeliveryOutcome::Redelivered, SessionState::Requeued)
+        }
+        Err(error) => {
+            shared.report_error(&error);
+            (DeliveryOutcome::Unsettled, SessionState::Broken)
+        }
+    };
+    Settlement { outcome, failure: Some(failure.text), panicked: failure.panicked, session_state }
+}
+
 /// Redelivers, dead-letters or discards a message after its handler failed. The error's [`Disposition`]
 /// selects the action.
 async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: Failure) -> Settlement {
@@ -245,6 +241,10 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
     let (release, outcome) = match failure.disposition {
         Disposition::Redeliver { delay } => {
             (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
+        }
+        Disposition::Postpone { delay } => {
+            let cause = Cause { kind: CauseKind::Resource, ..cause };
+            (Release::Redeliver { delay: Some(delay), cause }, DeliveryOutcome::Redelivered)
         }
         Disposition::DeadLetter => (Release::DeadLetter { cause }, DeliveryOutcome::DeadLettered),
         Disposition::Discard => (Release::Discard, DeliveryOutcome::Discarded),
@@ -261,6 +261,7 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
         Ok(()) => (outcome, SessionState::Usable),
         Err(error) => {
             tracing::warn!(%error, "cannot report the handler failure to the broker; the message will be redelivered");
+            shared.report_error(&error);
             (DeliveryOutcome::Unsettled, SessionState::Broken)
         }
     };
@@ -272,12 +273,12 @@ async fn send_reply(
     session: &Session,
     delivery: &Delivery,
     reply: OutgoingReply,
-) -> Result<(), Failure> {
+) -> Result<(), ListenerError> {
     let OutgoingReply { message: mut reply, destination, options } = reply;
     let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
-    let chosen = chosen.transpose().map_err(|error| {
-        Failure::from_error(ListenerError::dead_letter(format!("cannot send reply: {error}")))
-    })?;
+    let chosen = chosen
+        .transpose()
+        .map_err(|error| ListenerError::dead_letter(format!("cannot send reply: {error}")))?;
     let request = delivery.headers();
     let Some(destination) =
         chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
@@ -301,7 +302,7 @@ async fn send_reply(
             tracing::warn!(%destination, %error, "reply dropped: the temporary reply destination was deleted");
             Ok(())
         }
-        sent => sent.map(drop).map_err(|error| Failure::from_reply_error(&error)),
+        sent => sent.map(drop).map_err(|error| ReplyError(error).into()),
     }
 }
 
@@ -342,8 +343,4 @@ fn record(span: &Span, report: &DeliveryReport) {
     span.record("otel.status_code", "ERROR");
     span.record("otel.status_description", failure.as_str());
     span.record("error.type", if report.panicked { "panic" } else { "listener_error" });
-    span.in_scope(|| {
-        let message_id = report.message_id.as_ref().map(tracing::field::display);
-        tracing::warn!(listener = report.listener, message_id, failure, outcome = ?report.outcome, "listener failed");
-    });
 }

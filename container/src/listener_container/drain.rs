@@ -30,10 +30,20 @@ pub(super) fn begin(shared: &Arc<Shared>) {
     }
 }
 
+/// Stops the container permanently. Idempotent.
+pub(super) fn close(shared: &Arc<Shared>) {
+    shared.is_closed.store(true, Ordering::SeqCst);
+    begin(shared);
+    if shared.state() == ContainerState::Stopped {
+        shared.drop_beans_if_closed();
+    }
+}
+
 /// Simulates a process crash: aborts handlers without releasing their messages or notifying the observer. The
 /// returned future completes the cleanup.
 #[cfg(feature = "testing")]
 pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
+    shared.is_closed.store(true, Ordering::SeqCst);
     shared.state.send_replace(ContainerState::Stopping);
     for task in shared.pool().tasks() {
         task.abort();
@@ -43,9 +53,7 @@ pub(super) fn kill(shared: &Arc<Shared>) -> impl Future<Output = ()> + use<> {
         // A handler that blocks or never yields cannot be aborted.
         let _ = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(&shared)).await;
         drop(shared.connector.take());
-        shared.drop_beans();
-        shared.state.send_replace(ContainerState::Stopped);
-        shared.report.send_replace(Some(StopReport::default()));
+        finish(&shared, StopReport::default());
     }
 }
 
@@ -58,9 +66,15 @@ async fn drain(shared: Arc<Shared>) {
         tracing::warn!("{abandoned}");
     }
     close_connection(&shared).await;
-    shared.drop_beans();
+    finish(&shared, StopReport { deferred: false, abandoned });
+}
+
+fn finish(shared: &Shared, report: StopReport) {
+    // Take the channel first, because a restart replaces it as soon as the state changes.
+    let channel = shared.report.lock().clone();
     shared.state.send_replace(ContainerState::Stopped);
-    shared.report.send_replace(Some(StopReport { deferred: false, abandoned }));
+    shared.drop_beans_if_closed();
+    channel.send_replace(Some(report));
 }
 
 async fn wait_for_workers(shared: &Shared) {

@@ -46,7 +46,23 @@ pub enum ContainerError {
         /// The subscription's name.
         subscription: String,
     },
-    /// A bean argument of the listener cannot be resolved.
+    /// The listener combines features that cannot work together.
+    #[error("listener `{listener}` is {found}; expected {expected}")]
+    Conflict {
+        /// The listener's id.
+        listener: String,
+        /// A description of the invalid combination.
+        found: &'static str,
+        /// A description of the remedy.
+        expected: &'static str,
+    },
+    /// The application has no listener with the requested id.
+    #[error("the application has no listener with id `{listener}`")]
+    Unknown {
+        /// The requested id.
+        listener: String,
+    },
+    /// A bean that the listener requires cannot be resolved.
     #[error("listener `{listener}` cannot start: {source}")]
     Bean {
         /// The listener's id.

@@ -6,20 +6,26 @@
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
 
+mod batcher;
+mod chain;
 mod connector;
 mod container;
 mod dispatch;
 mod drain;
 mod error;
+mod failure;
 mod observer;
 mod pool;
+mod registry;
 mod settings;
 mod shared;
 mod status;
+mod watchdog;
 mod worker;
 
 pub use container::ListenerContainer;
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryOutcome, DeliveryReport, SlowListener};
+pub use registry::ListenerRegistry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};

@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use corriere_core::Delivery;
 use tokio::task::AbortHandle;
@@ -136,6 +136,12 @@ impl Pool {
     /// Returns the id of each busy worker and the handler invocation that the worker is running.
     pub(super) fn invocations(&self) -> Vec<(u64, ActiveInvocation)> {
         self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.invocation.clone()?))).collect()
+    }
+
+    /// Returns the number of handlers that have been running for at least `threshold`.
+    pub(super) fn stalled(&self, threshold: Duration) -> usize {
+        let invocations = self.workers.values().filter_map(|worker| worker.invocation.as_ref());
+        invocations.filter(|invocation| invocation.started_at.elapsed() >= threshold).count()
     }
 
     pub(super) fn tasks(&self) -> Vec<AbortHandle> {

@@ -9,7 +9,8 @@ use corriere_templates::{DestinationResolver, DynamicDestinationResolver, Messag
 
 use super::DeliveryObserver;
 use crate::beans::Beans;
-use crate::listener::{AckMode, Concurrency};
+use crate::config::ListenerOptions;
+use crate::listener::{AckMode, Concurrency, ListenerDef};
 
 /// The resolved settings of one listener container.
 #[derive(Clone)]
@@ -47,9 +48,11 @@ pub struct ContainerSettings {
     pub recovery_interval: Duration,
     /// Maximum delay between reconnect attempts. Default: 30 s.
     pub maximum_recovery_interval: Duration,
+    /// The lifecycle, batching and failure handling options.
+    pub options: ListenerOptions,
     /// The registry that supplies `Bean<T>` arguments.
     pub beans: Arc<Beans>,
-    /// The clock used to measure `idle_timeout`.
+    /// The clock used to measure `idle_timeout` and the pauses of middleware.
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
     pub observer: Option<Arc<dyn DeliveryObserver>>,
@@ -82,9 +85,27 @@ impl ContainerSettings {
             idle_timeout: Duration::from_secs(10),
             recovery_interval: Duration::from_millis(500),
             maximum_recovery_interval: Duration::from_secs(30),
+            options: ListenerOptions::default(),
             beans: Arc::new(Beans::new()),
             clock: Clock::system(),
             observer: None,
+        }
+    }
+
+    /// Describes a combination of features that could lose messages or replies, and its remedy.
+    pub(crate) fn conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
+        let is_manual = self.acknowledge == AckMode::Manual;
+        if listener.batch && listener.replies {
+            Some((
+                "a batch listener that returns a reply",
+                "a handler that sends with a `JmsTemplate` instead",
+            ))
+        } else if listener.batch && is_manual {
+            Some(("a batch listener with `ack = \"manual\"`", "another `ack` mode"))
+        } else if self.options.idempotent.is_some() && is_manual {
+            Some(("`idempotent` with `ack = \"manual\"`", "another `ack` mode"))
+        } else {
+            None
         }
     }
 }
@@ -104,6 +125,7 @@ impl fmt::Debug for ContainerSettings {
             .field("idle_timeout", &self.idle_timeout)
             .field("recovery_interval", &self.recovery_interval)
             .field("maximum_recovery_interval", &self.maximum_recovery_interval)
+            .field("options", &self.options)
             .finish_non_exhaustive()
     }
 }

@@ -1,17 +1,19 @@
 //! State shared by a container's handles, workers and shutdown task.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 
+use corriere_core::Error;
+use corriere_core::panic::catch_panic_sync;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::watch;
 
+use super::chain::Chain;
 use super::connector::Connector;
 use super::pool::{Pool, Summary};
 use super::worker;
 use super::{ContainerSettings, ContainerState, StopReport};
-use crate::beans::Beans;
 use crate::listener::ListenerDef;
 use crate::listener::current::ContainerId;
 
@@ -27,13 +29,19 @@ pub(super) struct Shared {
     pub(super) state: watch::Sender<ContainerState>,
     /// The current worker counts, published whenever the pool changes.
     pub(super) summary: watch::Sender<Summary>,
-    pub(super) report: watch::Sender<Option<StopReport>>,
+    /// The result of the next or latest stop. A restart replaces the channel, so that a task that waits for the
+    /// previous stop cannot miss its report.
+    pub(super) report: Mutex<watch::Sender<Option<StopReport>>>,
+    /// Whether the container's owner has shut down. A closed container cannot be restarted.
+    pub(super) is_closed: AtomicBool,
+    /// Number of connection failures since a worker last subscribed.
+    pub(super) connection_failures: AtomicU32,
     pub(super) reply_warning_given: AtomicBool,
     runtime: Handle,
     pool: Mutex<Pool>,
-    /// The application's beans. This reference is cleared at shutdown, so that a remaining container handle
+    /// The beans and middleware. This reference is cleared at shutdown, so that a remaining container handle
     /// does not keep the beans alive.
-    beans: Mutex<Arc<Beans>>,
+    chain: Mutex<Arc<Chain>>,
 }
 
 /// Counters of the handler invocations made since the container started.
@@ -45,8 +53,13 @@ pub(super) struct Counters {
 }
 
 impl Shared {
-    pub(super) fn new(listener: ListenerDef, mut settings: ContainerSettings, runtime: Handle) -> Self {
-        let beans = Mutex::new(std::mem::take(&mut settings.beans));
+    /// Creates the state of a stopped container.
+    pub(super) fn new(
+        listener: ListenerDef,
+        settings: ContainerSettings,
+        chain: Chain,
+        runtime: Handle,
+    ) -> Self {
         let ContainerSettings {
             factory,
             recovery_interval,
@@ -67,13 +80,15 @@ impl Shared {
             listener,
             connector,
             counters: Counters::default(),
-            state: watch::Sender::new(ContainerState::Running),
+            state: watch::Sender::new(ContainerState::Stopped),
             summary: watch::Sender::new(Summary::default()),
-            report: watch::Sender::new(None),
+            report: Mutex::new(watch::Sender::new(Some(StopReport::default()))),
+            is_closed: AtomicBool::new(false),
+            connection_failures: AtomicU32::new(0),
             reply_warning_given: AtomicBool::new(false),
             runtime,
             pool: Mutex::new(Pool::new(*concurrency)),
-            beans,
+            chain: Mutex::new(Arc::new(chain)),
             settings,
         }
     }
@@ -82,15 +97,27 @@ impl Shared {
         &self.runtime
     }
 
-    pub(super) fn beans(&self) -> Arc<Beans> {
-        Arc::clone(&self.beans.lock())
+    pub(super) fn chain(&self) -> Arc<Chain> {
+        Arc::clone(&self.chain.lock())
     }
 
-    /// Drops the container's reference to the bean registry. Called after the workers have stopped.
-    pub(super) fn drop_beans(&self) {
-        let beans = std::mem::take(&mut *self.beans.lock());
-        // Drop outside the lock, because this may run user `Drop` code.
-        drop(beans);
+    /// Drops the container's references to the beans if it is closed. Called after the workers have stopped.
+    pub(super) fn drop_beans_if_closed(&self) {
+        if self.is_closed.load(Ordering::SeqCst) {
+            let chain = std::mem::take(&mut *self.chain.lock());
+            // Drop outside the lock, because this may run user `Drop` code.
+            drop(chain);
+        }
+    }
+
+    /// Passes a failure outside the handler to the listener's error handler, if it has one.
+    pub(super) fn report_error(&self, error: &Error) {
+        let listener = self.listener.id;
+        if let Some(handler) = &self.chain().error_handler
+            && let Err(panic) = catch_panic_sync(|| handler.on_container_error(Some(listener), error))
+        {
+            tracing::error!(listener, panic, "error handler panicked");
+        }
     }
 
     pub(super) fn state(&self) -> ContainerState {

@@ -14,7 +14,7 @@ pub enum ContainerState {
     Paused,
     /// The container has stopped receiving and is waiting for running handlers.
     Stopping,
-    /// Shutdown is complete.
+    /// The container has no workers and no connection.
     Stopped,
 }
 
@@ -38,6 +38,22 @@ pub struct ContainerStatus {
     pub panicked: u64,
     /// The error that currently prevents the container from receiving messages, if any.
     pub connection_error: Option<String>,
+    /// Number of handlers that have been running for longer than `stall_threshold`.
+    pub stalled: usize,
+    /// The fault for which middleware has paused the listener, such as an open circuit breaker.
+    pub suspended: Option<String>,
+}
+
+impl ContainerStatus {
+    /// Describes why the listener is not processing messages normally, or returns `None` if it is healthy. A
+    /// listener that was paused or stopped on request is healthy.
+    #[must_use]
+    pub fn problem(&self) -> Option<String> {
+        let Self { stalled, workers, .. } = self;
+        let stall =
+            (*stalled > 0).then(|| format!("{stalled} of {workers} handlers exceeded `stall_threshold`"));
+        self.connection_error.clone().or(stall).or_else(|| self.suspended.clone())
+    }
 }
 
 /// The result of stopping a container.

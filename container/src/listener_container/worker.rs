@@ -1,14 +1,21 @@
 //! The worker loop. Each worker has its own session and consumer.
 
+use std::future::{pending, poll_fn};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use corriere_core::{AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, Session};
+use corriere_core::{
+    AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, RedeliveryOverrides, Session,
+};
 
-use super::ContainerState;
+use super::batcher::Batcher;
+use super::chain::Chain;
 use super::dispatch::{self, SessionState};
 use super::pool::Summary;
 use super::shared::Shared;
+use super::{ContainerState, drain};
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
@@ -17,11 +24,13 @@ const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
 /// Receives and handles messages until the container stops or removes this worker from the pool.
 pub(super) async fn work(shared: Arc<Shared>, id: u64) {
     let worker = Worker { shared, id };
+    // The batch size limit outlives a session, because a failed batch can make its session unusable.
+    let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
     loop {
         tokio::select! {
             biased;
             () = worker.shared.wait_for_stop() => return,
-            session = worker.session() => match worker.receive_loop(session).await {
+            session = worker.session() => match worker.receive_loop(session, &mut batcher).await {
                 Next::NewSession => {}
                 Next::Exit => return,
             },
@@ -42,7 +51,7 @@ enum Next {
 /// The event that ended a worker's wait for a message.
 enum WorkerEvent {
     Message(Box<Delivery>),
-    /// The container's state or concurrency changed.
+    /// The container's state or concurrency changed, or middleware requested a pause.
     Changed,
     Idle,
     Failed(Error),
@@ -55,16 +64,22 @@ impl Worker {
     async fn session(&self) -> Session {
         let mode = self.shared.settings.acknowledge.session_mode();
         loop {
-            let connection = self.shared.connector.connection().await;
+            let connection = self.shared.connector.connection(|error| self.on_connection_error(error)).await;
             match connection.create_session(mode).await {
                 Ok(session) => return session,
-                Err(error) => self.shared.connector.on_failure(&error, &connection).await,
+                Err(error) => {
+                    self.shared
+                        .connector
+                        .on_failure(&error, &connection, |error| self.on_connection_error(error))
+                        .await
+                }
             }
         }
     }
 
     /// Receives on `session` until it fails or the worker must stop.
-    async fn receive_loop(&self, session: Session) -> Next {
+    async fn receive_loop(&self, session: Session, batcher: &mut Option<Batcher>) -> Next {
+        let (chain, clock) = (self.shared.chain(), &self.shared.settings.clock);
         let mut consumer: Option<ActiveConsumer> = None;
         let mut backlog = Backlog::default();
         let mut state = self.shared.state.subscribe();
@@ -73,12 +88,14 @@ impl Worker {
                 return Next::Exit;
             }
             let current = *state.borrow_and_update();
+            let pause = chain.pause(clock).filter(|_| current == ContainerState::Running);
             match current {
-                ContainerState::Running => {}
-                ContainerState::Paused => {
-                    // Release prefetched queue messages to other consumers. A topic subscription must stay
-                    // open.
-                    if !self.shared.settings.destination.is_topic() {
+                ContainerState::Running if pause.is_none() => {}
+                ContainerState::Running | ContainerState::Paused => {
+                    // Release prefetched queue messages to other consumers, unless the listener is only
+                    // throttled. A topic subscription must stay open.
+                    let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
+                    if !is_throttled && !self.shared.settings.destination.is_topic() {
                         consumer = None;
                     }
                     // Flush batched acks, so that they are not delayed for the whole pause.
@@ -89,8 +106,16 @@ impl Worker {
                     {
                         return self.back_off(&session, &error).await;
                     }
-                    // The watch sender is owned by `shared`, so the channel cannot close during this wait.
-                    let _ = state.changed().await;
+                    let end_of_pause = async {
+                        match pause {
+                            Some(pause) => clock.sleep_until(pause.until).await,
+                            None => pending().await,
+                        }
+                    };
+                    tokio::select! {
+                        _ = state.changed() => {}
+                        () = end_of_pause => {}
+                    }
                     continue;
                 }
                 ContainerState::Stopping | ContainerState::Stopped => return Next::Exit,
@@ -102,9 +127,14 @@ impl Worker {
                     Err(error) => return self.back_off(&session, &error).await,
                 },
             };
+            // Another worker can cause a pause during this wait. The check needs no waker, because it only has to
+            // run before an arriving message is taken.
+            let paused =
+                poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
             let event = tokio::select! {
                 biased;
                 _ = state.changed() => WorkerEvent::Changed,
+                () = paused => WorkerEvent::Changed,
                 received = open.consumer.receive_unacked() => match received {
                     Ok(Some(delivery)) => WorkerEvent::Message(Box::new(delivery.with_individual_ack())),
                     Ok(None) | Err(Error::IllegalState { .. }) => WorkerEvent::Closed,
@@ -115,9 +145,24 @@ impl Worker {
             match event {
                 WorkerEvent::Message(delivery) => {
                     self.shared.connector.on_received();
-                    match self.handle(&session, &mut consumer, &mut backlog, *delivery).await {
-                        SessionState::Usable => {}
-                        SessionState::Broken => return Next::NewSession,
+                    let mut batch;
+                    let deliveries = if let Some(batcher) = batcher {
+                        batch = vec![*delivery];
+                        tokio::select! {
+                            () = batcher.fill(&mut batch, &open.consumer) => {}
+                            _ = state.changed() => {}
+                        }
+                        batch.as_slice()
+                    } else {
+                        std::slice::from_ref(&*delivery)
+                    };
+                    let session_state =
+                        self.handle(&chain, &session, &mut consumer, &mut backlog, deliveries).await;
+                    if let Some(batcher) = batcher {
+                        batcher.record(deliveries.len(), session_state != SessionState::Usable);
+                    }
+                    if session_state == SessionState::Broken {
+                        return Next::NewSession;
                     }
                 }
                 WorkerEvent::Idle => {
@@ -138,12 +183,14 @@ impl Worker {
 
     async fn handle(
         &self,
+        chain: &Chain,
         session: &Session,
         consumer: &mut Option<ActiveConsumer>,
         backlog: &mut Backlog,
-        delivery: Delivery,
+        deliveries: &[Delivery],
     ) -> SessionState {
-        let busy = dispatch::begin(&self.shared, self.id, &delivery);
+        let Some(delivery) = deliveries.first() else { return SessionState::Usable };
+        let busy = dispatch::begin(&self.shared, self.id, delivery);
         let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
         if backlog.is_sustained(has_buffered, Instant::now()) || self.cannot_detect_backlog() {
             self.shared.grow();
@@ -152,7 +199,7 @@ impl Worker {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
             *consumer = None;
         }
-        let handled = dispatch::handle(&self.shared, session, delivery, busy);
+        let handled = dispatch::handle(&self.shared, chain, session, deliveries, busy);
         tokio::pin!(handled);
         // Prefetched messages are stuck behind a slow handler. Closing the consumer releases them to other
         // workers, and the session can still settle the current message.
@@ -193,13 +240,19 @@ impl Worker {
     async fn open_consumer(&self, session: &Session) -> Result<ActiveConsumer, Error> {
         let destination = &self.shared.settings.destination;
         let selector = self.shared.settings.selector.clone();
-        let options =
-            ConsumerOptions { prefetch: Some(self.prefetch()), selector, ..ConsumerOptions::default() };
+        let redelivery = &self.shared.settings.options.redelivery;
+        let options = ConsumerOptions {
+            prefetch: Some(self.prefetch()),
+            selector,
+            no_local: self.shared.settings.options.no_local,
+            redelivery: (*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()),
+        };
         let consumer = match &self.shared.settings.subscription {
             Some(name) => session.create_durable_consumer_with(destination, name, &options).await?,
             None => session.create_consumer_with(destination, &options).await?,
         };
         self.shared.connector.on_subscribed();
+        self.shared.connection_failures.store(0, Ordering::Relaxed);
         self.shared.update(|pool| pool.set_subscribed(self.id, true));
         Ok(ActiveConsumer {
             consumer,
@@ -214,7 +267,19 @@ impl Worker {
         tokio::select! {
             biased;
             () = self.shared.wait_for_stop() => Next::Exit,
-            () = self.shared.connector.on_failure(error, &connection) => Next::NewSession,
+            () = self.shared.connector.on_failure(error, &connection, |error| self.on_connection_error(error)) => Next::NewSession,
+        }
+    }
+
+    /// Reports a failure to connect or receive, and stops the container if it has no recovery attempts left.
+    fn on_connection_error(&self, error: &Error) {
+        self.shared.report_error(error);
+        // The first failure is the outage itself, so the previous count is the number of recovery attempts.
+        let attempts = self.shared.connection_failures.fetch_add(1, Ordering::Relaxed);
+        if self.shared.settings.options.maximum_recovery_attempts == Some(attempts) {
+            let listener = self.shared.listener.id;
+            tracing::error!(listener, %error, attempts, "listener reached `maximum_recovery_attempts` and stops");
+            drain::begin(&self.shared);
         }
     }
 
@@ -223,13 +288,16 @@ impl Worker {
         let settings = &self.shared.settings;
         let concurrency = self.shared.pool().concurrency();
         if concurrency.lower() == concurrency.upper() {
-            return std::future::pending().await;
+            return pending().await;
         }
         settings.clock.sleep(settings.idle_timeout).await;
     }
 
     fn prefetch(&self) -> u32 {
-        self.shared.settings.prefetch
+        let settings = &self.shared.settings;
+        // The prefetch window must hold a whole batch, because its messages are acknowledged together.
+        let batch_size = if self.shared.listener.batch { settings.options.batch_size } else { 0 };
+        if settings.options.poll { 0 } else { settings.prefetch.max(batch_size) }
     }
 
     /// Returns `true` if the prefetch size is 0 or 1, so that a backlog cannot build up in the prefetch
@@ -325,7 +393,7 @@ mod tests {
         let factory = ConnectionFactory::from_url("vm://nowhere").unwrap();
         let destination = Destination::queue("q").unwrap();
         let settings = ContainerSettings::new(factory, destination, Arc::new(JsonConverter::new()));
-        Arc::new(Shared::new(listener, settings, tokio::runtime::Handle::current()))
+        Arc::new(Shared::new(listener, settings, Chain::default(), tokio::runtime::Handle::current()))
     }
 
     #[test]

@@ -6,6 +6,8 @@
 //! The broker uses the real journal on a simulated file system. Use [`RunningTestApp::crash`] and
 //! [`RunningTestApp::power_cut`] to test recovery.
 
+mod faults;
+mod idle;
 mod observer;
 mod restart;
 mod running_app;
@@ -18,7 +20,6 @@ use corriere_broker::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
 use tracing::level_filters::LevelFilter;
 
-#[cfg(doc)]
 use crate::application::ApplicationBuilder;
 use crate::beans::Bean;
 use crate::config::Document;
@@ -94,16 +95,29 @@ impl TestApp {
 
     /// Registers a bean under its type name, like [`ApplicationBuilder::bean`]. The same instance is reused
     /// after a simulated crash, unlike beans declared in the configuration, which are recreated.
+    ///
+    /// The bean replaces every `[beans.NAME]` table that has the same type or name. The constructors of the
+    /// replaced beans are not called.
     pub fn bean<T: Send + Sync + 'static>(mut self, value: T) -> Self {
         let bean = Bean::new(value);
         self.customizers.push(Box::new(move |builder| builder.shared_bean(bean.clone())));
         self
     }
 
-    /// Like [`TestApp::bean`], but with an explicit name.
+    /// Like [`TestApp::bean`], but with an explicit name. Replaces only the configured bean with that name.
     pub fn named_bean<T: Send + Sync + 'static>(mut self, name: &str, value: T) -> Self {
         let (name, bean) = (name.to_owned(), Bean::new(value));
         self.customizers.push(Box::new(move |builder| builder.named_shared_bean(&name, bean.clone())));
+        self
+    }
+
+    /// Customizes the application builder, for example to add middleware or an error handler. The function is
+    /// called again after each simulated crash or restart.
+    pub fn customize(
+        mut self,
+        customize: impl Fn(ApplicationBuilder) -> ApplicationBuilder + Send + Sync + 'static,
+    ) -> Self {
+        self.customizers.push(Box::new(customize));
         self
     }
 

@@ -5,25 +5,19 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::fs::SimFileSystem;
-use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_core::{Clock, ConnectionFactory, Destination, Message, Selector};
+use corriere_broker::{Broker, BrokerConfig};
+use corriere_core::{Clock, ConnectionFactory, Destination, Message};
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
+use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
 use super::setup::Setup;
-use super::stats::ListenerStats;
 use crate::application::Application;
-use crate::listener::ListenerDef;
-use crate::listener_container::{ContainerSettings, ListenerContainer};
 
 /// Timeout for every wait in the harness. The test fails if the timeout expires.
-const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of consecutive polls that must return the same statistics before a queue with a pending redelivery
-/// is considered idle.
-const STABLE_POLLS: u32 = 10;
+pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A running test application. Its methods panic instead of returning errors.
 ///
@@ -42,6 +36,7 @@ pub(super) struct Instance {
     pub(super) broker: Broker,
     pub(super) config: BrokerConfig,
     pub(super) outcomes: Arc<OutcomeRecorder>,
+    pub(super) faults: Arc<FaultProvider>,
 }
 
 impl RunningTestApp {
@@ -78,80 +73,20 @@ impl RunningTestApp {
             .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
     }
 
-    /// Waits until the listener is idle and returns its statistics.
-    ///
-    /// A listener is idle when it has settled every message that can currently be delivered. This method does
-    /// not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind
-    /// them.
-    ///
-    /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
-    /// survive a simulated crash.
+    /// Makes the application's next send to a destination fail. Call this method repeatedly to fail several
+    /// sends. Replies are affected, but the test's own [`send`](Self::send) and [`template`](Self::template) are
+    /// not.
     ///
     /// # Panics
-    /// Panics if the listener was not started or is not idle within 30 s.
-    pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
-        let container = self.container(&listener);
-        let ContainerSettings { destination, selector, .. } = self.settings(container).clone();
-        let wait = async {
-            let mut stable_polls = 0;
-            let mut previous = (DestinationStats::default(), 0);
-            loop {
-                let counts = self.instance.broker.counts(&destination).unwrap_or_default();
-                let delayed = self.instance.broker.delayed(&destination);
-                // Wait for pending writes, which a crash would otherwise lose.
-                let is_persisted = self.instance.broker.pending_writes() == 0;
-                let is_idle = counts.in_flight == 0 && container.status().busy == 0 && is_persisted;
-                if is_idle
-                    && (counts.pending == delayed || self.has_no_match(selector.as_ref(), &destination).await)
-                    && self.instance.broker.counts(&destination).unwrap_or_default() == counts
-                {
-                    return (counts, delayed);
-                }
-                // A message blocked behind a delayed one looks like a message about to be dispatched, so wait
-                // for the counts to stabilize.
-                stable_polls = if is_idle && delayed > 0 && previous == (counts, delayed) {
-                    stable_polls + 1
-                } else {
-                    0
-                };
-                if stable_polls == STABLE_POLLS {
-                    return (counts, delayed);
-                }
-                previous = (counts, delayed);
-                tokio::time::sleep(POLL_INTERVAL).await;
-            }
-        };
-        let Ok((counts, delayed)) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
-            panic!(
-                "listener `{}` did not become idle within {WAIT_TIMEOUT:?}: {destination}: {:?}, \
-                 container: {:?}",
-                listener.id,
-                self.instance.broker.counts(&destination).unwrap_or_default(),
-                container.status()
-            );
-        };
-        let tally = self.instance.outcomes.tally(listener.id);
-        ListenerStats {
-            listener: listener.id,
-            acked: tally.acked,
-            failed: tally.failed,
-            dead_lettered: counts.dead_lettered,
-            delayed,
-            failures: tally.failures,
-        }
+    /// Panics if the destination name is unknown.
+    pub fn fail_next_send(&self, destination: &str) {
+        self.instance.faults.fail_next_send(self.resolve(destination));
     }
 
-    /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
-    /// no selector.
-    async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
-        let Some(selector) = selector.filter(|_| !queue.is_topic()) else { return false };
-        let mut cursor = self.instance.broker.browse(queue);
-        while let Some(message) = cursor.next().await {
-            if message.is_ok_and(|message| selector.matches_delivery(&message, 1)) {
-                return false;
-            }
-        }
-        true
+    /// Drops all of the application's connections, like a network failure. The broker rolls back their
+    /// transactions and redelivers their unacknowledged messages. Listeners and templates then reconnect.
+    pub fn drop_connections(&self) {
+        self.instance.faults.drop_connections();
     }
 
     /// Receives the next message from a destination and decodes it.
@@ -270,21 +205,6 @@ impl RunningTestApp {
     #[must_use]
     pub fn into_application(self) -> Application {
         self.instance.application
-    }
-
-    fn container(&self, listener: &ListenerDef) -> &ListenerContainer {
-        self.instance.application.container(listener.id).unwrap_or_else(|| {
-            panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
-        })
-    }
-
-    fn settings(&self, container: &ListenerContainer) -> &ContainerSettings {
-        let id = container.listener().id;
-        let planned = self.instance.application.listeners().iter().find(|planned| planned.listener.id == id);
-        match planned {
-            Some(planned) => &planned.settings,
-            None => panic!("listener `{id}` has a container but no plan"),
-        }
     }
 
     fn resolve(&self, destination: &str) -> Destination {

@@ -9,6 +9,7 @@ use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::JournalStore;
 use corriere_core::Clock;
 
+use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
 use super::running_app::{Instance, RunningTestApp};
 use crate::application::{Application, ApplicationBuilder, broker_settings, journal_options};
@@ -51,9 +52,10 @@ impl Setup {
         let broker = Broker::start(&name, config.clone(), Arc::new(store), self.clock.clone())
             .unwrap_or_else(|error| panic!("cannot start the test broker{context}: {error}"));
 
+        let faults = FaultProvider::register(&name, self.clock.clone());
         let outcomes = Arc::new(OutcomeRecorder::default());
         let mut builder = Application::from_document(self.document.clone())
-            .connected_to(format!("vm://{name}"))
+            .connected_to(faults.url())
             .observed_by(Arc::clone(&outcomes) as _)
             .clock(self.clock.clone())
             .listeners(self.listeners.clone());
@@ -61,9 +63,10 @@ impl Setup {
             builder = customize(builder);
         }
         let application = builder
+            .treat_beans_as_fakes()
             .start()
             .await
             .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}"));
-        RunningTestApp::new(Instance { setup: self, files, application, broker, config, outcomes })
+        RunningTestApp::new(Instance { setup: self, files, application, broker, config, outcomes, faults })
     }
 }

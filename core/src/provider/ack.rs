@@ -110,8 +110,8 @@ pub enum CauseKind {
     /// After a message's first conversion failure, the provider requeues it immediately, with its delivery
     /// count and redelivered flag unchanged. Further conversion failures count towards the redelivery limit.
     Conversion,
-    /// The handler failed because it tried to send while the broker was full. The message that it was
-    /// handling is redelivered after the initial redelivery delay. The failure does not count towards the
-    /// redelivery limit.
+    /// The failure is not attributed to the message, for example because the handler tried to send while the
+    /// broker was full. The message is redelivered after the requested delay or the initial redelivery delay.
+    /// The failure does not count towards the redelivery limit.
     Resource,
 }

@@ -26,9 +26,10 @@ pub(super) fn registration(bean: &Bean, constructor: &Constructor) -> TokenStrea
         argument.emit(&quote!(#private::ArgumentProbe::<#ty>::BEANS))
     });
     let (checks, prepare) = (check_arguments(constructor), prepare(bean, constructor));
+    let probes = interface_probes();
     quote! {
         const _: () = {
-            use #private::{NoBean as _, NoConfiguration as _, NoConverter as _, PlainReturn as _};
+            use #private::{NoBean as _, NoConfiguration as _, NoInterface as _, PlainReturn as _};
 
             type __CorriereBean = #bean_type;
 
@@ -36,7 +37,7 @@ pub(super) fn registration(bean: &Bean, constructor: &Constructor) -> TokenStrea
                 #private::BeanType {
                     name: #type_name,
                     bean: #private::BeanRequest::of::<__CorriereBean>(),
-                    is_converter: #private::ConverterProbe::<__CorriereBean>::AS_CONVERTER.is_some(),
+                    interfaces: &[#(#probes::REQUEST),*],
                     arguments: &[#(#metadata),*],
                     prepare: __corriere_prepare,
                 }
@@ -116,6 +117,7 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
             )
         }
     });
+    let probes = interface_probes();
     quote! {
         fn __corriere_prepare(
             #settings: #private::BeanSettings,
@@ -131,12 +133,7 @@ fn prepare(bean: &Bean, constructor: &Constructor) -> TokenStream {
                 ::core::mem::drop(#beans);
                 let #output = #path(#(#values),*)#awaited;
                 let #output = #into_bean?;
-                let mut instance = #new(#output.clone());
-                if let ::core::option::Option::Some(as_converter) =
-                    #private::ConverterProbe::<__CorriereBean>::AS_CONVERTER
-                {
-                    instance = instance.and_converter(as_converter(#output.clone()));
-                }
+                let instance = #new(#output.clone()) #(.and_interface(&#output, #probes::UPCAST))*;
                 ::core::result::Result::Ok(instance #closed)
             })))
         }
@@ -181,4 +178,11 @@ fn close_method_error(bean: &Bean, constructor: &Constructor) -> Option<TokenStr
     let close = bean.close.as_ref()?;
     let (_, checked) = constructor.methods.iter().find(|(name, _)| close == name)?;
     checked.as_ref().err().map(|error| error.clone().write_errors())
+}
+
+/// Generates a probe for each framework trait that a bean can be injected as.
+fn interface_probes() -> [TokenStream; 4] {
+    let private = quote!(::corriere::__private);
+    [quote!(MessageConverter), quote!(Middleware), quote!(ErrorHandler), quote!(KeyStore)]
+        .map(|interface| quote!(#private::InterfaceProbe::<__CorriereBean, dyn #private::#interface>))
 }

@@ -5,7 +5,7 @@ use darling::util::{SpannedValue, path_to_string};
 use darling::{Error, FromMeta, Result};
 use proc_macro2::{Span, TokenStream};
 use syn::spanned::Spanned;
-use syn::{Attribute, Expr, ExprLit, ExprPath, Lit, Meta};
+use syn::{Attribute, Expr, ExprLit, ExprPath, ExprUnary, Lit, LitStr, Meta, UnOp, parse_quote_spanned};
 
 use super::ack_mode::AckMode;
 use super::concurrency::Concurrency;
@@ -30,10 +30,54 @@ const KEYS: &[&str] = &[
     "connection_factory",
     "id",
     "container",
+    "auto_start",
+    "phase",
+    "poll",
+    "no_local",
+    "maximum_recovery_attempts",
+    "timeout",
+    "stall_threshold",
+    "error_handler",
+    "middleware",
+    "batch.size",
+    "batch.linger",
+    "redelivery.maximum_redeliveries",
+    "redelivery.initial_delay",
+    "redelivery.delay",
+    "redelivery.backoff_multiplier",
+    "redelivery.maximum_delay",
+    "redelivery.jitter_percent",
+    "redelivery.non_blocking",
+    "rate_limit.messages",
+    "rate_limit.per",
+    "rate_limit.enabled",
+    "circuit_breaker.failures",
+    "circuit_breaker.open_for",
+    "circuit_breaker.count_trials",
+    "circuit_breaker.enabled",
+    "idempotent.key",
+    "idempotent.store",
+    "idempotent.capacity",
+    "idempotent.enabled",
 ];
 
 /// Boolean keys, for which `key` is short for `key = true`.
-const FLAGS: &[&str] = &["durable"];
+const FLAGS: &[&str] =
+    &["durable", "poll", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
+
+/// Tables for which `key` is short for `key(enabled = true)`.
+const FEATURES: &[&str] = &["circuit_breaker", "idempotent"];
+
+const DURATION_KEYS: &[&str] = &[
+    "timeout",
+    "stall_threshold",
+    "batch.linger",
+    "redelivery.initial_delay",
+    "redelivery.delay",
+    "redelivery.maximum_delay",
+    "rate_limit.per",
+    "circuit_breaker.open_for",
+];
 
 /// Keys whose value may be a constant, such as a typed queue.
 const DESTINATION_KEYS: &[&str] = &["queue", "topic", "send_to"];
@@ -114,7 +158,10 @@ impl Listener {
         let key = format!("{prefix}{}", path_to_string(meta.path()));
         let table = format!("{key}.");
         if let Some(example) = KEYS.iter().find_map(|known| known.strip_prefix(&table)) {
-            let Meta::List(list) = meta else {
+            if matches!(meta, Meta::Path(_)) && FEATURES.contains(&key.as_str()) {
+                return self.add(&table, &parse_quote_spanned!(meta.span()=> enabled = true));
+            }
+            let Some(list) = meta.require_list().ok().filter(|list| !list.tokens.is_empty()) else {
                 let text = format!("`{key}` takes a list of settings, such as `{key}({example} = …)`");
                 return Err(Error::custom(text).with_span(meta));
             };
@@ -194,6 +241,11 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
         }
         Expr::Lit(ExprLit { lit: Lit::Float(number), .. }) => number.to_string(),
         Expr::Lit(ExprLit { lit: Lit::Bool(flag), .. }) => flag.value.to_string(),
+        Expr::Unary(ExprUnary { op: UnOp::Neg(_), expr, .. }) => format!("-{}", u32::from_expr(expr)?),
+        Expr::Array(_) if key == "middleware" => {
+            let names: Vec<_> = Vec::<LitStr>::from_expr(value)?.iter().map(LitStr::value).collect();
+            return Ok(Value::Text(names.join(",")));
+        }
         _ => return Err(Error::custom(format!("`{key}` must be a literal; expected `{key} = \"…\"`"))),
     };
     check_text(key, &text)?;
@@ -213,10 +265,20 @@ fn check_text(key: &str, text: &str) -> Result<()> {
         "concurrency" => return Concurrency::from_string(text).map(drop),
         "queue" if text.starts_with("topic://") => "`topic://…` is a topic; expected `topic = \"…\"`",
         "topic" if text.starts_with("queue://") => "`queue://…` is a queue; expected `queue = \"…\"`",
+        _ if DURATION_KEYS.contains(&key) && !is_duration(text) => {
+            &format!("`{key}` must be a duration, such as \"30s\" or \"500ms\"")
+        }
         _ if key != "selector" && text.trim().is_empty() => &format!("`{key}` is empty; expected a name"),
         _ => return Ok(()),
     };
     Err(Error::custom(reason))
+}
+
+/// Returns whether `text` consists of integers with time units, such as `1h30m`.
+fn is_duration(text: &str) -> bool {
+    let is_digit = |character: char| character.is_ascii_digit();
+    let is_unit = |unit: &str| matches!(unit.trim(), "" | "ms" | "s" | "m" | "h" | "d");
+    text.starts_with(is_digit) && !text.ends_with(is_digit) && text.split(is_digit).all(is_unit)
 }
 
 /// Checks that all listeners declared on the same function have distinct ids.

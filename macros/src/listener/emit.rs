@@ -79,6 +79,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
     let arguments =
         functions.iter().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
     let returned = functions.iter().map(|function| &function.returned.ty);
+    let extractors = functions.iter().flat_map(|function| function.extractors());
     let blocking = functions.iter().any(|function| function.blocking);
     quote! {
         #private::ListenerDef {
@@ -89,6 +90,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             beans: &[#(#arguments),*],
             replies: #(#private::Returns::<#returned>::REPLIES)||*,
             blocking: #blocking,
+            batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),
         }
     }

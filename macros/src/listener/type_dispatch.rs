@@ -95,6 +95,7 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
     let mut branches = Vec::new();
     for (index, (route, function)) in methods.iter().enumerate() {
         let invoke = invoke::function(function);
+        branches.extend(function.extractors().map(reject_batch));
         let condition = match route {
             Route::PayloadType => {
                 branches.push(check_payload(function, &methods[..index]));
@@ -110,6 +111,13 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
         branches.push(quote!(if #condition { return (#invoke)(#invocation); }));
     }
     quote!(|#invocation| { #(#branches)* (#default)(#invocation) })
+}
+
+/// Generates a compile-time assertion that an argument is not a batch, whose messages could have different types.
+fn reject_batch(ty: &Type) -> TokenStream {
+    let message =
+        "a `#[jms_handler]` method cannot take a `Batch`; use a separate listener with a `selector`";
+    quote_spanned!(ty.span()=> const _: () = ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message);)
 }
 
 /// Generates compile-time assertions that the method has a payload, and that no earlier method is selected

@@ -22,6 +22,20 @@ fn orders_example_writes_one_email_and_exits() {
 }
 
 #[test]
+fn batch_example_stores_every_reading_except_the_invalid_one() {
+    let stored = |output: &str| -> u32 {
+        output.lines().filter_map(|line| line.strip_prefix("readings stored: ")?.parse::<u32>().ok()).sum()
+    };
+    let mut batch = Program::start("batch", [""; 0]);
+    batch.wait_until(|program| stored(&program.stdout()) >= 249 && program.stdout().contains("meter 142"));
+    batch.wait_until(|program| program.stderr().contains("running until"));
+    batch.signal("TERM");
+    let output = batch.wait();
+    let rejected = output.stdout.matches("rejected").count();
+    assert_eq!((output.code, stored(&output.stdout), rejected), (Some(0), 249, 1), "{output:?}");
+}
+
+#[test]
 fn check_mode_prints_effective_config_and_fails_on_invalid_values() {
     let run = |environment: &[(&str, &str)]| {
         Program::start_with(tempfile::tempdir().unwrap(), "orders", ["--once"], environment).wait()

@@ -7,10 +7,14 @@ mod support;
 
 mod acknowledgement;
 mod all_modes;
+mod batches;
 mod broker_errors;
+mod control;
+mod error_handlers;
 mod failures;
 mod header_names;
 mod in_progress;
+mod middleware;
 mod observability;
 mod prefetch;
 mod reconnect;

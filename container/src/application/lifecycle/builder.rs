@@ -14,10 +14,11 @@ use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs, PlannedListener};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
-use crate::beans::{Bean, BeanInstance, Beans, default_bean_name};
+use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::listener::ListenerDef;
 use crate::listener_container::{ContainerError, DeliveryObserver, ListenerContainer};
+use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
@@ -112,10 +113,55 @@ impl ApplicationBuilder {
     }
 
     /// Registers a message converter bean that templates, containers and listeners can reference by name.
-    pub fn message_converter<C: MessageConverter>(mut self, name: &str, converter: C) -> Self {
-        let bean = Bean::new(converter);
-        let converter = Bean::from(bean.clone().into_arc() as Arc<dyn MessageConverter>);
-        self.beans.push(ProvidedBean::named(name, BeanInstance::new(bean).and_converter(converter)));
+    pub fn message_converter<C: MessageConverter>(self, name: &str, converter: C) -> Self {
+        self.interface_bean::<dyn MessageConverter, C>(name, converter)
+    }
+
+    /// Sets the error handler of every listener that does not name another one. The handler is registered as
+    /// the bean `error_handler`.
+    pub fn error_handler(self, handler: impl ErrorHandler) -> Self {
+        self.named_error_handler(DEFAULT_ERROR_HANDLER, handler)
+    }
+
+    /// Registers an error handler that listeners can select with `error_handler = "NAME"`.
+    pub fn named_error_handler(self, name: &str, handler: impl ErrorHandler) -> Self {
+        self.interface_bean::<dyn ErrorHandler, _>(name, handler)
+    }
+
+    /// Adds middleware to every listener. The middleware that is added first runs first.
+    pub fn middleware<M: Middleware>(self, middleware: M) -> Self {
+        let name = format!("{}#{}", default_bean_name(type_name::<M>()), self.beans.len());
+        self.named_bean(&name, ApplicationMiddleware(Arc::new(middleware)))
+    }
+
+    /// Registers middleware that listeners can select with `middleware = ["NAME"]`.
+    pub fn named_middleware(self, name: &str, middleware: impl Middleware) -> Self {
+        self.interface_bean::<dyn Middleware, _>(name, middleware)
+    }
+
+    /// Registers a key store that listeners can select with `idempotent(store = "NAME")`.
+    pub fn key_store(self, name: &str, store: impl KeyStore) -> Self {
+        self.interface_bean::<dyn KeyStore, _>(name, store)
+    }
+
+    /// Registers a bean that can be injected both as `T` and as the trait object `I`.
+    fn interface_bean<I: ?Sized + Send + Sync + 'static, T: Upcast<I>>(
+        mut self,
+        name: &str,
+        value: T,
+    ) -> Self {
+        let bean = Bean::new(value);
+        let instance = BeanInstance::new(bean.clone()).and_interface(&bean, Some(T::upcast));
+        self.beans.push(ProvidedBean::named(name, instance));
+        self
+    }
+
+    /// Makes the beans that have been registered so far replace the matching beans of the configuration.
+    #[cfg(feature = "testing")]
+    pub(crate) fn treat_beans_as_fakes(mut self) -> Self {
+        for bean in &mut self.beans {
+            bean.is_fake = true;
+        }
         self
     }
 

@@ -4,6 +4,7 @@ mod builder;
 pub(crate) mod runtime;
 mod signals;
 
+use std::cmp::Reverse;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +17,7 @@ use super::embedded::{EmbeddedBroker, FailureWatch};
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document};
-use crate::listener_container::{ContainerSettings, ListenerContainer, StopReport};
+use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry, StopReport};
 
 /// A running application: its listeners, its beans and an optional embedded broker.
 ///
@@ -142,6 +143,12 @@ impl Application {
         self.containers.iter().find(|container| container.listener().id == id)
     }
 
+    /// Returns a cloneable handle that starts, stops, pauses and resumes listeners by id.
+    #[must_use]
+    pub fn listener_registry(&self) -> ListenerRegistry {
+        ListenerRegistry::new(&self.containers)
+    }
+
     /// Returns the listeners with their effective settings.
     #[must_use]
     pub fn listeners(&self) -> &[PlannedListener] {
@@ -200,7 +207,7 @@ impl Application {
     /// Shuts the application down gracefully:
     ///
     /// 1. Listeners stop receiving messages. Running handlers have up to their container's `shutdown_timeout`
-    ///    to finish.
+    ///    to finish. Listeners with a higher `phase` stop first.
     /// 2. Beans are closed (see `#[corriere::bean(close = "…")]`) and dropped in reverse creation order. A
     ///    bean is closed even if a timed-out handler is still using it. All beans share one time budget,
     ///    equal to the longest `shutdown_timeout` of any container. Each bean gets at least one second to
@@ -214,8 +221,8 @@ impl Application {
     /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
     /// set.
     pub async fn stop(self) -> StopReport {
-        for container in &self.containers {
-            container.begin_stop();
+        if let Some(phase) = self.containers.iter().map(ListenerContainer::phase).max() {
+            self.close_phase(phase);
         }
         if self.containers.iter().any(ListenerContainer::is_current) {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
@@ -225,10 +232,20 @@ impl Application {
         self.finish_stop().await
     }
 
+    /// Begins to stop all containers of a phase, so that they drain concurrently.
+    fn close_phase(&self, phase: i32) {
+        self.containers
+            .iter()
+            .filter(|container| container.phase() == phase)
+            .for_each(ListenerContainer::close);
+    }
+
     async fn finish_stop(self) -> StopReport {
         let mut report = StopReport::default();
-        // The containers are already stopping concurrently. This loop only collects their reports.
-        for container in &self.containers {
+        let mut containers: Vec<_> = self.containers.iter().collect();
+        containers.sort_by_key(|container| Reverse(container.phase()));
+        for container in containers {
+            self.close_phase(container.phase());
             report.abandoned.extend(container.stop().await.abandoned);
         }
         self.beans.close(bean_close_timeout(&self.listeners)).await;

@@ -23,12 +23,23 @@ use crate::config::{BeanConfig, ConfigError, ConfigErrors, Location, MessageConv
 pub(crate) struct ProvidedBean {
     pub(crate) name: BeanName,
     pub(crate) is_named_after_type: bool,
+    /// Whether a test registered the bean, which then replaces matching `[beans.NAME]` tables.
+    pub(crate) is_fake: bool,
     pub(crate) bean: Arc<BeanInstance>,
 }
 
 impl ProvidedBean {
     pub(crate) fn named(name: &str, bean: BeanInstance) -> Self {
-        Self { name: name.into(), is_named_after_type: false, bean: Arc::new(bean) }
+        Self { name: name.into(), is_named_after_type: false, is_fake: false, bean: Arc::new(bean) }
+    }
+
+    /// Returns whether this bean is a fake for the configured bean `name`. A fake without an explicit name also
+    /// matches by type.
+    pub(crate) fn replaces(&self, name: &str, table: &BeanConfig) -> bool {
+        let has_type = |found: &BeanType| {
+            found.name == table.bean_type.value && self.bean.provided_types().any(|own| own == found.bean)
+        };
+        self.is_fake && (*self.name == *name || (self.is_named_after_type && BeanType::all().any(has_type)))
     }
 }
 

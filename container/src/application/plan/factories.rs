@@ -225,10 +225,13 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
 
+/// The variant of the `vm:` scheme through which the test kit injects faults.
+pub(crate) const TEST_SCHEME: &str = "vm-test";
+
 /// Returns the broker name of a `vm:` URL.
 pub(crate) fn vm_name(url: &str) -> Option<&str> {
     let (scheme, name) = url.split_once(':')?;
-    scheme.eq_ignore_ascii_case("vm").then(|| name.trim_matches('/'))
+    (scheme.eq_ignore_ascii_case("vm") || scheme == TEST_SCHEME).then(|| name.trim_matches('/'))
 }
 
 /// Rejects a `vm:` URL that names neither a running broker nor the application's embedded broker. Listeners

@@ -140,8 +140,11 @@ impl Planner<'_> {
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
+        let mut planned = self.enabled_listener(listener, overrides, container, &table, converter);
+        if let Some(planned) = &mut planned {
+            dependencies.extend(self.apply_options(&planned.listener, &table, &mut planned.settings));
+        }
         let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };
-        let planned = self.enabled_listener(listener, overrides, container, &table, converter);
         ListenerPlan::Enabled { dependent, planned: planned.map(Box::new) }
     }
 

@@ -7,6 +7,7 @@ mod converter_stub;
 mod converters;
 pub(super) mod defaults;
 pub(super) mod factories;
+mod listener_options;
 mod listeners;
 mod notice;
 #[cfg(all(test, feature = "embedded"))]
@@ -106,8 +107,11 @@ impl Planner<'_> {
     /// Adds every bean except the templates to the plan. Templates are added later, because they may depend
     /// on converter beans.
     fn beans(&mut self) {
+        let configured = &self.configuration.beans;
         for provided in self.inputs.beans {
-            self.beans.add_provided(provided);
+            if !configured.iter().any(|(name, table)| provided.replaces(name, table)) {
+                self.beans.add_provided(provided);
+            }
         }
         let tables = &self.configuration.connection_factories;
         for NamedFactory { name, factory, location } in &self.factories {
@@ -125,7 +129,12 @@ impl Planner<'_> {
             self.add_converter(name, table);
         }
         for (name, table) in self.configuration.beans.iter() {
-            self.beans.add_bean(name, table, self.problems);
+            let fakes = self.inputs.beans.iter().filter(|provided| provided.replaces(name, table));
+            // A fake with the bean's name takes precedence over a fake that only has its type.
+            match fakes.min_by_key(|fake| fake.is_named_after_type) {
+                Some(fake) => self.beans.add_provided(&ProvidedBean { name: name.into(), ..fake.clone() }),
+                None => self.beans.add_bean(name, table, self.problems),
+            }
         }
         // Composite converters come last, because they refer to other converters by name.
         for (name, table) in composites {
@@ -272,7 +281,7 @@ impl Planner<'_> {
         if let Some(plain) = ConverterType::named(name).next() {
             return Some(PlannedConverter::Instance((plain.build)()));
         }
-        let found = BeanType::all().find(|found| found.is_converter && found.name == name)?;
+        let found = BeanType::all().find(|found| found.is_converter() && found.name == name)?;
         self.beans.add_converter_of_type(found, &named.location, self.problems);
         Some(PlannedConverter::Bean(named.clone()))
     }

@@ -44,6 +44,6 @@ pub(super) fn check_type_name(
 /// Returns the configuration name and the Rust type name of every registered message converter type.
 pub(super) fn converter_types() -> impl Iterator<Item = (&'static str, &'static str)> {
     let plain = ConverterType::all().map(|found| (found.name, (found.rust_type)()));
-    let beans = BeanType::all().filter(|found| found.is_converter);
+    let beans = BeanType::all().filter(|found| found.is_converter());
     plain.chain(beans.map(|found| (found.name, (found.bean.type_name)())))
 }

@@ -246,7 +246,7 @@ inventory::submit! {
     BeanType {
         name: "graph_of_the_tests",
         bean: BeanRequest::of::<Graph>(),
-        is_converter: false,
+        interfaces: &[],
         arguments: &[],
         prepare: |settings| settings.ensure_empty().map(|()| unreachable!("this bean is never created")),
     }

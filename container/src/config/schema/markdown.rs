@@ -14,6 +14,10 @@ pub(super) fn tables() -> Vec<(String, &'static [KeySchema])> {
     let mut all = Vec::new();
     for table in table_names().into_iter().filter_map(table) {
         all.push((table.name.to_owned(), table.keys));
+        if table.name == "listener_containers" {
+            // Its nested tables are the same as those of `listeners`, and are documented only there.
+            continue;
+        }
         for key in table.keys {
             if let Kind::Table(keys) | Kind::Tables(keys) = key.kind {
                 all.push((format!("{}.{}", table.name, key.name), keys));

@@ -6,6 +6,7 @@ use config::Value;
 use linkme::distributed_slice;
 
 use super::Named;
+use super::listener_options::{self, OptionsConfig};
 use crate::config::reader::{ConfigReader, TableReader};
 use crate::config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
 use crate::config::{AckMode, Concurrency, ConfigError, Setting, value};
@@ -104,6 +105,20 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .default("\"30s\"")
         .equivalent("`backOff`"),
+        listener_options::AUTO_START.default("true"),
+        listener_options::PHASE.default("0"),
+        listener_options::NO_LOCAL.default("false"),
+        listener_options::POLL.default("false"),
+        listener_options::MAXIMUM_RECOVERY_ATTEMPTS,
+        listener_options::TIMEOUT.default("\"0s\""),
+        listener_options::STALL_THRESHOLD.default("\"60s\""),
+        listener_options::ERROR_HANDLER,
+        listener_options::MIDDLEWARE,
+        listener_options::REDELIVERY,
+        listener_options::RATE_LIMIT,
+        listener_options::CIRCUIT_BREAKER,
+        listener_options::IDEMPOTENT,
+        listener_options::BATCH,
     ],
 };
 
@@ -140,6 +155,7 @@ pub struct ListenerContainerConfig {
     pub acknowledge: Option<Setting<AckMode>>,
     /// Whether sessions are transacted. If `true`, the `acknowledge` mode is ignored.
     pub transacted: Option<Setting<bool>>,
+    pub(crate) options: OptionsConfig,
 }
 
 impl ListenerContainerConfig {
@@ -160,6 +176,7 @@ impl ListenerContainerConfig {
                     maximum_recovery_interval: positive_duration("maximum_recovery_interval"),
                     prefetch: table.value("prefetch", prefetch),
                     message_converter: table.setting("message_converter", value::string),
+                    options: OptionsConfig::read(&table),
                     acknowledge: acknowledge(&table),
                     transacted: table.setting("transacted", value::boolean),
                 };

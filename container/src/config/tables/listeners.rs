@@ -7,6 +7,7 @@ use super::Named;
 use super::listener_containers::{
     ACKNOWLEDGE, PREFETCH, PREFETCH_EXPECTED, acknowledge, prefetch, reject_transacted_conflict,
 };
+use super::listener_options::{self, OptionsConfig};
 use super::templates::{delivery_mode, priority};
 use crate::config::reader::{ConfigReader, TableReader};
 use crate::config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
@@ -118,6 +119,20 @@ static SCHEMA: TableSchema = TableSchema {
             "The converter for payloads and replies.",
         )
         .equivalent("`MessageConverter`"),
+        listener_options::AUTO_START,
+        listener_options::PHASE,
+        listener_options::NO_LOCAL,
+        listener_options::POLL,
+        listener_options::MAXIMUM_RECOVERY_ATTEMPTS,
+        listener_options::TIMEOUT,
+        listener_options::STALL_THRESHOLD,
+        listener_options::ERROR_HANDLER,
+        listener_options::MIDDLEWARE,
+        listener_options::REDELIVERY,
+        listener_options::RATE_LIMIT,
+        listener_options::CIRCUIT_BREAKER,
+        listener_options::IDEMPOTENT,
+        listener_options::BATCH,
     ],
 };
 
@@ -188,6 +203,7 @@ pub struct ListenerConfig {
     pub reply_options: SendOptions,
     /// The name of the message converter that decodes payloads and encodes replies.
     pub message_converter: Option<Setting<String>>,
+    pub(crate) options: OptionsConfig,
 }
 
 impl ListenerConfig {
@@ -221,6 +237,7 @@ impl ListenerConfig {
                         .unwrap_or(false),
                     reply_options: reply.as_ref().map(reply_options).unwrap_or_default(),
                     message_converter: table.setting("message_converter", value::string),
+                    options: OptionsConfig::read(&table),
                 };
                 if let (Some(_), Some(_)) = (&parsed.queue, &parsed.topic) {
                     table.report(ConfigError::Value {

@@ -6,6 +6,7 @@ mod broker;
 mod connection_factories;
 mod destinations;
 mod listener_containers;
+mod listener_options;
 mod listeners;
 mod message_converters;
 mod network;

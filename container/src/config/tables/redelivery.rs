@@ -1,4 +1,4 @@
-//! Schema and parser of the `redelivery` table in `[broker]` and in `[broker.policies.NAME]`.
+//! Schema and parser of the `redelivery` table of the broker, a destination policy or a listener.
 
 use corriere_core::RedeliveryOverrides;
 
@@ -17,7 +17,7 @@ pub(super) const KEYS: &[KeySchema] = &[
     NON_BLOCKING.default("false"),
 ];
 
-/// The keys of a destination policy's `redelivery` table. They have no defaults, because unset keys are
+/// The keys of a policy's or listener's `redelivery` table. They have no defaults, because unset keys are
 /// inherited from `[broker.redelivery]`.
 pub(super) const OVERRIDES: &[KeySchema] = &[
     MAXIMUM_REDELIVERIES,

@@ -11,6 +11,7 @@ mod transaction;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU8, Ordering};
 use std::sync::{Arc, Weak};
+use std::time::Duration;
 
 use self::settlement::DeliveryTracker;
 use super::connection::ConnectionInner;
@@ -21,7 +22,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
-use crate::provider::{AckKind, Cause, Receipt};
+use crate::provider::{AckKind, Cause, CauseKind, Receipt};
 use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
@@ -192,6 +193,24 @@ impl Session {
         let mut receipts = self.inner.flush_acks();
         let cause = Cause::failure("the session was recovered");
         receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
+        confirm_all(receipts).await
+    }
+
+    /// Returns all unsettled messages to the broker for immediate redelivery, without counting a delivery
+    /// attempt. A transacted session also discards its uncommitted sends.
+    ///
+    /// Once the future has been polled, dropping it does not cancel the operation.
+    ///
+    /// # Errors
+    /// Returns [`Error::IllegalState`] if the session is closed.
+    pub async fn requeue(&self) -> Result<(), Error> {
+        self.inner.check_usable("requeue")?;
+        let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
+        let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+        let receipts = self.inner.settle_all(&kind, None);
+        if self.is_transacted() {
+            self.inner.rollback(cause).await?;
+        }
         confirm_all(receipts).await
     }
 

@@ -12,11 +12,12 @@ use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
 use crate::provider::{Capability, Command, Confirmation, ProviderError, Subscribe};
+use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::text::sanitize;
 
 /// Options for creating a [`Consumer`].
-#[derive(Clone, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerOptions {
     /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
     /// `None` selects the default described at [`Session::create_consumer`].
@@ -25,6 +26,8 @@ pub struct ConsumerOptions {
     pub no_local: bool,
     /// The JMS message selector, or `None` to receive all messages.
     pub selector: Option<Selector>,
+    /// Overrides for the redelivery policy. They take precedence over the options of the connection URL.
+    pub redelivery: Option<RedeliveryOverrides>,
 }
 
 impl Session {
@@ -180,7 +183,10 @@ impl Session {
             no_local: options.no_local,
             is_default_credit: configured.is_none(),
             durable_name,
-            redelivery: factory.redelivery().cloned(),
+            redelivery: match (&options.redelivery, factory.redelivery()) {
+                (Some(own), Some(base)) => Some(own.or(base)),
+                (own, base) => own.as_ref().or(base).cloned(),
+            },
         };
         let opened = inner.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
         opened.await.map_err(|error| Error::from_provider(operation, error))?;

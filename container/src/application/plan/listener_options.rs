@@ -1,0 +1,62 @@
+//! Resolves a listener's lifecycle, batching and failure handling options.
+
+use super::Planner;
+use crate::beans::{BeanRequest, Dependency, InjectionPoint};
+use crate::config::{ConfigError, ListenerContainerConfig, Location, Setting};
+use crate::listener::ListenerDef;
+use crate::listener_container::ContainerSettings;
+use crate::middleware::{ErrorHandler, KeyStore, Middleware};
+
+impl Planner<'_> {
+    /// Stores the listener's effective options in `settings`, and returns the beans that the options name.
+    pub(super) fn apply_options(
+        &mut self,
+        listener: &ListenerDef,
+        container: &ListenerContainerConfig,
+        settings: &mut ContainerSettings,
+    ) -> Vec<Dependency> {
+        let table = self.configuration.listeners.get(listener.id).map(|table| table.options.clone());
+        let own = table.unwrap_or_default();
+        // A container can serve several kinds of listener, so these two checks skip inherited options.
+        if let Some(location) = own.batch.as_ref().filter(|_| !listener.batch) {
+            self.reject_option(location, "set", "a handler with a `Batch<T>` argument");
+        }
+        if let Some(Setting { value: true, location }) = &own.no_local
+            && !settings.destination.is_topic()
+        {
+            self.reject_option(location, "set on a queue listener", "a topic listener");
+        }
+        let config = own.or(container.options.clone());
+        settings.options = config.clone().resolve();
+        if let Some((found, expected)) = settings.conflict(listener) {
+            let location =
+                Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
+            self.reject_option(&location, found, expected);
+        }
+
+        let mut dependencies = Vec::new();
+        dependencies
+            .extend(config.error_handler.map(|name| dependency::<dyn ErrorHandler>("error_handler", name)));
+        let key_store = config.key_store.filter(|_| settings.options.idempotent.is_some());
+        dependencies.extend(key_store.map(|name| dependency::<dyn KeyStore>("idempotent.store", name)));
+        if let Some(Setting { value: names, location }) = config.middleware {
+            let names =
+                names.into_iter().map(|value| Setting { location: location.narrow_to(&value), value });
+            dependencies.extend(names.map(|name| dependency::<dyn Middleware>("middleware", name)));
+        }
+        dependencies
+    }
+
+    fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
+        let (found, expected) = (found.to_owned(), expected.to_owned());
+        self.problems.push(ConfigError::Value { location: location.clone(), found, expected });
+    }
+}
+
+fn dependency<T: ?Sized + 'static>(key: &'static str, name: Setting<String>) -> Dependency {
+    Dependency {
+        injection_point: InjectionPoint::Key { name: key, location: name.location },
+        request: BeanRequest::of::<T>(),
+        name: Some(name.value),
+    }
+}

@@ -1,0 +1,69 @@
+//! The argument of a batch listener.
+
+use std::ops::Deref;
+
+use corriere_core::Delivery;
+use serde::de::DeserializeOwned;
+
+use super::from_delivery::decode;
+use super::{FromDelivery, Invocation, ListenerError};
+
+/// The payloads of several messages, in delivery order. A batch is never empty.
+///
+/// A handler with this argument is a batch listener. The `batch(size = …, linger = "…")` setting controls how
+/// the container collects messages.
+///
+/// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a payload
+/// cannot be decoded, the container retries with smaller batches until the failing message is alone. Only that
+/// message uses up delivery attempts. The handler should therefore process a batch atomically.
+#[derive(Debug)]
+pub struct Batch<T> {
+    payloads: Vec<T>,
+    deliveries: Vec<Delivery>,
+}
+
+impl<T> Batch<T> {
+    /// Returns the received messages, in the same order as the payloads.
+    #[must_use]
+    pub fn deliveries(&self) -> &[Delivery] {
+        &self.deliveries
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<T: DeserializeOwned + Send> FromDelivery for Batch<T> {
+    const IS_PAYLOAD: bool = true;
+    const IS_BATCH: bool = true;
+
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        let deliveries = invocation.deliveries().to_vec();
+        let payloads = deliveries.iter().map(|delivery| decode(invocation, delivery));
+        Ok(Self { payloads: payloads.collect::<Result<_, _>>()?, deliveries })
+    }
+}
+
+impl<T> Deref for Batch<T> {
+    type Target = [T];
+
+    fn deref(&self) -> &[T] {
+        &self.payloads
+    }
+}
+
+impl<T> IntoIterator for Batch<T> {
+    type Item = T;
+    type IntoIter = std::vec::IntoIter<T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.payloads.into_iter()
+    }
+}
+
+impl<'a, T> IntoIterator for &'a Batch<T> {
+    type Item = &'a T;
+    type IntoIter = std::slice::Iter<'a, T>;
+
+    fn into_iter(self) -> Self::IntoIter {
+        self.payloads.iter()
+    }
+}

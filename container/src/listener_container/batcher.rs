@@ -1,0 +1,44 @@
+//! Collects the messages of a batch listener.
+
+use std::time::Duration;
+
+use corriere_core::{Consumer, Delivery};
+
+use crate::config::ListenerOptions;
+
+/// Collects batches for one worker.
+///
+/// The size limit halves after a failed batch and doubles after any other batch. A message that fails every
+/// batch therefore ends up alone, where the usual failure handling applies to it.
+pub(super) struct Batcher {
+    size: usize,
+    linger: Duration,
+    limit: usize,
+}
+
+impl Batcher {
+    pub(super) fn new(options: &ListenerOptions) -> Self {
+        let size = options.batch_size as usize;
+        Self { size, linger: options.batch_linger, limit: size }
+    }
+
+    /// Adds messages to `batch`, which holds the first message, until it is full or the linger time has
+    /// elapsed. Cancel safe.
+    pub(super) async fn fill(&self, batch: &mut Vec<Delivery>, consumer: &Consumer) {
+        let receive = async {
+            // A redelivered message is likely to fail again or to crash the process, so it ends the batch.
+            while batch.len() < self.limit && batch.last().is_some_and(|last| last.delivery_count() == 1) {
+                // The worker's next receive reports a closed or failed consumer.
+                let Ok(Some(delivery)) = consumer.receive_unacked().await else { break };
+                batch.push(delivery.with_individual_ack());
+            }
+        };
+        // Use real time, so that a test does not need to advance its clock to receive a partial batch.
+        let _ = tokio::time::timeout(self.linger, receive).await;
+    }
+
+    /// Adjusts the size limit after the handler has processed a batch of `length` messages.
+    pub(super) fn record(&mut self, length: usize, has_failed: bool) {
+        self.limit = if has_failed { length / 2 } else { self.size.min(self.limit.saturating_mul(2)) };
+    }
+}

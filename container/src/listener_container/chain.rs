@@ -1,0 +1,70 @@
+//! Assembles the middleware and the error handler of a listener.
+
+use std::fmt;
+use std::sync::Arc;
+
+use corriere_core::Clock;
+use corriere_core::panic::catch_panic_sync;
+
+use super::ContainerSettings;
+use crate::beans::{Bean, BeanError, Beans};
+use crate::middleware::{
+    ApplicationMiddleware, CircuitBreaker, DEFAULT_ERROR_HANDLER, ErrorHandler, IdempotentConsumer, KeyStore,
+    MemoryKeyStore, Middleware, Pause, RateLimit, Timeout,
+};
+
+/// The application objects that a container needs to call its handler.
+#[derive(Default)]
+pub(super) struct Chain {
+    pub(super) beans: Arc<Beans>,
+    /// The middleware, outermost first.
+    pub(super) layers: Vec<Arc<dyn Middleware>>,
+    pub(super) error_handler: Option<Bean<dyn ErrorHandler>>,
+}
+
+impl Chain {
+    pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
+        let ContainerSettings { options, clock, destination, .. } = settings;
+        let mut layers: Vec<Arc<dyn Middleware>> = Vec::new();
+        if let Some(interval) = options.rate_limit {
+            layers.push(Arc::new(RateLimit::new(interval, clock.clone())));
+        }
+        layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
+        for name in &options.middleware {
+            layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
+        }
+        if let Some(idempotent) = &options.idempotent {
+            let store = match &idempotent.store {
+                Some(name) => beans.named::<dyn KeyStore>(name)?.into_arc(),
+                None => Arc::new(MemoryKeyStore::new(idempotent.capacity as usize)),
+            };
+            layers.push(Arc::new(IdempotentConsumer::new(idempotent.key.clone(), store)));
+        }
+        if let Some(breaker) = &options.circuit_breaker {
+            layers.push(Arc::new(CircuitBreaker::new(breaker, destination.is_topic(), clock.clone())));
+        }
+        if let Some(timeout) = options.timeout {
+            layers.push(Arc::new(Timeout(timeout)));
+        }
+        let error_handler =
+            match beans.named(options.error_handler.as_deref().unwrap_or(DEFAULT_ERROR_HANDLER)) {
+                Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
+                result => Some(result?),
+            };
+        Ok(Self { beans, layers, error_handler })
+    }
+
+    /// Returns the pause that the middleware currently requests. A fault takes precedence over throttling.
+    pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
+        let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
+        pauses
+            .filter(|pause| clock.now() < pause.until)
+            .max_by_key(|pause| (pause.fault.is_some(), pause.until))
+    }
+}
+
+impl fmt::Debug for Chain {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Chain").field("beans", &self.beans).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,97 @@
+//! Classifies and logs the failures of a handler.
+
+use corriere_core::Error;
+use corriere_core::panic::{catch_panic, catch_panic_sync};
+use corriere_core::provider::CauseKind;
+use corriere_templates::TemplateError;
+
+use super::{DeliveryOutcome, DeliveryReport};
+use crate::listener::{Disposition, Invocation, ListenerError};
+use crate::middleware::{ErrorHandler, HandlerPanic};
+
+#[derive(Debug, thiserror::Error)]
+#[error("cannot send reply: {0}")]
+pub(super) struct ReplyError(#[source] pub(super) Error);
+
+/// An error from running the handler or sending its reply. It is stored as text, so formatting or dropping it
+/// cannot run user code.
+pub(super) struct Failure {
+    pub(super) kind: CauseKind,
+    pub(super) text: String,
+    pub(super) disposition: Disposition,
+    pub(super) panicked: bool,
+}
+
+impl Failure {
+    /// Converts a handler error, catching panics from its `Display` and `Drop` implementations.
+    pub(super) fn from_error(error: ListenerError) -> Self {
+        let disposition = error.disposition();
+        let is_panic = error.source().is::<HandlerPanic>();
+        let kind = catch_panic_sync(|| classify(error.source())).unwrap_or(CauseKind::Failure);
+        let text = catch_panic_sync(|| error.chain())
+            .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
+        let dropped = catch_panic_sync(|| drop(error))
+            .map_err(|panic| format!("listener failed, and dropping its error panicked: {panic}"));
+        let panicked = is_panic || text.is_err() || dropped.is_err();
+        // If dropping the error panicked, still report the handler's error message, which is more useful than
+        // the panic message.
+        Self { kind, text: text.unwrap_or_else(|panic| panic), disposition, panicked }
+    }
+
+    /// Converts a handler error after the error handler, if any, has chosen its disposition.
+    pub(super) async fn resolve(
+        mut error: ListenerError,
+        invocation: &Invocation,
+        handler: Option<&dyn ErrorHandler>,
+    ) -> Self {
+        if let Some(handler) = handler {
+            match catch_panic(|| handler.on_error(&error, invocation)).await {
+                Ok(disposition) => error = error.with_disposition(disposition),
+                Err(panic) => {
+                    tracing::error!(listener = invocation.listener(), panic, "error handler panicked")
+                }
+            }
+        }
+        Self::from_error(error)
+    }
+}
+
+/// Classifies a handler error as an ordinary failure or a resource failure. A resource failure means that the
+/// handler could not send because the broker is full. It does not count towards the redelivery limit.
+fn classify(error: &(dyn std::error::Error + 'static)) -> CauseKind {
+    let is_exhausted =
+        |error: &Error| matches!(error, Error::Provider(error) if error.is_resource_exhausted());
+    let mut next = Some(error);
+    while let Some(error) = next {
+        let template_cause = || match error.downcast_ref() {
+            Some(TemplateError::Client(error)) => Some(error),
+            _ => None,
+        };
+        if error.downcast_ref().or_else(template_cause).is_some_and(is_exhausted) {
+            return CauseKind::Resource;
+        }
+        next = error.source();
+    }
+    CauseKind::Failure
+}
+
+/// Logs one line for a failed delivery.
+pub(super) fn log(report: &DeliveryReport) {
+    let Some(failure) = &report.failure else { return };
+    let outcome = match report.outcome {
+        // Only the broker knows whether this was the last attempt. It logs the move to the dead-letter queue.
+        DeliveryOutcome::Redelivered => "returned to the broker",
+        DeliveryOutcome::DeadLettered => "dead-lettered",
+        DeliveryOutcome::Discarded => "discarded",
+        DeliveryOutcome::Settled | DeliveryOutcome::FailedAfterSettling => "already settled",
+        DeliveryOutcome::LeftToListener | DeliveryOutcome::Unsettled => "not settled",
+    };
+    tracing::warn!(
+        listener = report.listener,
+        message_id = report.message_id.as_ref().map(tracing::field::display),
+        attempt = report.delivery_count,
+        error = failure,
+        outcome,
+        "listener failed"
+    );
+}

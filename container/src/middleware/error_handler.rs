@@ -1,0 +1,46 @@
+//! The error handler trait.
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+
+use crate::beans::Upcast;
+use crate::listener::{Disposition, Invocation, ListenerError};
+
+/// The name of the bean that handles the errors of listeners without an `error_handler` setting.
+pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
+
+/// Receives the errors of listeners, like Spring's `ErrorHandler` and the JMS `ExceptionListener`.
+///
+/// Every `Fn(&ListenerError, &Invocation) -> Disposition` is an error handler. If an error handler panics, the
+/// container logs the panic and applies the error's own disposition.
+#[async_trait]
+pub trait ErrorHandler: Send + Sync + 'static {
+    /// Decides what happens to a message after its conversion, middleware, handler or reply failed. Return
+    /// `error.disposition()` to keep the default behaviour.
+    ///
+    /// The container rolls back a transacted listener after this method returns. Use a `detached()` template
+    /// to send a message that must survive the rollback.
+    async fn on_error(&self, error: &ListenerError, invocation: &Invocation) -> Disposition;
+
+    /// Reports a failure outside a handler, such as a lost connection, a failed reconnect attempt or a failed
+    /// commit. `listener` is the id of the affected listener, if the failure concerns a single listener.
+    ///
+    /// The container logs the failure and recovers by itself. This method must not block.
+    fn on_container_error(&self, listener: Option<&str>, error: &corriere_core::Error) {
+        let _ = (listener, error);
+    }
+}
+
+#[async_trait]
+impl<F: Fn(&ListenerError, &Invocation) -> Disposition + Send + Sync + 'static> ErrorHandler for F {
+    async fn on_error(&self, error: &ListenerError, invocation: &Invocation) -> Disposition {
+        self(error, invocation)
+    }
+}
+
+impl<T: ErrorHandler> Upcast<dyn ErrorHandler> for T {
+    fn upcast(this: Arc<Self>) -> Arc<dyn ErrorHandler> {
+        this
+    }
+}

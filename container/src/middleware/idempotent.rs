@@ -1,0 +1,117 @@
+//! The idempotent consumer.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Message;
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+
+use super::key_store::KeyStore;
+use super::layer::{Middleware, Next};
+use crate::listener::{Invocation, ListenerError, OrListenerError, Outcome};
+
+/// Skips messages whose key the listener has already processed.
+pub(crate) struct IdempotentConsumer {
+    /// The name of the header or property that holds the key.
+    key_name: String,
+    store: Arc<dyn KeyStore>,
+    locks: Arc<KeyLocks>,
+}
+
+impl IdempotentConsumer {
+    pub(crate) fn new(key_name: String, store: Arc<dyn KeyStore>) -> Self {
+        Self { key_name, store, locks: Arc::default() }
+    }
+
+    fn key(&self, message: &Message) -> Result<String, ListenerError> {
+        let key = match self.key_name.as_str() {
+            "JMSMessageID" => message.headers().message_id.as_ref().map(ToString::to_string),
+            "JMSCorrelationID" => message.headers().correlation_id.as_deref().map(str::to_owned),
+            property => message.property::<String>(property).or_dead_letter()?,
+        };
+        key.filter(|key| !key.is_empty())
+            .ok_or_else(|| format!("the message has no `{}`, which `idempotent.key` requires", self.key_name))
+            .or_dead_letter()
+    }
+
+    async fn process(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome, ListenerError> {
+        let listener = invocation.listener();
+        let keys: Result<_, _> = invocation.deliveries().iter().map(|delivery| self.key(delivery)).collect();
+        let guard = self.locks.lock(keys?).await;
+        let (mut new_keys, mut new_deliveries) = (HashSet::new(), Vec::new());
+        for (key, delivery) in guard.keys.iter().zip(invocation.deliveries()) {
+            if !self.store.contains(listener, key).await? && new_keys.insert(key.clone()) {
+                new_deliveries.push(delivery.clone());
+            } else {
+                tracing::debug!(listener, key, "skipping a duplicate message");
+            }
+        }
+        if new_deliveries.is_empty() {
+            return Ok(Outcome::DONE);
+        }
+        invocation.set_deliveries(new_deliveries);
+        let outcome = next.run(invocation).await;
+        if !matches!(outcome, Outcome::Failed(_)) {
+            // The reply or the commit can still fail. If the keys were stored now, the redelivery would then be
+            // skipped and the handler's sends would be lost.
+            let store = Arc::clone(&self.store);
+            invocation.on_success(async move {
+                for key in new_keys {
+                    if let Err(error) = store.insert(listener, &key).await {
+                        tracing::warn!(listener, key, %error, "cannot store the key of a processed message");
+                    }
+                }
+                drop(guard);
+            });
+        }
+        Ok(outcome)
+    }
+}
+
+#[async_trait]
+impl Middleware for IdempotentConsumer {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        self.process(invocation, next).await.unwrap_or_else(Outcome::Failed)
+    }
+}
+
+/// The keys that workers are currently processing. A concurrent duplicate waits for the result of the original.
+#[derive(Default)]
+struct KeyLocks {
+    locked: Mutex<HashSet<String>>,
+    unlocked: Notify,
+}
+
+impl KeyLocks {
+    /// Locks all keys in one step, so that overlapping batches cannot deadlock.
+    async fn lock(self: &Arc<Self>, keys: Vec<String>) -> KeyGuard {
+        loop {
+            let unlocked = self.unlocked.notified();
+            {
+                let mut locked = self.locked.lock();
+                if !keys.iter().any(|key| locked.contains(key)) {
+                    locked.extend(keys.iter().cloned());
+                    return KeyGuard { locks: Arc::clone(self), keys };
+                }
+            }
+            unlocked.await;
+        }
+    }
+}
+
+struct KeyGuard {
+    locks: Arc<KeyLocks>,
+    keys: Vec<String>,
+}
+
+impl Drop for KeyGuard {
+    fn drop(&mut self) {
+        let mut locked = self.locks.locked.lock();
+        for key in &self.keys {
+            locked.remove(key);
+        }
+        self.locks.unlocked.notify_waiters();
+    }
+}

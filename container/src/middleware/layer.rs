@@ -1,0 +1,102 @@
+//! The middleware trait.
+
+use std::fmt;
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use corriere_core::Timestamp;
+use corriere_core::panic::catch_panic;
+
+use crate::beans::Upcast;
+use crate::listener::{Invocation, ListenerDef, Outcome};
+
+/// A layer around a listener's handler. All workers of a listener share one instance.
+///
+/// Middleware runs inside the listener's transaction, before the container sends the reply and settles the
+/// message. Use [`Invocation::on_success`] for work that must wait for the reply or the commit.
+///
+/// ```
+/// use corriere_container::listener::{Invocation, ListenerError, Outcome};
+/// use corriere_container::middleware::{Middleware, Next, async_trait};
+///
+/// struct RequireTenant;
+///
+/// #[async_trait]
+/// impl Middleware for RequireTenant {
+///     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+///         if invocation.message().properties().get("tenant").is_none() {
+///             return Outcome::Failed(ListenerError::dead_letter("the message has no tenant"));
+///         }
+///         next.run(invocation).await
+///     }
+/// }
+/// ```
+#[async_trait]
+pub trait Middleware: Send + Sync + 'static {
+    /// Processes one message or batch. Call `next.run(invocation)` to continue towards the handler.
+    ///
+    /// The container drops the returned future if the shutdown timeout expires.
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome;
+
+    /// Returns a [`Pause`] to keep the workers from receiving messages. Messages that wait during a pause do
+    /// not use up delivery attempts.
+    ///
+    /// Workers call this method before every receive, so it must be fast and free of side effects. The
+    /// container ignores a pause that has already ended.
+    fn pause(&self) -> Option<Pause> {
+        None
+    }
+}
+
+impl<T: Middleware> Upcast<dyn Middleware> for T {
+    fn upcast(this: Arc<Self>) -> Arc<dyn Middleware> {
+        this
+    }
+}
+
+/// The bean that holds a middleware which applies to every listener of the application.
+pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
+
+/// A period during which a listener receives no messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct Pause {
+    /// The end of the pause, according to the application's clock.
+    pub until: Timestamp,
+    /// The fault that caused the pause, or `None` for normal throttling. During a fault, the container reports
+    /// this text in its status and releases prefetched queue messages to other consumers.
+    pub fault: Option<&'static str>,
+}
+
+/// The remaining middleware of a listener, followed by its handler.
+#[derive(Clone, Copy)]
+pub struct Next<'a> {
+    layers: &'a [Arc<dyn Middleware>],
+    listener: &'a ListenerDef,
+}
+
+impl<'a> Next<'a> {
+    pub(crate) fn new(layers: &'a [Arc<dyn Middleware>], listener: &'a ListenerDef) -> Self {
+        Self { layers, listener }
+    }
+
+    /// Runs the remaining middleware and the handler. A panic is returned as a failure whose source is
+    /// [`HandlerPanic`]. Dropping the future cancels an async handler.
+    pub async fn run(self, invocation: &mut Invocation) -> Outcome {
+        let result = catch_panic(|| match self.layers.split_first() {
+            Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
+            None => self.listener.invoke(invocation),
+        });
+        result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()))
+    }
+}
+
+impl fmt::Debug for Next<'_> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Next").field("listener", &self.listener.id).finish_non_exhaustive()
+    }
+}
+
+/// The error that represents a panic in a handler or in middleware.
+#[derive(Debug, thiserror::Error)]
+#[error("the listener panicked: {0}")]
+pub struct HandlerPanic(String);

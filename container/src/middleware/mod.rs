@@ -1,0 +1,26 @@
+//! Middleware and error handlers, which add behaviour around a listener's handler.
+//!
+//! A message passes through the layers of a listener in this order: the rate limit, the application's
+//! middleware, the listener's own middleware, the idempotent consumer, the circuit breaker, the timeout and
+//! finally the handler. A layer that is not configured is not part of the chain and has no cost.
+
+mod circuit_breaker;
+mod error_handler;
+mod idempotent;
+mod key_store;
+mod layer;
+mod rate_limit;
+mod timeout;
+
+/// The attribute that implementations of [`Middleware`], [`ErrorHandler`] and [`KeyStore`] require.
+pub use async_trait::async_trait;
+pub(crate) use circuit_breaker::CircuitBreaker;
+pub(crate) use error_handler::DEFAULT_ERROR_HANDLER;
+pub use error_handler::ErrorHandler;
+pub(crate) use idempotent::IdempotentConsumer;
+pub use key_store::{KeyStore, MemoryKeyStore};
+pub(crate) use layer::ApplicationMiddleware;
+pub use layer::{HandlerPanic, Middleware, Next, Pause};
+pub(crate) use rate_limit::RateLimit;
+pub use timeout::HandlerTimeout;
+pub(crate) use timeout::Timeout;

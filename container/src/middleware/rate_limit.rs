@@ -1,0 +1,56 @@
+//! The rate limit.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::{Clock, Timestamp};
+use parking_lot::Mutex;
+
+use super::layer::{Middleware, Next, Pause};
+use crate::listener::{Invocation, Outcome};
+
+/// How far the workers may fall behind the schedule and still catch up. Timers fire late, which would
+/// otherwise lower the rate.
+const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
+
+/// Spaces the messages of a listener evenly.
+pub(crate) struct RateLimit {
+    interval: Duration,
+    clock: Clock,
+    /// The earliest start of the next message, since the Unix epoch. A `Timestamp` is too coarse for more than
+    /// 1,000 messages per second.
+    next_slot: Mutex<Duration>,
+}
+
+impl RateLimit {
+    pub(crate) fn new(interval: Duration, clock: Clock) -> Self {
+        Self { interval, clock, next_slot: Mutex::default() }
+    }
+
+    /// Reserves a slot for each message, and returns the time until the first of these slots.
+    fn reserve(&self, messages: usize) -> Duration {
+        let now = self.clock.now();
+        let elapsed = now.since(Timestamp(0));
+        let mut next_slot = self.next_slot.lock();
+        let slot = if elapsed.saturating_sub(*next_slot) > TIMER_TOLERANCE { elapsed } else { *next_slot };
+        *next_slot =
+            slot.saturating_add(self.interval.saturating_mul(messages.try_into().unwrap_or(u32::MAX)));
+        Timestamp(0).saturating_add(slot).since(now)
+    }
+}
+
+#[async_trait]
+impl Middleware for RateLimit {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        // The slot is in the future only if several workers received a message at the same time.
+        let wait = self.reserve(invocation.deliveries().len());
+        if !wait.is_zero() {
+            tokio::time::sleep(wait).await;
+        }
+        next.run(invocation).await
+    }
+
+    fn pause(&self) -> Option<Pause> {
+        Some(Pause { until: Timestamp(0).saturating_add(*self.next_slot.lock()), fault: None })
+    }
+}

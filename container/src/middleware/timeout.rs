@@ -1,0 +1,25 @@
+//! The handler timeout.
+
+use std::time::Duration;
+
+use async_trait::async_trait;
+
+use super::layer::{Middleware, Next};
+use crate::listener::{Invocation, Outcome};
+
+/// The error of a handler that exceeded its listener's `timeout`.
+#[derive(Debug, thiserror::Error)]
+#[error("the handler exceeded its `timeout` of {0:?}")]
+pub struct HandlerTimeout(Duration);
+
+/// Cancels a handler after a time limit. The limit uses real time even with a manual test clock, because the
+/// handler's own work does too.
+pub(crate) struct Timeout(pub(crate) Duration);
+
+#[async_trait]
+impl Middleware for Timeout {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        let result = tokio::time::timeout(self.0, next.run(invocation)).await;
+        result.unwrap_or_else(|_| Outcome::Failed(HandlerTimeout(self.0).into()))
+    }
+}

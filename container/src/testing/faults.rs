@@ -1,0 +1,158 @@
+//! A provider that connects an application to the test broker and injects faults.
+
+use std::collections::BTreeMap;
+use std::sync::{Arc, Weak};
+
+use async_trait::async_trait;
+use corriere_core::provider::{
+    Capabilities, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
+    ProviderError, ProviderScheme, Receipt, provider_for,
+};
+use corriere_core::{Clock, Destination};
+use parking_lot::Mutex;
+
+use crate::application::TEST_SCHEME;
+
+/// The providers of the running test applications, by address.
+static PROVIDERS: Mutex<BTreeMap<String, Weak<FaultProvider>>> = Mutex::new(BTreeMap::new());
+
+inventory::submit! {
+    ProviderScheme { scheme: TEST_SCHEME, open }
+}
+
+fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    match PROVIDERS.lock().get(address.trim_start_matches('/')).and_then(Weak::upgrade) {
+        Some(provider) => Ok(provider),
+        // The application has outlived its test harness, so no more faults can be injected.
+        None => provider_for("vm", address),
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct FaultProvider {
+    broker: String,
+    clock: Clock,
+    /// The destination of each send that must fail.
+    failing_sends: Arc<Mutex<Vec<Destination>>>,
+    connections: Mutex<Vec<Weak<FaultConnection>>>,
+}
+
+impl FaultProvider {
+    /// Creates the provider for the embedded broker named `broker`.
+    pub(super) fn register(broker: &str, clock: Clock) -> Arc<Self> {
+        let (failing_sends, connections) = Default::default();
+        let provider = Arc::new(Self { broker: broker.to_owned(), clock, failing_sends, connections });
+        let mut providers = PROVIDERS.lock();
+        providers.retain(|_, provider| provider.strong_count() > 0);
+        providers.insert(broker.to_owned(), Arc::downgrade(&provider));
+        provider
+    }
+
+    pub(super) fn url(&self) -> String {
+        format!("{TEST_SCHEME}://{}", self.broker)
+    }
+
+    pub(super) fn fail_next_send(&self, destination: Destination) {
+        self.failing_sends.lock().push(destination);
+    }
+
+    pub(super) fn drop_connections(&self) {
+        let connections = std::mem::take(&mut *self.connections.lock());
+        for connection in connections.iter().filter_map(Weak::upgrade) {
+            let client = connection.sink.0.lock().take();
+            // The broker treats a connection that is dropped without being closed as a client crash.
+            let broker = connection.broker.lock().take();
+            drop(broker);
+            if let Some(client) = client {
+                client.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
+            }
+        }
+    }
+}
+
+#[async_trait]
+impl Provider for FaultProvider {
+    fn clock(&self) -> Clock {
+        self.clock.clone()
+    }
+
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let sink = Arc::new(FaultSink(Mutex::new(Some(sink))));
+        let broker = provider_for("vm", &self.broker)?.connect(options, Arc::clone(&sink) as _).await?;
+        let connection = Arc::new(FaultConnection {
+            capabilities: broker.capabilities(),
+            broker: Mutex::new(Some(broker)),
+            sink,
+            failing_sends: Arc::clone(&self.failing_sends),
+        });
+        self.connections.lock().push(Arc::downgrade(&connection));
+        Ok(connection)
+    }
+}
+
+#[derive(Debug)]
+struct FaultConnection {
+    capabilities: Capabilities,
+    /// The connection to the broker, or `None` after the test has dropped it.
+    broker: Mutex<Option<Arc<dyn ProviderConnection>>>,
+    sink: Arc<FaultSink>,
+    failing_sends: Arc<Mutex<Vec<Destination>>>,
+}
+
+impl FaultConnection {
+    /// Returns the connection to forward `command` to, or the injected error.
+    fn route(&self, command: &Command) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let broker = self.broker.lock().clone().ok_or(ProviderError::ConnectionLost)?;
+        let Command::Send(send) = command else { return Ok(broker) };
+        let destination = send.message.headers().destination.as_ref();
+        let mut failing_sends = self.failing_sends.lock();
+        match failing_sends.iter().position(|failing| Some(failing) == destination) {
+            Some(index) => Err(ProviderError::Remote {
+                exception: "javax.jms.JMSException".to_owned(),
+                reason: format!("injected failure of a send to {}", failing_sends.remove(index)),
+            }),
+            None => Ok(broker),
+        }
+    }
+}
+
+impl ProviderConnection for FaultConnection {
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities
+    }
+
+    fn submit(&self, command: Command) -> Receipt {
+        match self.route(&command) {
+            Ok(broker) => broker.submit(command),
+            Err(error) => Receipt::ready(Err(error)),
+        }
+    }
+
+    fn submit_oneway(&self, command: Command) {
+        if let Ok(broker) = self.route(&command) {
+            broker.submit_oneway(command);
+        }
+    }
+}
+
+/// Forwards deliveries and events to the client until the test drops the connection.
+#[derive(Debug)]
+struct FaultSink(Mutex<Option<Arc<dyn DeliverySink>>>);
+
+impl DeliverySink for FaultSink {
+    fn deliver(&self, batch: Vec<Dispatch>) {
+        if let Some(client) = &*self.0.lock() {
+            client.deliver(batch);
+        }
+    }
+
+    fn notify(&self, event: Event) {
+        if let Some(client) = &*self.0.lock() {
+            client.notify(event);
+        }
+    }
+}

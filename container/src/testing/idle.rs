@@ -1,0 +1,132 @@
+//! Waits until the listeners of a test application are idle.
+
+use std::time::Duration;
+
+use corriere_broker::DestinationStats;
+use corriere_core::{Destination, Selector};
+
+use super::running_app::{RunningTestApp, WAIT_TIMEOUT};
+use super::stats::ListenerStats;
+use crate::listener::ListenerDef;
+use crate::listener_container::{ContainerSettings, ListenerContainer};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(2);
+/// Number of consecutive polls that must return the same statistics before a queue with undeliverable
+/// messages is considered idle.
+const STABLE_POLLS: u32 = 10;
+
+impl RunningTestApp {
+    /// Waits until all listeners are idle at the same time, so that every message has passed through the whole
+    /// pipeline. [`RunningTestApp::settled`] describes when a listener is idle.
+    ///
+    /// # Panics
+    /// Panics if the listeners are not idle within 30 s.
+    pub async fn idle(&self) -> &Self {
+        let broker = self.broker();
+        let snapshot = || broker.destinations().iter().map(|name| broker.counts(name)).collect::<Vec<_>>();
+        let wait = async {
+            // A listener can send to another listener that was already idle, so repeat until nothing changes.
+            loop {
+                let before = snapshot();
+                tokio::time::sleep(POLL_INTERVAL).await;
+                for container in self.application().listener_registry().all() {
+                    self.wait_until_idle(&container).await;
+                }
+                if snapshot() == before {
+                    return self;
+                }
+            }
+        };
+        tokio::time::timeout(WAIT_TIMEOUT, wait).await.unwrap_or_else(|_| {
+            let containers = self.application().listener_registry().all();
+            let statuses: Vec<_> =
+                containers.iter().map(|container| (container.listener().id, container.status())).collect();
+            panic!("the listeners did not become idle within {WAIT_TIMEOUT:?}: {statuses:#?}")
+        })
+    }
+
+    /// Waits until the listener is idle and returns its statistics.
+    ///
+    /// A listener is idle when it has settled every message that can currently be delivered. This method does
+    /// not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind
+    /// them. A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle as soon
+    /// as its handlers have returned.
+    ///
+    /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
+    /// survive a simulated crash.
+    ///
+    /// # Panics
+    /// Panics if the listener was not started or is not idle within 30 s.
+    pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
+        let container = self.container(&listener);
+        let destination = container.settings().destination.clone();
+        let wait = self.wait_until_idle(container);
+        let Ok((counts, delayed)) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
+            panic!(
+                "listener `{}` did not become idle within {WAIT_TIMEOUT:?}: {destination}: {:?}, \
+                 container: {:?}",
+                listener.id,
+                self.instance.broker.counts(&destination).unwrap_or_default(),
+                container.status()
+            );
+        };
+        let tally = self.instance.outcomes.tally(listener.id);
+        ListenerStats {
+            listener: listener.id,
+            acked: tally.acked,
+            failed: tally.failed,
+            dead_lettered: counts.dead_lettered,
+            delayed,
+            failures: tally.failures,
+        }
+    }
+
+    /// Returns the statistics of the listener's destination and its number of delayed messages.
+    async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
+        let ContainerSettings { destination, selector, .. } = container.settings();
+        let broker = self.broker();
+        let mut stable_polls = 0;
+        let mut previous = (DestinationStats::default(), 0);
+        loop {
+            let counts = broker.counts(destination).unwrap_or_default();
+            let delayed = broker.delayed(destination);
+            let (is_receiving, status) = (container.is_receiving(), container.status());
+            let has_work = is_receiving && (counts.in_flight > 0 || status.subscribed == 0);
+            // Wait for pending writes, which a crash would otherwise lose.
+            let is_idle = !has_work && status.busy == 0 && broker.pending_writes() == 0;
+            if is_idle
+                && (counts.pending == delayed || self.has_no_match(selector.as_ref(), destination).await)
+                && broker.counts(destination).unwrap_or_default() == counts
+            {
+                return (counts, delayed);
+            }
+            // A blocked message looks like a message about to be dispatched, so wait for the counts to stabilize.
+            let is_blocked = is_idle && (delayed > 0 || !is_receiving);
+            stable_polls = if is_blocked && previous == (counts, delayed) { stable_polls + 1 } else { 0 };
+            if stable_polls == STABLE_POLLS {
+                return (counts, delayed);
+            }
+            previous = (counts, delayed);
+            tokio::time::sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
+    /// no selector.
+    async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
+        let Some(selector) = selector.filter(|_| !queue.is_topic()) else { return false };
+        let mut cursor = self.instance.broker.browse(queue);
+        while let Some(message) = cursor.next().await {
+            if message.is_ok_and(|message| selector.matches_delivery(&message, 1)) {
+                return false;
+            }
+        }
+        true
+    }
+
+    fn container(&self, listener: &ListenerDef) -> &ListenerContainer {
+        self.instance.application.container(listener.id).unwrap_or_else(|| {
+            panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
+        })
+    }
+}

@@ -1,0 +1,200 @@
+//! Tests custom middleware, the timeout, the rate limit, the circuit breaker and the idempotent consumer.
+
+use std::sync::atomic::{AtomicBool, Ordering};
+
+use corriere::listener::Outcome;
+use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
+use corriere::prelude::*;
+use corriere::testing::RunningTestApp;
+
+use crate::support::{Log, json, text_of, text_property};
+
+struct Tag(&'static str);
+
+#[corriere::bean(type = "tag")]
+fn configured_tag() -> Tag {
+    Tag("configured")
+}
+
+#[async_trait]
+impl Middleware for Tag {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        invocation.beans().get::<Log>().unwrap().add(self.0);
+        next.run(invocation).await
+    }
+}
+
+fn log(app: &RunningTestApp) -> Bean<Log> {
+    app.bean_by_type()
+}
+
+#[jms_listener(queue = "in", middleware = ["named", "configured"])]
+async fn layered(text: String, log: Bean<Log>) {
+    log.add(text);
+}
+
+#[corriere::test]
+async fn application_middleware_runs_before_the_listeners_own_middleware(app: TestApp) {
+    let app = app.customize(|app| {
+        app.named_middleware("named", Tag("named")).middleware(Tag("b")).middleware(Tag("a"))
+    });
+    let app =
+        app.set("beans.configured.type", "tag").listeners([layered::DEF]).bean(Log::default()).start().await;
+    app.send("in", "handler").await;
+    assert_eq!(log(app.idle().await).all(), ["b", "a", "named", "configured", "handler"]);
+}
+
+#[test]
+fn unknown_middleware_and_conflicting_options_fail_validation() {
+    let builder = Application::builder().listeners([layered::DEF]).bean(Log::default());
+    let builder = builder.set("listeners.layered.batch.size", 5).set("listeners.layered.no_local", true);
+    let builder = builder.set("listeners.layered.ack", "manual").set("listeners.layered.idempotent.key", "k");
+    let error = builder.check().unwrap_err().to_string();
+    for expected in ["`named`", "`Batch<T>`", "a topic listener", "another `ack` mode"] {
+        assert!(error.contains(expected), "{expected} is missing in {error}");
+    }
+}
+
+#[jms_listener(queue = "in", timeout = "20ms", redelivery(maximum_redeliveries = 0))]
+async fn timed(text: String) {
+    if text == "hang" {
+        std::future::pending::<()>().await;
+    }
+}
+
+#[corriere::test]
+async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
+    let app = app.listeners([timed::DEF]).start().await;
+    app.send("in", "hang").await;
+    app.send("in", "next").await;
+    app.settled(timed::DEF).await.acked().times(1);
+    let cause = text_property(app.dead_letters("in").await[0].properties(), "dlqDeliveryFailureCause");
+    assert!(cause.contains("`timeout` of 20ms"), "{cause}");
+}
+
+#[jms_listener(queue = "in", ack = "transacted", timeout = "500ms", redelivery(maximum_redeliveries = 0))]
+fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
+    tokio::runtime::Handle::current().block_on(async {
+        if text == "late" {
+            log.pass_gate().await;
+        }
+        log.add(format!("{:?}", template.convert_and_send_to("out", &text).await));
+    });
+}
+
+#[corriere::test]
+async fn blocking_handler_that_timed_out_cannot_join_the_next_transaction(app: TestApp) {
+    let app = app.listeners([timed_blocking::DEF]).bean(Log::default()).start().await;
+    app.send("in", "late").await;
+    log(app.idle().await).gate.add_permits(1);
+    log(&app).wait_for(1).await;
+    app.send("in", "next").await;
+    assert_eq!(app.take_one::<String>("out").await, "next");
+}
+
+#[jms_listener(queue = "in", rate_limit(messages = 30, per = "1m"))]
+async fn throttled() {}
+
+#[corriere::test]
+async fn rate_limit_spaces_messages_and_does_not_delay_shutdown(app: TestApp) {
+    let app = app.listeners([throttled::DEF]).start().await;
+    for _ in 0..5 {
+        app.send("in", "text").await;
+    }
+    for (seconds, handled) in [(0, 1), (1, 1), (1, 2), (60, 3)] {
+        app.advance(secs(seconds));
+        app.settled(throttled::DEF).await.acked().times(handled);
+    }
+    assert!(app.into_application().stop().await.is_clean());
+}
+
+#[jms_listener(
+    queue = "in",
+    circuit_breaker(failures = 2, open_for = "10s"),
+    redelivery(maximum_redeliveries = 2, initial_delay = "0s", delay = "0s")
+)]
+async fn guarded(text: String, is_down: Bean<AtomicBool>) -> Result<(), ListenerError> {
+    let fails = text == "poison" || is_down.load(Ordering::Relaxed);
+    if fails { Err(ListenerError::redeliver("unavailable")) } else { Ok(()) }
+}
+
+#[corriere::test]
+async fn open_circuit_pauses_the_listener_without_using_up_attempts(app: TestApp) {
+    let app = app.listeners([guarded::DEF]).bean(AtomicBool::new(true)).start().await;
+    let container = app.application().listener_registry().get("guarded").unwrap();
+    for _ in 0..3 {
+        app.send("in", "text").await;
+    }
+    for failures in 2..12 {
+        app.settled(guarded::DEF).await.failed().times(failures);
+        assert_eq!(container.status().problem().as_deref(), Some("the circuit breaker is open"));
+        app.bean_by_type::<Bean<AtomicBool>>().store(failures < 11, Ordering::Relaxed);
+        app.advance(secs(100));
+    }
+    app.settled(guarded::DEF).await.acked().times(3).dead_lettered().times(0);
+    assert_eq!(container.status().problem(), None);
+}
+
+#[corriere::test]
+async fn poison_message_does_not_keep_the_circuit_open(app: TestApp) {
+    let app = app.listeners([guarded::DEF]).bean(AtomicBool::new(false)).start().await;
+    app.send("in", "poison").await;
+    app.send("in", "good").await;
+    for _ in 0..3 {
+        app.idle().await.advance(secs(10));
+    }
+    app.settled(guarded::DEF).await.acked().times(1).dead_lettered().times(1);
+}
+
+#[jms_listener(queue = "in", send_to = "out", concurrency = "4-4", idempotent(key = "order"))]
+async fn deduplicated(text: String) -> String {
+    // Give the other workers time to receive the duplicates.
+    tokio::time::sleep(std::time::Duration::from_millis(20)).await;
+    text
+}
+
+async fn send_keyed(app: &RunningTestApp, key: &str) {
+    let mut message = json(key);
+    message.set_property("order", key).unwrap();
+    app.send_message("in", &message).await;
+}
+
+#[corriere::test]
+async fn concurrent_duplicates_are_handled_once_and_a_missing_key_is_dead_lettered(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).start().await;
+    for _ in 0..8 {
+        send_keyed(&app, "a").await;
+    }
+    app.send("in", "no key").await;
+    assert_eq!(app.take_one::<String>("out").await, "a");
+    app.idle().await.is_empty("in").is_empty("out");
+    assert_eq!(text_of(&app.dead_letters("in").await[0]), "no key");
+}
+
+#[async_trait]
+impl KeyStore for Log {
+    async fn contains(&self, _: &str, key: &str) -> Result<bool, ListenerError> {
+        Ok(self.all().iter().any(|stored| stored == key))
+    }
+
+    async fn insert(&self, _: &str, key: &str) -> Result<(), ListenerError> {
+        self.add(key);
+        Ok(())
+    }
+}
+
+#[tokio::test]
+async fn key_is_stored_only_after_the_reply_was_sent() {
+    for mode in ["auto", "transacted"] {
+        let app = TestApp::new().listeners([deduplicated::DEF]).set("listeners.deduplicated.ack", mode);
+        let app = app.set("listeners.deduplicated.idempotent.store", "keys");
+        let app = app.customize(|app| app.key_store("keys", Log::default())).start().await;
+        app.fail_next_send("out");
+        send_keyed(&app, "a").await;
+        let stats = app.settled(deduplicated::DEF).await;
+        assert!(stats.failures()[0].contains("injected failure of a send to queue://out"), "{stats}");
+        app.advance(secs(1));
+        assert_eq!(app.take_one::<String>("out").await, "a");
+        assert_eq!(log(app.idle().await).all(), ["a"]);
+    }
+}
