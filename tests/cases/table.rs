@@ -157,7 +157,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-09", "a clean restart", &[
         "client::acknowledgement::closing_a_session_marks_only_received_messages_as_redelivered",
         "durability::delivery_counts::graceful_stop_preserves_delivery_counts_and_the_redelivered_flag",
-        "durability::delivery_counts::graceful_stop_increments_the_delivery_count_of_unacknowledged_messages",
+        "durability::delivery_counts::graceful_stop_flags_the_messages_of_open_consumers",
     ]),
     covered("C-09", "a crash", &["durability::delivery_counts::persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash"]),
     covered("C-10", "recover inside the listener", &[

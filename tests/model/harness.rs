@@ -13,7 +13,7 @@ use std::time::Duration;
 use crate::describe;
 use crate::oracle::Oracle;
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId, SlotUpdate};
-use corriere_broker::store::{Attempt, AttemptSlot, Recovered, StoreTransaction, StoredId};
+use corriere_broker::store::{Attempt, AttemptSlot, DispatchMark, Recovered, StoreTransaction, StoredId};
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
@@ -67,6 +67,7 @@ pub(crate) struct Harness {
     rejects_sends: bool,
     /// The delivery attempts recorded in the simulated store, keyed by storage slot.
     slots: BTreeMap<AttemptSlot, Attempt>,
+    marks: BTreeMap<u32, DispatchMark>,
     /// The store transactions in which at least one write failed.
     failed_transactions: Vec<StoreTransaction>,
     pub(crate) connections: Vec<ConnectionKey>,
@@ -136,6 +137,7 @@ impl Harness {
             store_is_full: false,
             rejects_sends: false,
             slots: BTreeMap::new(),
+            marks: BTreeMap::new(),
             config,
             now: Timestamp(1_000_000),
             last_id: 0,
@@ -186,7 +188,8 @@ impl Harness {
         self.model.check(&effects, &self.machine)?;
         self.rejects_sends &= !effects.resume_appends;
         self.loads.extend(&effects.load);
-        for SlotUpdate { slot, attempt, .. } in &effects.attempts {
+        self.marks.extend(effects.marks);
+        for SlotUpdate { slot, attempt } in &effects.attempts {
             match attempt {
                 Some(attempt) => self.slots.insert(*slot, *attempt),
                 None => self.slots.remove(slot),

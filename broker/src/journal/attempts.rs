@@ -1,16 +1,17 @@
-//! The attempts file, which records the message that each consumer is processing. Recovery uses the file to
-//! restore delivery counts, so that a message that crashes the process is not redelivered forever.
+//! The attempts file, which records the messages that consumers hold. After a crash, recovery uses the file to
+//! flag those messages as redelivered and to count the attempts that were in progress.
 //!
-//! The file is an array of 32-byte slots. Each slot holds a stored id (u64), a delivery count (u32), a
-//! CRC-32C of those 12 bytes, and zero padding. Empty, torn and corrupt slots are ignored.
+//! The file is an array of 32-byte slots, which alternately hold an [`Attempt`] and a [`DispatchMark`]. Empty,
+//! torn and corrupt slots are ignored. See `docs/journal-format.md` for the layout of a slot.
 
+use std::collections::BTreeSet;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use crate::fs::{DataFile, FileSystem, OpenMode, is_full};
-use crate::store::{Attempt, AttemptSlot, StoredId};
+use crate::store::{Attempt, AttemptSlot, DispatchMark, StoredId};
 
 const SLOT_BYTES: usize = 32;
 
@@ -23,18 +24,25 @@ pub(crate) struct AttemptsFile {
     warned: AtomicBool,
 }
 
+/// The contents of the attempts file.
+#[derive(Debug, Default)]
+pub(crate) struct InFlight {
+    pub(crate) attempts: Vec<Attempt>,
+    pub(crate) dispatched: BTreeSet<StoredId>,
+}
+
 impl AttemptsFile {
     /// Opens or creates the attempts file. Returns the file and the delivery attempts that it contains.
-    pub(crate) fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, Vec<Attempt>)> {
+    pub(crate) fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
         let file = files.open(path, OpenMode::OpenOrCreate)?;
         let found = read(&*file)?;
         Ok((Self { file, path: path.to_owned(), warned: AtomicBool::new(false) }, found))
     }
 
     /// Reads the recorded attempts. A missing file is treated as empty.
-    pub(crate) fn read(files: &dyn FileSystem, path: &Path) -> io::Result<Vec<Attempt>> {
+    pub(crate) fn read(files: &dyn FileSystem, path: &Path) -> io::Result<InFlight> {
         match files.open(path, OpenMode::ReadOnly) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(Vec::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(InFlight::default()),
             opened => read(&*opened?),
         }
     }
@@ -45,8 +53,17 @@ impl AttemptsFile {
 
     /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not fsync.
     pub(crate) fn record(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
-        let bytes = attempt.map_or([0; SLOT_BYTES], encode);
-        let written = self.file.write_all_at(&bytes, u64::from(slot.0) * SLOT_BYTES as u64);
+        let bytes = attempt.map_or([0; SLOT_BYTES], |it| encode(it.stored, it.delivery, 0));
+        self.write(2 * u64::from(slot.0), &bytes);
+    }
+
+    /// Writes a dispatch mark to `slot`. Does not fsync.
+    pub(crate) fn mark(&self, slot: u32, mark: DispatchMark) {
+        self.write(2 * u64::from(slot) + 1, &encode(mark.first, 0, mark.bits));
+    }
+
+    fn write(&self, index: u64, bytes: &[u8; SLOT_BYTES]) {
+        let written = self.file.write_all_at(bytes, index * SLOT_BYTES as u64);
         if let Err(error) = written
             && !self.warned.swap(true, Ordering::Relaxed)
         {
@@ -72,8 +89,8 @@ impl AttemptsFile {
     }
 }
 
-fn read(file: &dyn DataFile) -> io::Result<Vec<Attempt>> {
-    let mut found = Vec::new();
+fn read(file: &dyn DataFile) -> io::Result<InFlight> {
+    let mut found = InFlight::default();
     let mut chunk = vec![0; 1_024 * SLOT_BYTES];
     let length = file.len()?;
     let mut offset = 0;
@@ -81,29 +98,40 @@ fn read(file: &dyn DataFile) -> io::Result<Vec<Attempt>> {
         let remaining = usize::try_from(length - offset).unwrap_or(usize::MAX);
         let bytes = &mut chunk[..remaining.min(1_024 * SLOT_BYTES) / SLOT_BYTES * SLOT_BYTES];
         file.read_exact_at(bytes, offset)?;
-        found.extend(bytes.chunks_exact(SLOT_BYTES).filter_map(decode));
+        for (stored, delivery, bits) in bytes.chunks_exact(SLOT_BYTES).filter_map(decode) {
+            match delivery {
+                0 => found.dispatched.extend(DispatchMark { first: stored, bits }.ids()),
+                _ => found.attempts.push(Attempt { stored, delivery }),
+            }
+        }
         offset += bytes.len() as u64;
     }
     Ok(found)
 }
 
-fn encode(attempt: Attempt) -> [u8; SLOT_BYTES] {
+fn encode(stored: StoredId, delivery: u32, bits: u128) -> [u8; SLOT_BYTES] {
     let mut slot = [0; SLOT_BYTES];
-    slot[..8].copy_from_slice(&attempt.stored.0.to_le_bytes());
-    slot[8..12].copy_from_slice(&attempt.delivery.to_le_bytes());
-    let crc = crc32c::crc32c(&slot[..12]);
+    slot[..8].copy_from_slice(&stored.0.to_le_bytes());
+    slot[8..12].copy_from_slice(&delivery.to_le_bytes());
+    slot[16..].copy_from_slice(&bits.to_le_bytes());
+    let crc = checksum(&slot, delivery);
     slot[12..16].copy_from_slice(&crc.to_le_bytes());
     slot
 }
 
-fn decode(slot: &[u8]) -> Option<Attempt> {
+/// Computes the checksum of a slot. Only a dispatch mark, whose `delivery` is 0, uses the last 16 bytes.
+fn checksum(slot: &[u8], delivery: u32) -> u32 {
+    let crc = crc32c::crc32c(&slot[..12]);
+    if delivery == 0 { crc32c::crc32c_append(crc, &slot[16..]) } else { crc }
+}
+
+fn decode(slot: &[u8]) -> Option<(StoredId, u32, u128)> {
     let (stored, remaining) = slot.split_first_chunk()?;
     let (delivery, remaining) = remaining.split_first_chunk()?;
-    let (crc, _) = remaining.split_first_chunk()?;
-    let is_valid = crc32c::crc32c(&slot[..12]) == u32::from_le_bytes(*crc);
-    let attempt =
-        Attempt { stored: StoredId(u64::from_le_bytes(*stored)), delivery: u32::from_le_bytes(*delivery) };
-    is_valid.then_some(attempt)
+    let (crc, bits) = remaining.split_first_chunk()?;
+    let (delivery, bits) = (u32::from_le_bytes(*delivery), u128::from_le_bytes(*bits.first_chunk()?));
+    let is_valid = checksum(slot, delivery) == u32::from_le_bytes(*crc);
+    is_valid.then_some((StoredId(u64::from_le_bytes(*stored)), delivery, bits))
 }
 
 #[cfg(test)]
@@ -118,14 +146,14 @@ mod tests {
     }
 
     fn read_attempts(files: &SimFileSystem) -> Vec<Attempt> {
-        AttemptsFile::open(files, Path::new(PATH)).unwrap().1
+        AttemptsFile::open(files, Path::new(PATH)).unwrap().1.attempts
     }
 
     #[test]
     fn latest_delivery_attempt_in_each_slot_survives_a_crash() {
         let files = SimFileSystem::new();
         let (attempts, initial) = AttemptsFile::open(&files, Path::new(PATH)).unwrap();
-        assert_eq!(initial, []);
+        assert_eq!(initial.attempts, []);
         for slot in 0..3_000 {
             attempts.record(AttemptSlot(slot), Some(attempt(u64::from(slot) + 7, 1)));
         }
@@ -144,11 +172,11 @@ mod tests {
             attempts.record(AttemptSlot(slot), Some(attempt(u64::from(slot), 1)));
         }
         for bit in 0..16 * 8 {
-            files.flip(PATH, 32 + bit / 8, (bit % 8) as u8);
+            files.flip(PATH, 64 + bit / 8, (bit % 8) as u8);
             assert_eq!(read_attempts(&files), [attempt(0, 1), attempt(2, 1)], "bit {bit}");
-            files.flip(PATH, 32 + bit / 8, (bit % 8) as u8);
+            files.flip(PATH, 64 + bit / 8, (bit % 8) as u8);
         }
-        files.truncate(PATH, 95);
+        files.truncate(PATH, 159);
         assert_eq!(read_attempts(&files), [attempt(0, 1), attempt(1, 1)]);
     }
 

@@ -171,9 +171,7 @@ impl Maintenance {
         let completion = Completion::new(move |outcome| drop(sender.send(outcome)));
         let waiter = Waiter { durability: submission.durability(), completion, rejection: None };
         // A closed queue drops the waiter, which disconnects the channel.
-        if self.write_queue.push(waiter, Some(submission)).is_ok() {
-            self.write_queue.retry();
-        }
+        drop(self.write_queue.push(waiter, Some(submission)));
         result
     }
 }

@@ -1,9 +1,9 @@
 //! Records which messages are being processed by consumers, so that recovery can increment the delivery
 //! counts of those messages after a crash.
 //!
-//! Each consumer of persistent messages has an *attempt slot*: a small record in the store that identifies
-//! the last message passed to the application. An in-process client writes its slot directly, using a token
-//! that comes with the delivery.
+//! Each consumer has an *attempt slot*: a small record in the store that identifies the last redelivered
+//! message passed to the application. First deliveries are not recorded, which keeps this work off the fast
+//! path. After a crash they are flagged as redelivered, so every later crash counts.
 //!
 //! A slot is not cleared on a normal acknowledgement, because recovery ignores slots that refer to removed
 //! messages. A slot is cleared only when recovery would otherwise increment a delivery count by mistake:
@@ -14,25 +14,19 @@
 //! A crash may also be caused by an earlier message that is still unacknowledged. Each consumer therefore has
 //! a second slot, which records its oldest unacknowledged message.
 //!
-//! The second slot is written only when the latest message is a redelivery. The first crash thus increments
+//! The second slot is written only when the latest message has failed before. One crash thus increments
 //! only the latest message's delivery count, and further crashes increment both counts. If the latest message
 //! is causing the crashes, it reaches the redelivery limit before the older message does.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::TransactionId;
-use corriere_core::provider::AttemptToken;
 
 use super::clients::{Consumer, Unacked};
 use super::ids::{ConsumerKey, Position};
 use super::io::SlotUpdate;
 use super::queue::Queue;
-use crate::store::{Attempt, AttemptSlot, StoredId};
-
-/// Decodes an attempt token into its slot and delivery attempt.
-pub(crate) fn decode_attempt_token(token: AttemptToken) -> (AttemptSlot, Attempt) {
-    (AttemptSlot(token.slot), Attempt { stored: StoredId(token.message), delivery: token.delivery })
-}
+use crate::store::{Attempt, AttemptSlot};
 
 #[derive(Debug, Default)]
 pub(crate) struct AttemptTracker {
@@ -68,12 +62,6 @@ struct SlotWriter {
 }
 
 impl AttemptTracker {
-    /// Returns the token that an in-process consumer uses to record a delivery attempt directly in the store.
-    pub(crate) fn token(&mut self, key: ConsumerKey, Attempt { stored, delivery }: Attempt) -> AttemptToken {
-        let [latest, _] = self.slots.entry(key).or_default();
-        AttemptToken { slot: self.writer.index_of(latest).0, message: stored.0, delivery }
-    }
-
     pub(crate) fn mark_dirty(&mut self, key: ConsumerKey) {
         if self.dirty.last() != Some(&key) {
             self.dirty.push(key);
@@ -92,8 +80,11 @@ impl AttemptTracker {
         queue: &Queue,
         is_in_doubt: impl Fn(&TransactionId) -> bool,
     ) {
-        let Some(slots) = self.slots.get_mut(&consumer.key()) else { return };
         let latest = slot_value(consumer.latest_delivered(), queue, &is_in_doubt);
+        if latest.is_none() && !self.slots.contains_key(&consumer.key()) {
+            return;
+        }
+        let slots = self.slots.entry(consumer.key()).or_default();
         let oldest = latest.filter(|latest| latest.attempt.delivery > 1).and_then(|latest| {
             slot_value(consumer.oldest_delivered(), queue, &is_in_doubt)
                 .filter(|it| it.number != latest.number)
@@ -101,24 +92,9 @@ impl AttemptTracker {
         for (slot, value) in slots.iter_mut().zip([latest, oldest]) {
             match value {
                 Some(new) if slot.value.is_some_and(|old| old.attempt == new.attempt) => {}
-                Some(_) => self.writer.write(slot, consumer, value),
+                Some(_) => self.writer.write(slot, value),
                 None => self.writer.clear_if_overcounting(slot, consumer, queue),
             }
-        }
-    }
-
-    /// Updates the cached copy of a consumer's attempt slot after the client has written the slot directly.
-    pub(crate) fn on_client_write(
-        &mut self,
-        consumer: &Consumer,
-        queue: &Queue,
-        is_in_doubt: impl Fn(&TransactionId) -> bool,
-    ) {
-        let Some(value) = slot_value(consumer.latest_delivered(), queue, is_in_doubt) else { return };
-        let [latest, _] = self.slots.entry(consumer.key()).or_default();
-        latest.value = Some(value);
-        if value.attempt.delivery > 1 {
-            self.mark_dirty(consumer.key());
         }
     }
 
@@ -127,7 +103,7 @@ impl AttemptTracker {
     pub(crate) fn clear(&mut self, consumer: &Consumer, position: Position) {
         for slot in self.slots.get_mut(&consumer.key()).into_iter().flatten() {
             if slot.value.is_some_and(|value| value.position == position) {
-                self.writer.write(slot, consumer, None);
+                self.writer.write(slot, None);
             }
         }
     }
@@ -158,14 +134,9 @@ impl SlotWriter {
         })
     }
 
-    fn write(&mut self, slot: &mut Slot, consumer: &Consumer, value: Option<SlotValue>) {
+    fn write(&mut self, slot: &mut Slot, value: Option<SlotValue>) {
         slot.value = value;
-        let update = SlotUpdate {
-            slot: self.index_of(slot),
-            attempt: value.map(|value| value.attempt),
-            consumer: consumer.key(),
-            delivered_through: consumer.delivered_through(),
-        };
+        let update = SlotUpdate { slot: self.index_of(slot), attempt: value.map(|value| value.attempt) };
         self.updates.push(update);
     }
 
@@ -177,14 +148,14 @@ impl SlotWriter {
             && let Some(entry) = queue.backlog().find(position, attempt.stored)
             && entry.failed_deliveries() < attempt.delivery
         {
-            self.write(slot, consumer, None);
+            self.write(slot, None);
         }
     }
 }
 
-/// Returns the value to write to an attempt slot for `delivery`.
+/// Returns the value to write to an attempt slot for `delivery`, or `None` for a first delivery.
 ///
-/// Returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording such a delivery
+/// Also returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording such a delivery
 /// could increment its delivery count twice: once during crash recovery and again on rollback.
 fn slot_value(
     delivery: Option<(u64, &Unacked)>,
@@ -193,5 +164,6 @@ fn slot_value(
 ) -> Option<SlotValue> {
     let (number, unacked) = delivery.filter(|(_, it)| !it.transaction.as_ref().is_some_and(is_in_doubt))?;
     let position = unacked.position;
-    Some(SlotValue { number, position, attempt: queue.stored_entry(position)?.attempt() })
+    let entry = queue.stored_entry(position).filter(|entry| entry.delivery_count() > 1)?;
+    Some(SlotValue { number, position, attempt: entry.attempt() })
 }

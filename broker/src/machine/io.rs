@@ -9,7 +9,9 @@ use corriere_core::{Destination, Message, Timestamp};
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
 use crate::operation_counts::OperationCounts;
-use crate::store::{Attempt, AttemptSlot, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId};
+use crate::store::{
+    Attempt, AttemptSlot, DispatchMark, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
+};
 
 /// An event for the machine to process.
 #[derive(Debug)]
@@ -113,8 +115,10 @@ pub struct Effects {
     pub resume_appends: bool,
     /// Batches to submit to the store. Report each result with [`Input::Stored`].
     pub store: Vec<Batch>,
-    /// Delivery attempt updates to persist with `MessageStore::record_attempt`.
+    /// Delivery attempt updates to pass to `OpenedStore::attempts`.
     pub attempts: Vec<SlotUpdate>,
+    /// Dispatch marks and their slots, to pass to `OpenedStore::dispatches`.
+    pub marks: Vec<(u32, DispatchMark)>,
     /// Messages to page in. Report the results with [`Input::Loaded`].
     pub load: Vec<StoredId>,
     /// Index pages to read from the store, each with the range of messages that it covers. Report each result
@@ -166,19 +170,12 @@ pub struct Batch {
 
 /// An update to a consumer's attempt slot, which is the store's record of the message that the consumer is
 /// processing.
-///
-/// An in-process consumer also writes its slot directly. If that consumer has already recorded a later
-/// delivery, the runtime skips this update.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct SlotUpdate {
     /// The store slot that records the consumer's delivery attempt.
     pub slot: AttemptSlot,
     /// The delivery attempt to record, or `None` to clear the slot.
     pub attempt: Option<Attempt>,
-    /// The consumer that owns the slot.
-    pub consumer: ConsumerKey,
-    /// The highest delivery number known to have reached the application.
-    pub delivered_through: u64,
 }
 
 /// A report that flow control has started to block, reject, spill or drop messages.

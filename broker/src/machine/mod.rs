@@ -13,6 +13,7 @@ mod clients;
 mod context;
 mod continuation;
 mod destinations;
+mod dispatch_marks;
 mod errors;
 mod handlers;
 mod ids;
@@ -27,7 +28,6 @@ mod transfers;
 mod usage;
 mod warnings;
 
-pub(crate) use attempts::decode_attempt_token;
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
     AdminAction, AdminRequest, Batch, BrowsedMessage, Effects, FlowWarning, Input, QuarantinedMessage,

@@ -9,6 +9,7 @@ use super::clients::Clients;
 use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Reaper};
+use super::dispatch_marks::DispatchMarks;
 use super::ids::Location;
 use super::io::BrowsedMessage;
 use super::paging::Pager;
@@ -54,6 +55,7 @@ pub struct Machine {
     pub(super) timers: Timers,
     pub(super) clients: Clients,
     pub(super) attempts: AttemptTracker,
+    pub(super) marks: DispatchMarks,
     pub(super) destinations: Destinations,
     pub(super) durables: DurableSubscriptions,
     pub(super) reaper: Reaper,
@@ -76,6 +78,7 @@ impl Machine {
             timers: Timers::default(),
             clients: Clients::default(),
             attempts: AttemptTracker::default(),
+            marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),

@@ -76,6 +76,15 @@ impl<C: Continuation> StoreWrites<C> {
         self.in_flight.len()
     }
 
+    pub(crate) fn last_submitted(&self) -> BatchId {
+        BatchId(self.last_id)
+    }
+
+    /// Returns whether `batch` and all earlier batches have completed.
+    pub(crate) fn is_complete_through(&self, batch: BatchId) -> bool {
+        self.in_flight.first_key_value().is_none_or(|(oldest, _)| *oldest > batch)
+    }
+
     pub(crate) fn has_appends_in_flight(&self) -> bool {
         self.appends_in_flight > 0
     }

@@ -1,41 +1,35 @@
 //! The broker runtime, which connects the state machine to the store, the delivery sinks and the clock.
 //!
-//! The runtime uses flat combining. Callers post inputs to a non-blocking inbox. If no thread is processing
-//! the inbox, the caller becomes the *combiner* and passes all posted inputs to the state machine. Only the
-//! combiner executes the resulting effects, so they run one at a time and in order. It does not hold the
-//! broker lock while executing effects, so sinks and stores can safely call back into the broker.
+//! The state machine has no thread of its own. A caller locks the broker state, applies its input and appends
+//! the resulting effects to a queue. It then executes the queue, unless another thread is already doing so (see
+//! [`executor`]). Effects run in order and outside the lock, so sinks and stores can call back into the broker.
 //!
-//! A combiner does a bounded amount of work, so other threads cannot keep it busy indefinitely. The next
-//! caller or the timer task picks up the remaining work.
+//! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
-mod combiner;
-mod confirmers;
 mod effects;
-mod inbox;
+mod executor;
 pub(crate) mod registry;
-mod slots;
 mod state;
 mod timer;
 pub(crate) mod vm;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Weak};
+use std::sync::{Arc, Weak, mpsc};
 use std::{hint, thread};
 
+use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
 use corriere_core::{Clock, Destination, Timestamp};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::config::BrokerConfig;
-use crate::machine::{AdminRequest, ConnectionKey, Input, Machine};
+use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::operation_counts::OperationCounts;
 use crate::spill::SpillStore;
-use crate::store::{LoadCallback, MessageStore, OpenedStore, StoreError, StoreEvent, StoredId};
-use combiner::is_flushing;
-use inbox::{Inbox, InboxEvent};
-use parking_lot::{Condvar, Mutex, MutexGuard};
-use slots::Slots;
+use crate::store::{
+    CompletionHint, LoadCallback, MessageStore, OpenedStore, StoreError, StoreEvent, StoredId,
+};
 use state::{State, StoreState, Work};
 
 /// Number of times a thread tries to take the state lock before it blocks. The spinning lasts about 20 µs in
@@ -50,21 +44,13 @@ pub(crate) struct BrokerRuntime {
     clock: Clock,
     store: Arc<dyn MessageStore>,
     opened: OpenedStore,
-    /// The value of `WriteBatch::resumes_appends` for the next batch.
-    resumes_appends: AtomicBool,
-    inbox: Inbox,
     spill: Option<SpillStore>,
-    /// Whether a batch was submitted to the store since the last flush.
-    needs_flush: AtomicBool,
-    /// Number of threads that are flushing the store or are about to.
-    active_flushers: AtomicUsize,
-    slots: Slots,
-    /// The broker state. Threads hold this lock while they dequeue events from the inbox, so that events are
-    /// processed in order.
     state: Mutex<State>,
+    /// Wakes the I/O thread when the next effect writes to a file.
+    io_wakeup: mpsc::SyncSender<()>,
     /// Wakes the timer task when a thread leaves work unfinished or the next timer deadline moves earlier.
     timer_wakeup: Arc<Notify>,
-    /// Signalled during shutdown when the last store flush finishes, and again when the store has closed.
+    /// Signalled during shutdown when a thread stops executing effects, and again when the store has closed.
     shutdown_progress: Condvar,
     /// The fatal error, if the broker has failed.
     failure: watch::Sender<Option<ProviderError>>,
@@ -94,23 +80,28 @@ impl BrokerRuntime {
         let recovered = std::mem::take(&mut opened.recovered);
         let spill = start_spill_store(&mut config);
         let machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
+        let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
+        let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
         let runtime = Arc::new_cyclic(|weak_self| Self {
             name: name.to_owned(),
             clock,
             store,
             opened,
-            resumes_appends: AtomicBool::new(false),
-            inbox: Inbox::default(),
             spill,
-            needs_flush: AtomicBool::new(false),
-            active_flushers: AtomicUsize::new(0),
-            slots: Slots::default(),
-            state: Mutex::new(State::new(machine)),
+            io_wakeup,
+            state: Mutex::new(State::new(machine, records_deliveries)),
             timer_wakeup: Arc::new(Notify::new()),
             shutdown_progress: Condvar::new(),
             failure: watch::Sender::new(None),
             weak_self: weak_self.clone(),
         });
+        if records_deliveries {
+            let weak_self = Arc::downgrade(&runtime);
+            thread::Builder::new()
+                .name("broker-io".to_owned())
+                .spawn(move || Self::run_io_thread(&weak_self, &io_wakeups))
+                .map_err(|error| StoreError::Io(format!("cannot start the broker's I/O thread: {error}")))?;
+        }
         let mut target = target.lock();
         while let Some(event) = target.1.pop_front() {
             MutexGuard::unlocked(&mut target, || runtime.on_store_event(event));
@@ -118,14 +109,14 @@ impl BrokerRuntime {
         target.0 = Some(Arc::downgrade(&runtime));
         drop(target);
         // This first step also expires messages whose expiration passed while the broker was down.
-        runtime.post(InboxEvent::Input(Input::StartCleanup));
+        runtime.post(Input::StartCleanup);
         Ok(runtime)
     }
 
     fn on_store_event(&self, event: StoreEvent) {
         match event {
-            StoreEvent::Full { reason } => self.post(InboxEvent::Input(Input::StoreFull { reason })),
-            StoreEvent::SpaceAvailable => self.post(InboxEvent::Input(Input::StoreSpaceAvailable)),
+            StoreEvent::Full { reason } => self.post(Input::StoreFull { reason }),
+            StoreEvent::SpaceAvailable => self.post(Input::StoreSpaceAvailable),
             StoreEvent::Failed(error) => self.on_store_failure(&error.to_string()),
         }
     }
@@ -140,7 +131,51 @@ impl BrokerRuntime {
         if is_first {
             tracing::error!(broker = self.name, reason, "message store failed; stopping broker");
         }
-        self.try_combine();
+        self.run_effects(&mut self.lock());
+    }
+
+    /// Applies the result of a store batch. The results of one group commit share a step.
+    fn on_batch_completed(&self, batch: BatchId, outcome: Result<(), StoreError>, hint: CompletionHint) {
+        if let Err(StoreError::Failed { reason }) = &outcome {
+            // Stop the broker now, because the store's failure event may arrive later. Otherwise the machine
+            // could report a commit as rolled back even though recovery will find it committed.
+            self.on_store_failure(reason);
+        }
+        match hint {
+            CompletionHint::More => self.lock().completed.push((batch, outcome)),
+            CompletionHint::Last => self.post(Input::Stored { batch, outcome }),
+        }
+    }
+
+    /// Applies an input to the state machine and executes its effects.
+    fn post(&self, input: Input) {
+        let mut state = self.lock();
+        self.step(&mut state, input);
+        self.run_effects(&mut state);
+    }
+
+    /// Posts an input unless the broker has been dropped.
+    fn post_to(weak_self: &Weak<Self>, input: Input) {
+        if let Some(runtime) = weak_self.upgrade() {
+            runtime.post(input);
+        }
+    }
+
+    /// Applies an input to the state machine and queues its effects. Does nothing if the broker has stopped.
+    fn step(&self, state: &mut State, input: Input) {
+        if state.stopped.is_some() {
+            return;
+        }
+        if let Err(panic) = catch_panic_sync(|| state.step(self.clock.now(), input)) {
+            tracing::error!(broker = self.name, panic, "broker panicked and is stopping; this is a bug");
+            self.fail(state, format!("internal error (this is a bug): {panic}"));
+        }
+        if state.wake_at.is_some_and(|wake_at| state.timer_deadline.is_none_or(|deadline| wake_at < deadline))
+        {
+            // Record the deadline now to avoid waking the timer task twice for it.
+            state.timer_deadline = state.wake_at;
+            self.timer_wakeup.notify_one();
+        }
     }
 
     pub(crate) fn name(&self) -> &str {
@@ -155,15 +190,9 @@ impl BrokerRuntime {
         self.clock.now()
     }
 
-    /// Applies all pending inputs to the state machine, then passes the machine to `read`. The effects of the
-    /// inputs are executed later, by the combiner or the timer task.
+    /// Passes the state machine to `read`, which runs under the broker lock.
     pub(crate) fn query<T>(&self, read: impl FnOnce(&Machine) -> T) -> T {
-        let mut state = self.lock();
-        self.drain_inbox(&mut state);
-        if !state.work_queue.is_empty() {
-            self.timer_wakeup.notify_one();
-        }
-        read(&state.machine)
+        read(&self.lock().machine)
     }
 
     pub(crate) fn connect(
@@ -171,77 +200,74 @@ impl BrokerRuntime {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<ConnectionKey, ProviderError> {
-        let connection = {
-            let mut state = self.lock();
-            // Apply pending closes first, so that their client ids are released.
-            self.drain_inbox(&mut state);
-            let registered = state.add_connection(options, sink);
-            registered.map(|(connection, input)| {
-                self.step(&mut state, [input]);
-                connection
-            })
-        };
-        self.try_combine();
-        connection
+        let mut state = self.lock();
+        let (connection, input) = state.add_connection(options, sink)?;
+        self.step(&mut state, input);
+        self.run_effects(&mut state);
+        Ok(connection)
     }
 
     /// Submits a command and returns a receipt that resolves to the command's result.
     pub(crate) fn submit(&self, connection: ConnectionKey, command: Command) -> Receipt {
-        if completes_immediately(&command) {
-            return self.submit_and_step(connection, command);
-        }
-        let (confirmer, receipt) = Receipt::pending();
-        self.record_delivery(connection, &command);
-        self.post(InboxEvent::Command { connection, command, confirmer: Some(confirmer) });
-        receipt
-    }
-
-    /// Applies a command to the state machine on the calling thread, even if another thread is processing the
-    /// inbox. A fast producer would otherwise have to wait for the other thread on every send.
-    fn submit_and_step(&self, connection: ConnectionKey, command: Command) -> Receipt {
         let mut state = self.lock();
-        self.drain_inbox(&mut state);
-        let receipt = match state.begin_inline(connection, command) {
-            Ok((request_id, input)) => {
-                self.step(&mut state, [input]);
-                state.inline_receipt(connection, request_id)
-            }
-            Err(error) => Receipt::ready(Err(error)),
+        if let Err(error) = state.admit(connection, &command) {
+            return Receipt::ready(Err(error));
+        }
+        let request_id = state.next_request_id();
+        let queued = if completes_immediately(&command) {
+            state.inline_request = Some((request_id, None));
+            None
+        } else {
+            Some(state.pending_receipt(connection, request_id))
         };
-        drop(state);
-        self.try_combine();
+        self.step(&mut state, Input::Command { connection, request_id, command });
+        let receipt = queued.unwrap_or_else(|| state.inline_receipt(connection, request_id));
+        self.run_effects(&mut state);
         receipt
     }
 
     /// Submits a fire-and-forget command, whose result is not returned to the caller.
     pub(crate) fn submit_oneway(&self, connection: ConnectionKey, command: Command) {
-        self.record_delivery(connection, &command);
-        self.post(InboxEvent::Command { connection, command, confirmer: None });
+        let mut state = self.lock();
+        if state.admit(connection, &command).is_ok() {
+            self.step(&mut state, Input::Command { connection, request_id: RequestId::ONE_WAY, command });
+            self.run_effects(&mut state);
+        }
     }
 
-    /// Closes a connection whose last handle was dropped.
+    /// Closes a connection whose last handle was dropped, and fails its pending commands.
     pub(crate) fn disconnect(&self, connection: ConnectionKey) {
-        self.post(InboxEvent::Disconnected(connection));
+        let mut state = self.lock();
+        state.disconnect(connection);
+        self.step(&mut state, Input::Disconnected { connection });
+        self.run_effects(&mut state);
     }
 
     pub(crate) async fn run_admin_request(
         &self,
         request: AdminRequest,
     ) -> Result<OperationCounts, ProviderError> {
-        let (reply, outcome) = oneshot::channel();
-        self.post(InboxEvent::Admin { request, reply });
-        outcome.await.unwrap_or(Err(ProviderError::ConnectionLost))
+        self.request(|request_id| Input::Admin { request_id, request }).await
     }
 
     pub(crate) async fn delete_destination(&self, destination: Destination) -> Result<(), ProviderError> {
+        self.request(|request_id| Input::DeleteDestination { request_id, destination }).await.map(drop)
+    }
+
+    /// Applies the administrative input that `input` builds, and waits for its result.
+    async fn request(
+        &self,
+        input: impl FnOnce(RequestId) -> Input,
+    ) -> Result<OperationCounts, ProviderError> {
         let (reply, outcome) = oneshot::channel();
-        self.post(InboxEvent::DeleteDestination { destination, reply });
-        outcome.await.unwrap_or(Err(ProviderError::ConnectionLost)).map(drop)
+        let request_id = self.lock().begin_admin_request(reply)?;
+        self.post(input(request_id));
+        outcome.await.unwrap_or(Err(ProviderError::ConnectionLost))
     }
 
     /// Overrides the default prefetch of a queue.
     pub(crate) fn set_prefetch(&self, queue: Destination, prefetch: u32) {
-        self.post(InboxEvent::Input(Input::SetPrefetch { queue, prefetch }));
+        self.post(Input::SetPrefetch { queue, prefetch });
     }
 
     /// Stops the broker and closes the store once all queued effects have run.
@@ -250,35 +276,22 @@ impl BrokerRuntime {
     /// and the shutdown continues on a new thread.
     pub(crate) fn stop(&self) {
         let mut state = self.lock();
-        self.drain_inbox(&mut state);
         self.record_in_flight_deliveries(&mut state);
         state.stop(self.stopped_error("shutdown was requested".to_owned()), false);
         registry::unregister(self);
         self.timer_wakeup.notify_one();
-        let this_thread = thread::current().id();
-        loop {
-            drop(state);
-            self.try_combine();
-            state = self.lock();
-            let combiner = self.inbox.combiner();
-            if combiner == Some(this_thread) || is_flushing() {
-                if let Some(runtime) = self.weak_self.upgrade() {
-                    thread::spawn(move || runtime.stop());
-                }
-                return;
+        if state.executor == Some(thread::current().id()) {
+            if let Some(runtime) = self.weak_self.upgrade() {
+                thread::spawn(move || runtime.stop());
             }
+            return;
+        }
+        loop {
             match state.store_state {
                 StoreState::Closed => return,
-                StoreState::Open
-                    if combiner.is_none() && self.active_flushers.load(Ordering::Acquire) == 0 =>
-                {
-                    if state.work_queue.is_empty() && self.inbox.len() == 0 {
-                        break;
-                    }
-                }
-                StoreState::Open | StoreState::Closing => {
-                    self.shutdown_progress.wait(&mut state);
-                }
+                StoreState::Open if state.is_idle() => break,
+                StoreState::Open if state.executor.is_none() => self.run_effects_with(&mut state, || true),
+                StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }
         }
         state.store_state = StoreState::Closing;
@@ -292,9 +305,11 @@ impl BrokerRuntime {
     /// client is still processing. The delivery sinks are detached first, so that they receive no further
     /// messages.
     fn record_in_flight_deliveries(&self, state: &mut State) {
+        // The marks of prefetched messages stay, because a client that is still open may have seen them.
+        state.records_deliveries = false;
         let connections = std::mem::take(&mut state.connections);
         for connection in connections.keys() {
-            self.step(state, [Input::Disconnected { connection: *connection }]);
+            self.step(state, Input::Disconnected { connection: *connection });
         }
         state.connections = connections;
     }
@@ -371,7 +386,7 @@ fn close_store(store: &dyn MessageStore) {
 }
 
 /// Returns `true` for transacted sends and non-persistent sends. These commands do not wait for the store or
-/// for a delivery.
+/// for a delivery, so their results need not wait in the queue of effects.
 fn completes_immediately(command: &Command) -> bool {
     matches!(command, Command::Send(send) if send.transaction.is_some() || !send.message.headers().is_persistent())
 }

@@ -2,38 +2,51 @@
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
+use std::thread::ThreadId;
 
 use corriere_core::provider::{
     Capability, Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event,
     ProviderError, Receipt,
 };
 use corriere_core::{Destination, Message, Timestamp};
+use tokio::sync::oneshot;
 
-use super::confirmers::Confirmers;
-use super::inbox::{AdminReplySender, AdminResult, InboxEvent};
 use crate::machine::{
-    Batch, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage, RequestId,
+    Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
+    RequestId, SlotUpdate,
 };
-use crate::store::{ScanRange, StoreError, StoredId};
+use crate::operation_counts::OperationCounts;
+use crate::store::{DispatchMark, ScanRange, StoreError, StoredId, WriteBatch};
 
 pub(super) type Outcome = Result<Confirmation, ProviderError>;
+type AdminResult = Result<OperationCounts, ProviderError>;
+type AdminReplySender = oneshot::Sender<AdminResult>;
 
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) machine: Machine,
     pub(super) connections: BTreeMap<ConnectionKey, ConnectionEntry>,
-    /// The handles for sending the results of pending commands to their clients.
-    pub(super) confirmers: Confirmers,
+    /// The handles for sending the results of pending commands to their clients. Never complete or drop one
+    /// under the lock, because that calls a waker, which can run arbitrary code.
+    confirmers: BTreeMap<RequestId, (ConnectionKey, Confirmer)>,
     /// Reply channels of admin requests in progress.
     admin_replies: BTreeMap<RequestId, AdminReplySender>,
     pub(super) work_queue: VecDeque<Work>,
-    /// Reusable buffer for events taken from the inbox.
-    pub(super) event_buffer: Vec<InboxEvent>,
+    /// The thread that is executing effects.
+    pub(super) executor: Option<ThreadId>,
+    /// Reusable buffer for the effects that the executor has taken from `work_queue`.
+    pub(super) work_buffer: Vec<Work>,
+    /// Results of store batches, which the next step applies before its own input.
+    pub(super) completed: Vec<(BatchId, Result<(), StoreError>)>,
+    /// Whether delivery attempts and dispatch marks are passed to the store.
+    pub(super) records_deliveries: bool,
+    /// The value of `WriteBatch::resumes_appends` for the next batch.
+    resumes_appends: bool,
     /// The request id of the command that is running inline on the caller's thread, and the command's result
     /// once it is available.
-    inline_request: Option<(RequestId, Option<Outcome>)>,
+    pub(super) inline_request: Option<(RequestId, Option<Outcome>)>,
     last_connection: u64,
-    pub(super) last_request_id: u64,
+    last_request_id: u64,
     /// Time of the latest warning for each kind of rejected request.
     warned_at: BTreeMap<Warning, Timestamp>,
     /// The time at which the state machine's next timer is due.
@@ -68,9 +81,9 @@ pub(super) struct ConnectionEntry {
 /// An effect, with everything needed to execute it outside the lock.
 #[derive(Debug)]
 pub(super) enum Work {
-    Store(Batch),
-    /// Tells a store that was full to start accepting appends again.
-    ResumeAppends,
+    Store(BatchId, WriteBatch),
+    /// Writes delivery attempts and dispatch marks. This is the only effect that may block.
+    Record(Vec<SlotUpdate>, Vec<(u32, DispatchMark)>),
     Load(Vec<StoredId>),
     Scan(PageKey, ScanRange),
     QuarantinePage(Destination, StoreError),
@@ -97,14 +110,18 @@ pub(super) enum Work {
 }
 
 impl State {
-    pub(super) fn new(machine: Machine) -> Self {
+    pub(super) fn new(machine: Machine, records_deliveries: bool) -> Self {
         Self {
             machine,
             connections: BTreeMap::new(),
-            confirmers: Confirmers::default(),
+            confirmers: BTreeMap::new(),
             admin_replies: BTreeMap::new(),
             work_queue: VecDeque::new(),
-            event_buffer: Vec::new(),
+            executor: None,
+            work_buffer: Vec::new(),
+            completed: Vec::new(),
+            records_deliveries,
+            resumes_appends: false,
             inline_request: None,
             last_connection: 0,
             last_request_id: 0,
@@ -141,65 +158,52 @@ impl State {
         Ok((connection, Input::Connect { connection, identity, client_id }))
     }
 
-    /// Converts an event to a machine input. Returns `None` if the event was rejected.
-    pub(super) fn prepare_input(&mut self, event: InboxEvent) -> Option<Input> {
-        match event {
-            InboxEvent::Command { connection, command, confirmer } => {
-                if let Some(error) = self.connection_error(connection) {
-                    self.work_queue.extend(confirmer.map(|confirmer| Work::Confirm(confirmer, Err(error))));
-                    return None;
-                }
-                let request_id = confirmer.map_or(RequestId::ONE_WAY, |confirmer| {
-                    let request_id = self.next_request_id();
-                    self.confirmers.insert(connection, request_id, confirmer);
-                    request_id
-                });
-                if matches!(command, Command::Close) {
-                    self.remove_connection(connection);
-                }
-                Some(Input::Command { connection, request_id, command })
-            }
-            InboxEvent::Admin { request, reply } => {
-                Some(Input::Admin { request_id: self.begin_admin_request(reply)?, request })
-            }
-            InboxEvent::DeleteDestination { destination, reply } => {
-                Some(Input::DeleteDestination { request_id: self.begin_admin_request(reply)?, destination })
-            }
-            InboxEvent::Disconnected(connection) => {
-                self.remove_connection(connection);
-                let confirmers = self.confirmers.take_for_connection(connection);
-                self.work_queue.push_back(Work::Drop(confirmers));
-                Some(Input::Disconnected { connection })
-            }
-            InboxEvent::Input(prepare_input) => Some(prepare_input),
+    /// Returns whether all effects have been executed.
+    pub(super) fn is_idle(&self) -> bool {
+        self.executor.is_none() && self.work_queue.is_empty()
+    }
+
+    /// Checks that `connection` can accept a command, and detaches its sink if the command closes it.
+    pub(super) fn admit(
+        &mut self,
+        connection: ConnectionKey,
+        command: &Command,
+    ) -> Result<(), ProviderError> {
+        if let Some(error) = &self.stopped {
+            return Err(error.clone());
         }
+        if !self.connections.contains_key(&connection) {
+            return Err(ProviderError::ConnectionLost);
+        }
+        if matches!(command, Command::Close) {
+            self.remove_connection(connection);
+        }
+        Ok(())
+    }
+
+    /// Detaches the sink of a connection and fails the connection's pending commands.
+    pub(super) fn disconnect(&mut self, connection: ConnectionKey) {
+        self.remove_connection(connection);
+        let pending = self.confirmers.iter().filter(|(_, (owner, _))| *owner == connection);
+        let ids: Vec<_> = pending.map(|(id, _)| *id).collect();
+        let confirmers = ids.iter().filter_map(|id| Some(self.confirmers.remove(id)?.1)).collect();
+        self.work_queue.push_back(Work::Drop(confirmers));
     }
 
     /// Registers the reply channel of an admin request, or fails the request if the broker has stopped.
-    fn begin_admin_request(&mut self, reply: AdminReplySender) -> Option<RequestId> {
+    pub(super) fn begin_admin_request(
+        &mut self,
+        reply: AdminReplySender,
+    ) -> Result<RequestId, ProviderError> {
         if let Some(error) = self.stopped.clone() {
-            self.work_queue.push_back(Work::AdminReply(reply, Err(error)));
-            return None;
+            return Err(error);
         }
         let request_id = self.next_request_id();
         self.admin_replies.insert(request_id, reply);
-        Some(request_id)
+        Ok(request_id)
     }
 
-    /// Registers a command that is processed on the caller's own thread. Returns its request id and the input
-    /// for the state machine.
-    pub(super) fn begin_inline(
-        &mut self,
-        connection: ConnectionKey,
-        command: Command,
-    ) -> Result<(RequestId, Input), ProviderError> {
-        self.connection_error(connection).map_or(Ok(()), Err)?;
-        let request_id = self.next_request_id();
-        self.inline_request = Some((request_id, None));
-        Ok((request_id, Input::Command { connection, request_id, command }))
-    }
-
-    /// Returns the receipt for a command registered with [`State::begin_inline`]. The state machine must
+    /// Returns the receipt for the command in `inline_request`. The state machine must
     /// already have processed the command.
     pub(super) fn inline_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
         if let Some((_, Some(outcome))) = self.inline_request.take() {
@@ -208,29 +212,42 @@ impl State {
         if let Some(error) = &self.stopped {
             return Receipt::ready(Err(error.clone()));
         }
+        self.pending_receipt(connection, request_id)
+    }
+
+    /// Returns a receipt that resolves after all effects that precede the request's result.
+    pub(super) fn pending_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
-        self.confirmers.insert(connection, request_id, confirmer);
+        self.confirmers.insert(request_id, (connection, confirmer));
         receipt
     }
 
-    /// Returns an error if `connection` is closed or the broker has stopped. Returns `None` if the connection
-    /// can accept commands.
-    fn connection_error(&self, connection: ConnectionKey) -> Option<ProviderError> {
-        let is_connected = self.connections.contains_key(&connection);
-        self.stopped.clone().or((!is_connected).then_some(ProviderError::ConnectionLost))
-    }
-
-    fn next_request_id(&mut self) -> RequestId {
+    pub(super) fn next_request_id(&mut self) -> RequestId {
         self.last_request_id += 1;
         RequestId(self.last_request_id)
     }
 
+    pub(super) fn step(&mut self, now: Timestamp, input: Input) {
+        let effects = if self.completed.is_empty() {
+            self.machine.step(now, input)
+        } else {
+            let completed = self.completed.drain(..).map(|(batch, outcome)| Input::Stored { batch, outcome });
+            self.machine.step_all(now, completed.chain([input]))
+        };
+        self.queue_effects(effects, now);
+    }
+
     pub(super) fn queue_effects(&mut self, effects: Effects, now: Timestamp) {
         self.wake_at = effects.wake_at;
-        if effects.resume_appends {
-            self.work_queue.push_back(Work::ResumeAppends);
+        self.resumes_appends |= effects.resume_appends;
+        for Batch { id, operations, is_awaited } in effects.store {
+            let resumes_appends = std::mem::take(&mut self.resumes_appends);
+            self.work_queue
+                .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
         }
-        self.work_queue.extend(effects.store.into_iter().map(Work::Store));
+        if self.records_deliveries && !(effects.attempts.is_empty() && effects.marks.is_empty()) {
+            self.work_queue.push_back(Work::Record(effects.attempts, effects.marks));
+        }
         if !effects.load.is_empty() {
             self.work_queue.push_back(Work::Load(effects.load));
         }
@@ -272,7 +289,7 @@ impl State {
             {
                 self.work_queue.push_back(Work::Warn(error.clone()));
             }
-            if let Some(confirmer) = self.confirmers.take(request_id) {
+            if let Some((_, confirmer)) = self.confirmers.remove(&request_id) {
                 self.work_queue.push_back(Work::Confirm(confirmer, outcome));
             } else if let Some((inline_id, slot)) = &mut self.inline_request
                 && *inline_id == request_id
@@ -298,13 +315,13 @@ impl State {
         is_due
     }
 
-    fn queue_event(&mut self, connection: ConnectionKey, event: Event) {
+    pub(super) fn queue_event(&mut self, connection: ConnectionKey, event: Event) {
         if let Some(entry) = self.connections.get(&connection) {
             self.work_queue.push_back(Work::Notify(Arc::clone(&entry.sink), event));
         }
     }
 
-    pub(super) fn remove_connection(&mut self, connection: ConnectionKey) {
+    fn remove_connection(&mut self, connection: ConnectionKey) {
         if let Some(entry) = self.connections.remove(&connection) {
             self.work_queue.push_back(Work::Release(entry.sink));
         }
@@ -314,13 +331,12 @@ impl State {
     /// `true`, and with `ConnectionLost` otherwise.
     pub(super) fn stop(&mut self, error: ProviderError, is_failure: bool) {
         if self.stopped.is_none() {
-            let waiting = self.confirmers.take_all();
+            let waiting = std::mem::take(&mut self.confirmers).into_values().map(|(_, confirmer)| confirmer);
             if is_failure {
-                let failures =
-                    waiting.into_iter().map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
+                let failures = waiting.map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
                 self.work_queue.extend(failures);
             } else {
-                self.work_queue.push_back(Work::Drop(waiting));
+                self.work_queue.push_back(Work::Drop(waiting.collect()));
             }
             let admin_replies = std::mem::take(&mut self.admin_replies).into_values();
             self.work_queue.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));

@@ -1,6 +1,7 @@
-//! White-box tests of the broker runtime, with a focus on inbox contention.
+//! White-box tests of the broker runtime.
 
-use std::sync::{OnceLock, mpsc};
+use std::sync::OnceLock;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::provider::{AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe};
 use corriere_core::{
@@ -70,11 +71,11 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     Command::Send(SendMessage { producer: ProducerId(1), message, transaction: None, timeout: None })
 }
 
-/// Starts a runtime and blocks the thread that is processing its inbox. Sending on the returned channel
+/// Starts a runtime and blocks the thread that is executing its effects. Sending on the returned channel
 /// unblocks that thread.
-fn runtime_with_blocked_combiner(
+fn runtime_with_blocked_executor(
     name: &str,
-) -> (Arc<BrokerRuntime>, ConnectionKey, mpsc::Sender<()>, thread::JoinHandle<()>) {
+) -> (Arc<BrokerRuntime>, mpsc::Sender<()>, thread::JoinHandle<()>) {
     let runtime =
         BrokerRuntime::new(name, BrokerConfig::default(), Arc::new(MemoryStore), Clock::system()).unwrap();
     let (release, gate) = mpsc::channel();
@@ -103,7 +104,7 @@ fn runtime_with_blocked_combiner(
     }
     drop(runtime.submit(connection, send(&runtime, "other", Some(10))));
     let shared = Arc::clone(&runtime);
-    let combiner = thread::spawn(move || drop(shared.submit(connection, send(&shared, "orders", None))));
+    let executor = thread::spawn(move || drop(shared.submit(connection, send(&shared, "orders", None))));
     for _ in 0..40_000 {
         if sink.entered.load(Ordering::Acquire) {
             break;
@@ -111,12 +112,12 @@ fn runtime_with_blocked_combiner(
         thread::sleep(std::time::Duration::from_millis(1));
     }
     assert!(sink.entered.load(Ordering::Acquire), "the sink should have received a delivery");
-    (runtime, connection, release, combiner)
+    (runtime, release, executor)
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn timer_fires_only_once_while_inbox_processing_is_blocked() {
-    let (runtime, _, release, combiner) = runtime_with_blocked_combiner("timed");
+async fn timer_fires_while_another_thread_is_blocked_in_an_effect() {
+    let (runtime, release, executor) = runtime_with_blocked_executor("timed");
     tokio::spawn(BrokerRuntime::run_timer(Arc::downgrade(&runtime)));
     let other = Destination::queue("other").unwrap();
     let is_expired = || runtime.lock().machine.stats(&other).is_some_and(|counts| counts.expired == 1);
@@ -127,22 +128,8 @@ async fn timer_fires_only_once_while_inbox_processing_is_blocked() {
         tokio::time::sleep(std::time::Duration::from_millis(1)).await;
     }
     assert!(is_expired());
-    assert_eq!(runtime.inbox.len(), 0, "ticks should not accumulate in the inbox");
     release.send(()).unwrap();
-    combiner.join().unwrap();
-}
-
-#[test]
-fn inbox_size_stays_bounded_while_inbox_processing_is_blocked() {
-    let (runtime, connection, release, combiner) = runtime_with_blocked_combiner("backlog");
-    let unknown = SubscriptionId(404);
-    for number in 1..=20_000 {
-        runtime
-            .submit_oneway(connection, Command::MarkDelivered { subscription: unknown, number, token: None });
-    }
-    assert!(runtime.inbox.len() < 2_000, "{}", runtime.inbox.len());
-    release.send(()).unwrap();
-    combiner.join().unwrap();
+    executor.join().unwrap();
 }
 
 /// A sink that submits commands when its connection is lost.
@@ -174,7 +161,7 @@ async fn failed_broker_rejects_new_commands() {
     let connection = runtime.connect(options(), Arc::clone(&sink) as Arc<dyn DeliverySink>).unwrap();
     sink.connection.set((Arc::downgrade(&runtime), connection)).unwrap();
     runtime.fail(&mut runtime.lock(), "no".to_owned());
-    runtime.try_combine();
+    runtime.run_effects(&mut runtime.lock());
     // The timer task may notify the sink before this thread does.
     let all_submitted = async {
         while sink.receipts.lock().len() < 1_000 {
@@ -193,7 +180,7 @@ async fn failed_broker_rejects_new_commands() {
 
 #[test]
 fn memory_full_warning_is_logged_at_most_once_per_minute() {
-    let mut state = State::new(Machine::new(BrokerConfig::default()));
+    let mut state = State::new(Machine::new(BrokerConfig::default()), false);
     let error = ProviderError::MemoryFull {
         message_id: "ID:p:1".to_owned(),
         destination: "queue://orders".to_owned(),
@@ -202,7 +189,7 @@ fn memory_full_warning_is_logged_at_most_once_per_minute() {
         holders: Vec::new(),
     };
     for (millis, warnings) in [(0, 1), (59_999, 1), (60_000, 2), (60_001, 2)] {
-        let confirmations = vec![(crate::machine::RequestId(1), Err(error.clone()))];
+        let confirmations = vec![(RequestId(1), Err(error.clone()))];
         state.queue_effects(
             crate::machine::Effects { confirmations, ..Default::default() },
             Timestamp(millis),

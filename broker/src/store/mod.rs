@@ -77,8 +77,9 @@ pub struct OpenedStore {
     /// The callback that records deliveries in progress. If `None`, a broker crash does not increment the
     /// delivery count of the messages that were being processed.
     pub attempts: Option<AttemptLog>,
-    /// A hook that the broker calls after one or more writes, with no locks held. It may block briefly.
-    pub after_write: Option<Box<dyn Fn() + Send + Sync>>,
+    /// The callback that records dispatched messages. If `None`, a broker crash does not flag those messages
+    /// as redelivered.
+    pub dispatches: Option<DispatchLog>,
 }
 
 impl Debug for OpenedStore {
@@ -87,10 +88,14 @@ impl Debug for OpenedStore {
     }
 }
 
-/// Callback that records a consumer's latest unacknowledged delivery in the consumer's slot, or clears the
+/// Callback that records a consumer's unacknowledged redelivery in the consumer's slot, or clears the
 /// slot if given `None`. The record must survive a process crash, but need not survive a power failure. The
-/// callback must not block or call into the broker.
+/// callback may block, but must not call into the broker.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
+
+/// Callback that writes a [`DispatchMark`] to the given slot, replacing the slot's previous mark. These slots
+/// are numbered independently of those of the [`AttemptLog`], whose other rules apply here too.
+pub type DispatchLog = Box<dyn Fn(u32, DispatchMark) + Send + Sync>;
 
 /// Operations that are applied together.
 #[derive(Clone, Debug)]
@@ -435,6 +440,25 @@ pub struct Attempt {
     /// The delivery count, starting at 1. After a crash, recovery uses this value as the number of failed
     /// deliveries.
     pub delivery: u32,
+}
+
+/// A set of messages that were dispatched to consumers. During recovery, the store sets
+/// [`DeliveryState::possibly_delivered`] on each of them that still exists and has no failed delivery.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub struct DispatchMark {
+    /// The id that bit 0 of `bits` represents.
+    pub first: StoredId,
+    /// A bitmap in which bit `n` is set if message `first + n` was dispatched.
+    pub bits: u128,
+}
+
+impl DispatchMark {
+    /// Returns the ids of the marked messages in ascending order.
+    pub fn ids(self) -> impl Iterator<Item = StoredId> {
+        (0..u128::BITS as usize)
+            .filter(move |bit| (self.bits >> bit) & 1 == 1)
+            .map(move |bit| self.first.nth(bit))
+    }
 }
 
 /// A change in a store's status.

@@ -49,7 +49,6 @@ impl<'a> Subject<'a> {
     fn write(&self, operations: Vec<StoreOperation>) {
         let (sender, result) = mpsc::channel();
         self.store.write(operations.into(), Completion::new(move |it| sender.send(it).unwrap()));
-        self.opened.after_write.iter().for_each(|hook| hook());
         result.recv().unwrap().unwrap();
     }
 

@@ -4,20 +4,17 @@
 use std::cell::Cell;
 use std::future::Future;
 use std::pin::{Pin, pin};
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Barrier, Mutex, OnceLock, Weak};
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{
-    Attempt, Completion, LoadCallback, MemoryStore, MessageStore, OpenedStore, ScanCallback, ScanRange,
-    StoreError, StoreWatcher, StoredId, WriteBatch,
-};
+use corriere_broker::store::{MessageStore, StoreError};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
 };
-use corriere_core::{Clock, DeliveryMode, SubscriptionId};
+use corriere_core::{Clock, DeliveryMode};
 
 use crate::support::*;
 
@@ -110,8 +107,8 @@ async fn messages_sent_from_a_delivery_callback_arrive_in_order() {
 }
 
 /// Upper bound on the number of deliveries that one `submit` call may perform. A call handles at most 256
-/// work items, and each delivery in these tests needs several work items.
-const MAX_DELIVERIES_PER_CALL: u64 = 64;
+/// work items, and each delivery in these tests needs three, except for one window of 10.
+const MAX_DELIVERIES_PER_CALL: u64 = 256 / 3 + 10;
 
 thread_local! {
     /// Number of deliveries made on this thread since the last reset.
@@ -335,62 +332,4 @@ async fn messages_from_concurrent_producers_all_arrive_in_per_producer_order() {
         assert_eq!(own, (0..500).map(|number| producer * 1_000 + number).collect::<Vec<_>>());
     }
     assert!(broker.counts(&orders()).unwrap().are_conserved());
-}
-
-/// A store that records delivery attempts, and that blocks on its second write until the test unblocks it.
-#[derive(Debug)]
-struct BusyStore {
-    batches: AtomicU64,
-    busy: Barrier,
-    attempts: Arc<Mutex<Vec<Option<Attempt>>>>,
-}
-
-impl MessageStore for BusyStore {
-    fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        let attempts = Arc::clone(&self.attempts);
-        let record = move |_, attempt| attempts.lock().unwrap().push(attempt);
-        Ok(OpenedStore { attempts: Some(Box::new(record)), ..OpenedStore::default() })
-    }
-
-    fn write(&self, _: WriteBatch, completion: Completion) {
-        if self.batches.fetch_add(1, Ordering::Relaxed) == 1 {
-            self.busy.wait();
-            self.busy.wait();
-        }
-        completion.complete(Ok(()));
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
-}
-
-#[tokio::test]
-async fn delivery_attempt_is_recorded_even_while_another_thread_blocks_the_broker() {
-    let store = BusyStore { batches: AtomicU64::new(0), busy: Barrier::new(2), attempts: Arc::default() };
-    let store = Arc::new(store);
-    let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    let _broker =
-        Broker::start("noted_at_once", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
-    let (connection, sink) = connect("noted_at_once").await;
-    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
-    sink.wait_for(1).await;
-    let sender = Arc::clone(&connection);
-    let combiner = std::thread::spawn(move || drop(sender.submit(send(message(2)))));
-    store.busy.wait();
-    // The other thread is now running the broker's queued work and is blocked in the store.
-    let token = sink.deliveries.lock().unwrap()[0].token;
-    connection.submit_oneway(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1, token });
-    let attempts = store.attempts.lock().unwrap().clone();
-    store.busy.wait();
-    combiner.join().unwrap();
-    assert_eq!(attempts, [Some(Attempt { stored: StoredId(1), delivery: 1 })]);
 }

@@ -2,10 +2,10 @@
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
-mod combiner;
 mod conformance;
 mod effects;
 mod events;
+mod executor;
 mod lifecycle;
 mod store;
 mod support;

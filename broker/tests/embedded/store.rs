@@ -208,12 +208,11 @@ async fn broker_can_be_stopped_from_inside_a_delivery_callback() {
 }
 
 #[tokio::test]
-async fn marking_a_message_as_delivered_records_a_delivery_attempt_in_the_store() {
+async fn redelivery_attempt_is_recorded_in_the_store_before_it_is_confirmed() {
     let (_broker, store) = start_on("noted", 1 << 20);
     let (connection, _sink) = connect("noted").await;
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
-    let mark_delivered = Command::MarkDelivered { subscription: SubscriptionId(1), number: 1, token: None };
-    assert_eq!(with_timeout(connection.submit(mark_delivered)).await, DONE);
+    assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
     let attempt = Attempt { stored: StoredId(1), delivery: 1 };
     assert_eq!(*store.attempts.lock().unwrap(), [(AttemptSlot(0), Some(attempt))]);
 }
@@ -305,9 +304,7 @@ async fn messages_sent_to_a_temporary_destination_are_not_stored() {
     let consumer = corriere_core::provider::Subscribe { destination: replies, ..subscription_request(10) };
     assert_eq!(with_timeout(connection.submit(Command::OpenSubscription(Box::new(consumer)))).await, DONE);
     assert_eq!(sink.sequences(), [1]);
-    let token = sink.deliveries.lock().unwrap()[0].token;
-    let mark_delivered = Command::MarkDelivered { subscription: SubscriptionId(1), number: 1, token };
-    assert_eq!(with_timeout(connection.submit(mark_delivered)).await, DONE);
+    assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
     assert_eq!(with_timeout(connection.submit(acknowledge(1, AckKind::Standard))).await, DONE);
     drop(connection);
     assert!(broker.destinations().is_empty());

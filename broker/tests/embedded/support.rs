@@ -12,7 +12,7 @@ use corriere_broker::store::{
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, ProviderConnection, ProviderError, SendMessage, Subscribe, provider_for,
+    Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, provider_for,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
@@ -172,6 +172,12 @@ pub(crate) fn send(message: Message) -> Command {
 pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
     let subscription = SubscriptionId(1);
     Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
+}
+
+/// Flags the first delivery of subscription 1 as redelivered, and then reports that it reached the application.
+pub(crate) fn attempt_redelivery(connection: &dyn ProviderConnection) -> Receipt {
+    connection.submit_oneway(acknowledge(1, AckKind::PossiblyDelivered));
+    connection.submit(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1, token: None })
 }
 
 pub(crate) fn options(client_id: Option<&str>) -> ConnectOptions {

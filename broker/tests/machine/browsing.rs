@@ -26,14 +26,13 @@ fn browser_sees_in_flight_and_delayed_messages_without_consuming_them() {
     harness.ack(consumer, 1, 1, failed());
     harness.send(connection, with_priority(&orders, 4, 9));
     let before = harness.stats(&orders);
-    let (operations, slot_updates) = (harness.operations.len(), harness.slot_updates.len());
+    let (operations, marks) = (harness.operations.len(), harness.marks.clone());
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 10);
     let browsed = harness.received(browser);
     assert_eq!(delivery_counts(&browsed), [(4, 1), (1, 2), (2, 1), (3, 1)]);
-    assert!(browsed.iter().all(|dispatch| dispatch.token.is_none()));
     assert_eq!(harness.stats(&orders), before);
-    assert_eq!((harness.operations.len(), harness.slot_updates.len()), (operations, slot_updates));
+    assert_eq!((harness.operations.len(), harness.marks.clone()), (operations, marks));
     harness.received(consumer);
     harness.advance(Duration::from_secs(1));
     assert_eq!(

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use corriere_broker::BrokerConfig;
-use corriere_broker::machine::{Input, Machine, SlotUpdate};
+use corriere_broker::machine::{Input, Machine};
 use corriere_broker::store::{
     Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue,
     StoreOperation, StoredId,
@@ -160,6 +160,7 @@ fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() 
         attempts.into_iter().map(|(slot, attempt)| (slot.0, attempt)).collect::<Vec<_>>()
     };
     let attempt = |stored, delivery| Some(Attempt { stored: StoredId(stored), delivery });
+    harness.ack(consumer, 1, 3, AckKind::PossiblyDelivered);
     harness.mark_delivered(consumer, 1);
     assert_eq!(recorded(&mut harness), [(0, attempt(1, 1))]);
     harness.ack(consumer, 1, 1, AckKind::Standard);
@@ -177,6 +178,8 @@ fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() 
     let other = harness.consumer(connection, &queue("other"), window(9));
     harness.send(connection, message(&queue("other"), 1));
     harness.mark_delivered(other, 1);
+    assert_eq!(recorded(&mut harness), [], "a first delivery should not be recorded");
+    harness.ack(other, 1, 1, AckKind::PossiblyDelivered);
     assert_eq!(recorded(&mut harness), [(1, attempt(4, 1))], "each consumer should have its own slot");
 }
 
@@ -188,10 +191,14 @@ fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() 
 /// Returns the sequence numbers of the dead-lettered messages and the number of runs.
 fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
     let mut failed: BTreeMap<u64, u32> = (1..=4).map(|stored| (stored, 0)).collect();
-    let mut dead = Vec::new();
+    let (mut dead, mut flagged) = (Vec::new(), Vec::new());
     for run in 1..=30 {
-        let recovered =
-            failed.iter().map(|(stored, failed)| recovered_message(*stored, failed_times(*failed)));
+        let recovered = failed.iter().map(|(stored, failed)| {
+            recovered_message(
+                *stored,
+                DeliveryState { possibly_delivered: flagged.contains(stored), ..failed_times(*failed) },
+            )
+        });
         let mut harness = recover_with(recovered.collect());
         let connection = harness.connect();
         let consumer = harness.consumer(connection, &queue("orders"), window(4));
@@ -206,6 +213,7 @@ fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
         };
         let last = if is_batched { delivered.len() - 1 } else { at };
         delivered[..=last].iter().for_each(|(number, _)| harness.mark_delivered(consumer, *number));
+        flagged.extend(marked(&harness));
         let recorded: BTreeMap<_, _> = std::mem::take(&mut harness.attempts).into_iter().collect();
         for attempt in recorded.into_values().flatten() {
             failed.insert(attempt.stored.0, attempt.delivery);
@@ -222,15 +230,15 @@ fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
 
 #[test]
 fn only_the_message_being_processed_is_dead_lettered_after_repeated_crashes() {
-    assert_eq!(run_crash_loop(1, false), (vec![1], 4));
-    assert_eq!(run_crash_loop(3, false), (vec![3], 4));
+    assert_eq!(run_crash_loop(1, false), (vec![1], 5));
+    assert_eq!(run_crash_loop(3, false), (vec![3], 5));
 }
 
 #[test]
 fn message_that_crashes_a_batch_consumer_is_eventually_dead_lettered() {
     // The crashes are first attributed to the last message of the batch, so it is dead-lettered before the
     // real cause.
-    assert_eq!(run_crash_loop(1, true), (vec![4, 1], 6));
+    assert_eq!(run_crash_loop(1, true), (vec![4, 1], 7));
     let (dead, _) = run_crash_loop(2, true);
     assert!(dead.contains(&2), "{dead:?}");
 }
@@ -320,44 +328,33 @@ fn delivery_attempt_slot_is_reused_after_its_consumer_closes() {
     assert!(harness.attempts.iter().all(|(slot, _)| slot.0 == 0), "{:?}", harness.attempts);
 }
 
+/// Returns the ids of the messages that recovery would flag as redelivered.
+fn marked(harness: &Harness) -> Vec<u64> {
+    harness.marks.values().flat_map(|mark| mark.ids()).map(|id| id.0).collect()
+}
+
 #[test]
-fn stored_delivery_attempt_is_updated_with_the_latest_delivery_number() {
-    let mut harness = Harness::new();
-    let (connection, orders) = (harness.connect(), queue("orders"));
-    let consumer = harness.consumer(connection, &orders, window(9));
-    for sequence in 1..=4 {
-        harness.send(connection, message(&orders, sequence));
+fn slot_of_a_dispatch_mark_is_reused_only_after_its_acknowledgements_are_stored() {
+    const COUNT: u64 = 6_000;
+    for store_paused in [false, true] {
+        let mut harness = Harness::new();
+        let (connection, orders) = (harness.connect(), queue("orders"));
+        for sequence in 1..=COUNT {
+            harness.send(connection, message(&orders, sequence));
+        }
+        let consumer = harness.consumer(connection, &orders, window(101));
+        harness.store_paused = store_paused;
+        for first in (2..COUNT).step_by(100) {
+            let ack = acknowledge(consumer, first, first + 99, AckKind::Individual, None);
+            harness.submit(connection, ack);
+        }
+        assert!(marked(&harness).contains(&1), "the unacknowledged message should stay marked");
+        if store_paused {
+            assert_eq!(marked(&harness).len() as u64, COUNT);
+        } else {
+            assert!(harness.marks.len() < 30, "{} slots", harness.marks.len());
+        }
     }
-    let delivered = harness.received(consumer);
-    let tokens: Vec<_> = delivered.iter().filter_map(|dispatch| dispatch.token).collect();
-    assert_eq!(
-        tokens.iter().map(|token| (token.slot, token.message)).collect::<Vec<_>>(),
-        [(0, 1), (0, 2), (0, 3), (0, 4)]
-    );
-    let subscription = consumer.subscription;
-    let mark_delivered = |number, token| Command::MarkDelivered { subscription, number, token };
-    harness.call_ok(connection, mark_delivered(1, Some(tokens[0])));
-    assert_eq!(harness.slot_updates, [], "the client has already recorded the attempt");
-    let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("no room") };
-    harness.ack(consumer, 1, 1, AckKind::Redelivered { delay: None, cause });
-    let update = |attempt, last_delivered| SlotUpdate {
-        slot: AttemptSlot(0),
-        attempt,
-        consumer: (connection, subscription),
-        delivered_through: last_delivered,
-    };
-    assert_eq!(
-        std::mem::take(&mut harness.slot_updates),
-        [update(None, 1)],
-        "an uncounted requeue should clear the slot"
-    );
-    harness.advance(std::time::Duration::from_secs(1));
-    let delivered = harness.received(consumer);
-    harness.call_ok(connection, mark_delivered(delivered[0].number, delivered[0].token));
-    assert_eq!(harness.slot_updates, [], "the client's record supersedes the earlier update");
-    harness.call_ok(connection, mark_delivered(delivered[1].number, None));
-    let attempt = Some(Attempt { stored: StoredId(2), delivery: 1 });
-    assert_eq!(harness.slot_updates, [update(attempt, delivered[1].number)]);
 }
 
 #[test]
@@ -367,6 +364,7 @@ fn stored_delivery_attempt_is_cleared_for_an_expired_or_undeliverable_message() 
         let (connection, orders) = (harness.connect(), queue("orders"));
         harness.send(connection, with_expiration(&orders, 1, NOW.0 + 1_000));
         let consumer = harness.consumer(connection, &orders, window(1));
+        harness.ack(consumer, 1, 1, AckKind::PossiblyDelivered);
         harness.mark_delivered(consumer, 1);
         harness.attempts.clear();
         harness.ack(consumer, 1, 1, kind);

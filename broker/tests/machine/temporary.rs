@@ -132,7 +132,7 @@ fn messages_on_a_temporary_queue_are_neither_stored_nor_dead_lettered() {
     let consumer = harness.consumer(connection, &replies, window(2));
     let received = harness.received(consumer);
     assert_eq!(sequences(&received), [1, 2]);
-    assert!(received.iter().all(|dispatch| dispatch.token.is_none()));
+    assert!(harness.marks.is_empty());
     harness.mark_delivered(consumer, 2);
     harness.ack(consumer, 1, 1, poison());
     harness.advance(Duration::from_secs(1));

@@ -136,6 +136,8 @@ fn prepare_second_delivery(harness: &mut Harness, connection: ConnectionKey) -> 
         harness.send(connection, message(&orders, sequence));
     }
     let consumer = harness.consumer(connection, &orders, window(9));
+    // Attempts are recorded only for flagged messages.
+    harness.ack(consumer, 2, 2, AckKind::PossiblyDelivered);
     harness.mark_delivered(consumer, 2);
     harness.call_ok(connection, Command::Begin { transaction: branch(1) });
     harness.call_ok(connection, acknowledge(consumer, 2, 2, AckKind::Standard, Some(branch(1))));

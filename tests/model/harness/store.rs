@@ -51,7 +51,11 @@ impl Harness {
             .push(format!("{} crash; {surviving_batches} pending batches survive", self.now.0 % 1_000_000));
         self.now = Timestamp(self.now.0 - clock_rewind.as_millis() as u64);
         let attempts: Vec<_> = self.slots.values().copied().collect();
-        let recovered = self.model.restart(surviving_batches, &attempts, self.now)?;
+        let marked: Vec<_> = std::mem::take(&mut self.marks)
+            .into_values()
+            .flat_map(corriere_broker::store::DispatchMark::ids)
+            .collect();
+        let recovered = self.model.restart(surviving_batches, &attempts, &marked, self.now)?;
         self.log.push(format!("    {recovered:?}"));
         self.machine = Machine::recovered(self.config.clone(), recovered, true, self.now);
         self.oracle.record_restart(&self.confirmations);

@@ -1,7 +1,7 @@
 //! Models a broker crash and the subsequent recovery.
 
 use corriere_broker::machine::ConnectionKey;
-use corriere_broker::store::{Attempt, Recipient, Recovered};
+use corriere_broker::store::{Attempt, Recipient, Recovered, StoredId};
 use corriere_core::{SubscriptionId, Timestamp, TransactionId};
 
 use super::entry::{Entry, Holder, QueueKey, TransactionKey, transaction_key};
@@ -13,22 +13,25 @@ impl Model {
     ///
     /// - Of the pending store batches, only the first `surviving_batches` are persisted.
     /// - `attempts` lists the delivery attempts that the broker recorded before the crash.
+    /// - `marked` lists the messages that the broker marked as dispatched.
     /// - `now` is the time of the restart. It may be in the past, to simulate a clock that was set back.
     ///
     /// # Errors
-    /// Returns a violation if `attempts` omits a delivery or contains a delivery count that is too high.
+    /// Returns a violation if `attempts` omits a delivery or contains a delivery count that is too high, or if
+    /// `marked` omits a message that a consumer holds.
     pub fn restart(
         &mut self,
         surviving_batches: usize,
         attempts: &[Attempt],
+        marked: &[StoredId],
         now: Timestamp,
     ) -> Result<Recovered, Violation> {
-        self.check_attempts(attempts)?;
+        self.check_attempts(attempts, marked)?;
         let batches = std::mem::take(&mut self.batches);
         for batch in batches.iter().take(surviving_batches) {
             self.store.apply(&batch.operations);
         }
-        let recovered = self.store.recover(attempts, now);
+        let recovered = self.store.recover(attempts, marked, now);
         self.now = now;
         self.connections.iter_mut().for_each(|connection| connection.is_open = false);
         self.sessions.clear();
@@ -150,8 +153,9 @@ impl Model {
     }
 
     /// Checks the delivery attempts that the broker recorded before a crash. No attempt may overstate a
-    /// message's delivery count, and each consumer's most recent delivery must be included.
-    fn check_attempts(&self, attempts: &[Attempt]) -> CheckResult {
+    /// message's delivery count, and each consumer's most recent redelivery must be included. A first
+    /// delivery must be in `marked` instead.
+    fn check_attempts(&self, attempts: &[Attempt], marked: &[StoredId]) -> CheckResult {
         for attempt in attempts {
             let entry = self.entries.iter().find(|entry| entry.stored == Some(attempt.stored));
             let Some(entry) = entry else { continue };
@@ -167,6 +171,12 @@ impl Model {
         }
         for entry in self.entries.iter().filter(|entry| entry.is_stored()) {
             let Some(holder) = &entry.holder else { continue };
+            if entry.failed_deliveries == 0 && !entry.possibly_delivered {
+                if !entry.stored.is_some_and(|stored| marked.contains(&stored)) {
+                    violation!("no dispatch mark recorded for {entry:?}");
+                }
+                continue;
+            }
             let is_last = self
                 .subscription(&holder.subscription)
                 .is_some_and(|subscription| subscription.last_delivered == holder.number);

@@ -96,8 +96,8 @@ impl StoreModel {
 
     /// Simulates store recovery at time `now` and returns the recovered state. Delivery counts are raised to
     /// match `attempts`, the delivery attempts recorded before the crash. Open transactions are discarded
-    /// unless they were prepared.
-    pub(super) fn recover(&mut self, attempts: &[Attempt], now: Timestamp) -> Recovered {
+    /// unless they were prepared. The `marked` messages are flagged as redelivered.
+    pub(super) fn recover(&mut self, attempts: &[Attempt], marked: &[StoredId], now: Timestamp) -> Recovered {
         let prepared = std::mem::take(&mut self.prepared);
         self.staged.retain(
             |(transaction, ..)| matches!(transaction, StoreTransaction::Xa(xid) if prepared.contains(xid)),
@@ -106,6 +106,7 @@ impl StoreModel {
             for attempt in attempts.iter().filter(|attempt| attempt.stored == *stored) {
                 row.failed = row.failed.max(attempt.delivery);
             }
+            row.possibly_delivered |= row.failed == 0 && marked.contains(stored);
             // Moving the clock back must not lengthen a delay.
             row.delayed_until = row.not_before.map(|recipient| match recipient {
                 DeliveryState::PARKED => recipient,

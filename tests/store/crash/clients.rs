@@ -264,9 +264,17 @@ impl Harness {
                 return Ok(());
             }
             let state = &mut self.clients.consumers[consumer];
-            let Some(dispatch) = state.buffer.pop_front() else { return Ok(()) };
+            let Some(mut dispatch) = state.buffer.pop_front() else { return Ok(()) };
             let number = dispatch.number;
             self.oracle.record_delivered(&state.from, &id_of(&dispatch));
+            // Attempts are recorded only for flagged messages, which short histories rarely produce otherwise.
+            if dispatch.delivery_count == 1 && number % 2 == 1 {
+                self.oracle.record_flag(&state.from, &id_of(&dispatch));
+                dispatch.delivery_count = 2;
+                let kind = AckKind::PossiblyDelivered;
+                let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
+                self.command(connection, Command::Acknowledge(ack))?;
+            }
             self.command(connection, Command::MarkDelivered { subscription, number, token: None })?;
             let has_crashed = self.has_crashed();
             let state = &mut self.clients.consumers[consumer];
@@ -390,10 +398,12 @@ impl Harness {
     }
 
     /// Tells the oracle which message each consumer is currently processing. If the broker process is then
-    /// killed, the oracle requires the recovered delivery count to include that attempt.
+    /// killed, the oracle requires that attempt to count if it is a redelivery, and requires every
+    /// unacknowledged message to be flagged.
     pub(crate) fn record_in_flight_attempts(&mut self) {
         for consumer in &self.clients.consumers {
-            let last = consumer.unacked.back();
+            consumer.unacked.iter().for_each(|it| self.oracle.require_flag(&consumer.from, &id_of(it)));
+            let last = consumer.unacked.back().filter(|last| last.delivery_count > 1);
             if let Some(dispatch) = last.filter(|last| last.number == consumer.last_delivered) {
                 self.oracle.record_attempt(&consumer.from, &id_of(dispatch), dispatch.delivery_count);
             }

@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use corriere_broker::fs::{CrashMode, Fault};
 use corriere_broker::store::{
-    Attempt, AttemptSlot, Completion, Durability, LoadCallback, MessageStore, OpenedStore, ScanCallback,
-    ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+    Attempt, AttemptSlot, Completion, DispatchMark, Durability, LoadCallback, MessageStore, OpenedStore,
+    ScanCallback, ScanRange, StoreError, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };
 use corriere_core::Message;
 
@@ -30,6 +30,8 @@ pub(crate) enum StoreBug {
     Reorders,
     /// Increments a delivery count although no delivery took place.
     OvercountsDeliveries,
+    /// Does not flag dispatched messages as redelivered.
+    ForgetsDispatches,
     /// Commits open transactions during recovery.
     CommitsOpenTransactions,
     /// Loads messages without their bodies.
@@ -57,6 +59,7 @@ pub(crate) const STORE_BUGS: &[StoreBug] = &[
     StoreBug::TearsBatches,
     StoreBug::Reorders,
     StoreBug::OvercountsDeliveries,
+    StoreBug::ForgetsDispatches,
     StoreBug::CommitsOpenTransactions,
     StoreBug::TruncatesBodies,
     StoreBug::ForgetsPrepared,
@@ -87,6 +90,7 @@ struct State {
     written: Vec<Vec<StoreOperation>>,
     synced: usize,
     attempts: BTreeMap<AttemptSlot, Attempt>,
+    marks: BTreeMap<u32, DispatchMark>,
 }
 
 impl std::fmt::Debug for State {
@@ -134,11 +138,18 @@ impl MessageStore for FakeStore {
                 };
             }
         };
+        let store = self.clone();
+        let mark = move |slot, mark| {
+            let mut state = store.state();
+            if state.try_operation() && store.bug != StoreBug::ForgetsDispatches {
+                state.marks.insert(slot, mark);
+            }
+        };
         Ok(OpenedStore {
             attempts: Some(Box::new(record)),
             can_load: true,
             recovered: self.state().base.recovered(),
-            ..OpenedStore::default()
+            dispatches: Some(Box::new(mark)),
         })
     }
 
@@ -290,6 +301,7 @@ impl Disk for FakeStore {
             let extra = u32::from(self.bug == StoreBug::OvercountsDeliveries);
             base.apply_attempt(attempt.stored, attempt.delivery + extra);
         }
+        state.marks.values().flat_map(|mark| mark.ids()).for_each(|stored| base.apply_mark(stored));
         let next = State { base, messages: state.messages.clone(), ..State::default() };
         Box::new(Self { bug: self.bug, state: Arc::new(Mutex::new(next)) })
     }

@@ -6,7 +6,7 @@
 
 mod restart;
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::{Arc, Mutex, PoisonError};
 
 use corriere_broker::BrokerConfig;
@@ -73,6 +73,8 @@ pub(crate) struct Harness {
     submitted: Vec<SubmittedBatch>,
     /// The delivery attempt records written to the store since the last restart.
     attempt_writes: Vec<AttemptWrite>,
+    /// The messages that were ever marked as dispatched. A power failure can bring back an erased mark.
+    marked: BTreeSet<StoredId>,
     /// The number of messages that are being loaded from the store.
     loading: usize,
     pub(crate) current_step: u64,
@@ -142,6 +144,7 @@ impl Harness {
             base: StoreModel::default(),
             submitted: Vec::new(),
             attempt_writes: Vec::new(),
+            marked: BTreeSet::new(),
             loading: 0,
             current_step: 0,
             last_id: 0,
@@ -295,12 +298,18 @@ impl Harness {
 
     fn apply_effects(&mut self, effects: Effects) -> CheckResult {
         self.wake_at = effects.wake_at;
-        for SlotUpdate { slot, attempt, .. } in effects.attempts {
+        for SlotUpdate { slot, attempt } in effects.attempts {
             if !self.has_crashed() {
                 self.log.push(format!("    attempt {slot:?} {attempt:?}"));
                 self.attempt_writes.push(AttemptWrite { slot, attempt });
                 self.coverage.attempts += 1;
                 self.opened.attempts.as_ref().expect("the store has an attempt log")(slot, attempt);
+            }
+        }
+        for (slot, mark) in effects.marks {
+            if !self.has_crashed() {
+                self.marked.extend(mark.ids());
+                self.opened.dispatches.as_ref().expect("the store has a dispatch log")(slot, mark);
             }
         }
         self.resumes_appends |= effects.resume_appends;

@@ -237,8 +237,8 @@ impl StoreModel {
         });
     }
 
-    /// Copies the recovered delivery states into the model. Returns the number of messages whose state
-    /// changed.
+    /// Copies the recovered delivery states into the model. Returns the number of messages whose failure
+    /// count changed.
     ///
     /// The states can differ because the store also recovers the delivery attempts that were in progress at
     /// the time of the crash.
@@ -253,7 +253,7 @@ impl StoreModel {
         let mut counted = 0;
         for message in self.messages_mut() {
             if let Some(state) = states.get(&message.stored) {
-                counted += u64::from(*state != message.state);
+                counted += u64::from(state.failed_deliveries != message.state.failed_deliveries);
                 message.state = *state;
             }
         }
@@ -411,6 +411,13 @@ impl StoreModel {
     pub(crate) fn apply_attempt(&mut self, stored: StoredId, delivery: u32) {
         for message in self.messages_mut().filter(|message| message.stored == stored) {
             message.state.failed_deliveries = message.state.failed_deliveries.max(delivery);
+        }
+    }
+
+    /// Flags a message that was marked as dispatched before a crash.
+    pub(crate) fn apply_mark(&mut self, stored: StoredId) {
+        for message in self.messages_mut().filter(|message| message.stored == stored) {
+            message.state.possibly_delivered |= message.state.failed_deliveries == 0;
         }
     }
 

@@ -30,7 +30,7 @@ async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
 
 /// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn graceful_stop_increments_the_delivery_count_of_unacknowledged_messages() {
+async fn graceful_stop_flags_the_messages_of_open_consumers() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
         let q = queue("q");
         let broker = env.start();
@@ -38,13 +38,12 @@ async fn graceful_stop_increments_the_delivery_count_of_unacknowledged_messages(
         let consumer = broker.consumer(Client, &q).await;
         receive_summaries(&consumer, 5).await;
         let broker = env.restart(broker, Shutdown::Stop);
-        assert_eq!(broker.drain(&q).await, with_counts(2, 1));
+        assert_eq!(broker.drain(&q).await, with_counts(2, 2));
         broker.stop();
     }
 }
 
-/// If the broker is killed with several messages unacknowledged, only the most recently delivered message is
-/// guaranteed to have its delivery count incremented.
+/// If the broker is killed with several messages unacknowledged, all of them are flagged as redelivered.
 /// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
@@ -73,7 +72,7 @@ async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
             assert_eq!(seen.redelivered, seen.count > 1, "{shutdown:?}: {seen:?}");
         }
         if matches!(shutdown, Shutdown::Kill) {
-            assert_eq!(seen[9], nth("m10", 2), "the latest delivery should be counted");
+            assert!(seen.iter().all(|seen| seen.redelivered), "{seen:?}");
         }
         broker.stop();
     }
@@ -85,13 +84,14 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
     let q = queue("q");
     let mut broker = env.start();
     broker.send(&q, 1..=3).await;
-    for count in 1..=3 {
+    // The first crash flags the message without counting an attempt.
+    for count in [1, 2, 2, 3] {
         let consumer = broker.consumer(Transacted, &q).await;
         assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", count)]);
         sync_with_broker(consumer.session()).await;
         broker = env.restart(broker, Shutdown::Kill);
     }
-    assert_eq!(broker.drain(&q).await, first_deliveries(2..=3));
+    assert_eq!(broker.drain(&q).await, [nth("m2", 2), nth("m3", 2)]);
     let dead = broker.session(Client).await.create_consumer(&queue("DLQ.q")).await.unwrap();
     let dead = crate::support::next(&dead).await;
     assert_eq!(crate::support::text(&dead), "m1");
@@ -102,17 +102,19 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
 }
 
 #[tokio::test]
-async fn crash_after_an_ack_does_not_mark_the_next_message_as_redelivered() {
+async fn crash_flags_only_the_dispatched_messages_and_counts_no_attempt() {
     let mut env = TestEnv::simulated();
     let q = queue("q");
-    let broker = env.start();
+    let mut broker = env.start();
     broker.send(&q, 1..=4).await;
-    let session = broker.session(Client).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    receive_summaries(&consumer, 2).await;
-    or_timeout(session.acknowledge()).await.unwrap();
-    let broker = env.restart(broker, Shutdown::Kill);
-    assert_eq!(broker.drain(&q).await, first_deliveries(3..=4));
+    // Five counted attempts would exceed the redelivery limit.
+    for _ in 0..5 {
+        let session = broker.session(Client).await;
+        let _consumer = session.create_consumer_with_prefetch(&q, 2).await.unwrap();
+        sync_with_broker(&session).await;
+        broker = env.restart(broker, Shutdown::Kill);
+    }
+    assert_eq!(broker.drain(&q).await, [nth("m1", 2), nth("m2", 2), nth("m3", 1), nth("m4", 1)]);
     broker.stop();
 }
 

@@ -71,6 +71,7 @@ async fn rolled_back_messages_keep_their_position_in_the_queue() {
         let consumer = session.create_consumer(&q).await.unwrap();
         receive_summaries(&consumer, 3).await;
         or_timeout(session.rollback()).await.unwrap();
+        or_timeout(consumer.close()).await.unwrap();
         broker.send(&q, 7..=8).await;
         let broker = env.restart(broker, shutdown);
         let mut expected: Vec<_> = (1..=3).map(|number| nth(&format!("m{number}"), 2)).collect();

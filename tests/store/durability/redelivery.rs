@@ -86,7 +86,8 @@ async fn second_conversion_failure_increments_the_delivery_count_even_after_a_re
         let q = queue("q");
         let mut broker = env.start();
         broker.send(&q, 1..=1).await;
-        for count in [1, 1, 2, 3] {
+        // The first failure does not count, but the restart flags the message, which was dispatched again.
+        for count in [1, 2, 2, 3] {
             let consumer = broker.consumer(Auto, &q).await;
             let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
             assert_eq!(delivery.delivery_count(), count, "{shutdown:?}");

@@ -122,6 +122,12 @@ impl SimFileSystem {
         self.state().faults.add(fault);
     }
 
+    /// Runs `wait`, and blocks every file operation until it returns. `wait` must not use this file system.
+    pub fn stall<T>(&self, wait: impl FnOnce() -> T) -> T {
+        let _state = self.state();
+        wait()
+    }
+
     /// Injects a panic into the next call of `operation`.
     pub fn panic_on(&self, operation: Operation) {
         self.state().faults.panic_on = Some(operation);

@@ -32,7 +32,7 @@ use super::index::{Changes, Snapshot};
 use crate::fs::{FileSystem, OpenMode};
 
 /// The size of redb's page cache. A small cache is enough because the checkpoint is read only at startup.
-const CACHE_BYTES: usize = 16 << 20;
+const CACHE_BYTES: usize = 6 << 20;
 
 /// The open checkpoint database.
 #[derive(Debug)]

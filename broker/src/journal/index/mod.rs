@@ -32,6 +32,7 @@ pub(crate) use size_estimate::{SizeEstimate, max_change_size, max_transaction_si
 use self::owner::Queue;
 use self::pages::Pages;
 use self::producers::Producers;
+use super::attempts::InFlight;
 use super::format::change::{AppendMeta, Change, Entry, LargeFile, Recipients};
 use super::format::lsn::Lsn;
 use crate::store::{
@@ -240,9 +241,22 @@ impl Index {
         }
     }
 
+    /// Counts the attempts that a crash interrupted, and flags the other dispatched messages as redelivered.
+    pub(crate) fn apply_in_flight(&mut self, InFlight { attempts, dispatched }: InFlight) {
+        attempts.into_iter().for_each(|attempt| self.apply_attempt(attempt));
+        self.page_in_all(&dispatched);
+        for stored in dispatched {
+            if let Some(state) =
+                self.visible(stored).map(|it| it.state).filter(|it| it.failed_deliveries == 0)
+            {
+                self.set_state(stored, DeliveryState { possibly_delivered: true, ..state });
+            }
+        }
+    }
+
     /// Updates a message's delivery count after a crash interrupted its delivery. Does nothing if the message
     /// no longer exists.
-    pub(crate) fn apply_attempt(&mut self, attempt: Attempt) {
+    fn apply_attempt(&mut self, attempt: Attempt) {
         self.page_in(attempt.stored);
         let Some(reference) = self.visible(attempt.stored) else { return };
         let mut state = reference.state;

@@ -272,6 +272,23 @@ impl Index {
         }
     }
 
+    /// Loads the paged index entries of `ids` into memory, reading each page at most once. Skips corrupt
+    /// pages, which the broker quarantines when it reaches them. [`Index::check`] reports other read errors.
+    pub(super) fn page_in_all(&mut self, ids: &BTreeSet<StoredId>) {
+        let has_candidate =
+            |page: &Page| ids.range(page.min_id..).next().is_some_and(|id| *id <= page.max_id);
+        let keys: Vec<_> = self.pages().filter(|(_, page)| has_candidate(page)).map(|(key, _)| key).collect();
+        for key in keys {
+            match self.paged(&[key]) {
+                Ok(rows) => {
+                    rows.iter().filter(|(id, _)| ids.contains(id)).for_each(|(id, _)| self.page_in(*id))
+                }
+                Err(StoreError::Corrupt { .. }) => {}
+                Err(error) => self.pages.failure = Some(error),
+            }
+        }
+    }
+
     fn try_page_in(&mut self, stored: StoredId) -> Result<(), StoreError> {
         if self.pages.messages == 0 || self.references.contains_key(&stored) {
             return Ok(());

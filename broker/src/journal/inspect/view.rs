@@ -100,7 +100,7 @@ impl DirectoryView {
     pub(super) fn apply_attempts(&self, index: &mut Index) -> Result<(), OpenError> {
         let path = self.directory.attempts();
         let attempts = AttemptsFile::read(&*self.files, &path).map_err(OpenError::io(&path))?;
-        attempts.into_iter().for_each(|attempt| index.apply_attempt(attempt));
+        index.apply_in_flight(attempts);
         Ok(())
     }
 

@@ -1,9 +1,9 @@
 //! Recovers the store at startup by loading the checkpoint and replaying the journal records written after
 //! it.
 //!
-//! Open transactions are rolled back and prepared transactions are kept. A delivery that was in progress when
-//! the broker stopped is treated as a failed attempt. Finally, recovery increments the epoch (the startup
-//! counter) and writes a checkpoint.
+//! Open transactions are rolled back and prepared transactions are kept. Dispatched messages are flagged as
+//! redelivered, and a redelivery that was in progress counts as a failed attempt. Finally, recovery increments
+//! the epoch (the startup counter) and writes a checkpoint.
 
 pub(super) mod read_buffer;
 pub(super) mod scan;
@@ -101,7 +101,7 @@ pub(super) fn open(
     let attempts_path = directory.attempts();
     let (attempts, recorded) =
         AttemptsFile::open(&**files, &attempts_path).map_err(OpenError::io(&attempts_path))?;
-    recorded.into_iter().for_each(|attempt| index.apply_attempt(attempt));
+    index.apply_in_flight(recorded);
     index.check().map_err(|error| match error {
         StoreError::Corrupt { .. } => OpenError::Missing {
             file: journal.clone(),

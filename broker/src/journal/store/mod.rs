@@ -8,7 +8,7 @@ use std::io;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use parking_lot::Mutex;
 
@@ -28,8 +28,7 @@ use super::options::JournalOptions;
 use super::recovery;
 use super::segments::Segments;
 use super::status::Status;
-use super::write::committer::{CommitContext, CommitResult, Committer};
-use super::write::completer::{Completer, ReadyCompletion, complete_all};
+use super::write::committer::{CommitContext, CommitResult, Committer, ReadyCompletion};
 use super::write::queue::{Rejection, ShutdownMode, Waiter, WriteGroup, WriteQueue};
 use super::write::submission::Submission;
 use super::write::writer::SyncRange;
@@ -43,14 +42,10 @@ use crate::store::{
 /// Number of segments to preallocate under heavy write load, in addition to the reserved segments.
 const EXTRA_SPARES: usize = 2;
 
-/// Maximum number of consecutive ack batches that a calling thread writes inline. Any remaining acks are
-/// handed to the writer thread, so that the caller is not held up indefinitely.
-const MAX_FAST_PATH_WRITES: usize = 16;
-
 /// A message store backed by an append-only journal.
 ///
-/// Concurrently submitted batches share one write and one fsync (group commit). Either the writer thread or
-/// one of the submitting threads performs the I/O.
+/// Concurrently submitted batches share one write and one fsync (group commit). Background threads perform
+/// all reads and writes of messages, so a slow disk never blocks the submitting thread.
 ///
 /// Dropping the store without calling [`MessageStore::close`] is equivalent to a crash: batches that have not
 /// completed may or may not be recovered.
@@ -71,7 +66,6 @@ struct Core {
     reserve: Arc<CheckpointReserve>,
     write_queue: Arc<WriteQueue>,
     committer: Mutex<Committer>,
-    completer: Completer,
     maintenance: Maintenance,
     shared_index: Arc<SharedIndex>,
     checkpointer: Mutex<Checkpointer>,
@@ -151,16 +145,16 @@ impl MessageStore for JournalStore {
         let core = Arc::clone(&self.core);
         let attempts = move |slot, attempt| core.record_attempt(slot, attempt);
         let core = Arc::clone(&self.core);
-        let flush = move || {
-            if !core.stepwise {
-                core.fail_on_panic(Core::flush);
+        let dispatches = move |slot, mark| {
+            if !core.status.has_failed() {
+                core.attempts.mark(slot, mark);
             }
         };
         Ok(OpenedStore {
             recovered,
             can_load: true,
             attempts: Some(Box::new(attempts)),
-            after_write: Some(Box::new(flush)),
+            dispatches: Some(Box::new(dispatches)),
         })
     }
 
@@ -240,7 +234,6 @@ impl Core {
             housekeeper: Arc::clone(&context.housekeeper),
             status: Arc::clone(&context.status),
             committer: Mutex::new(Committer::new(opened.writer, context)),
-            completer: Completer::default(),
             attempts: opened.attempts,
             recovered: Mutex::new(Some(opened.recovered)),
             dir_lock: opened.dir_lock,
@@ -258,8 +251,6 @@ impl Core {
         let Err(panic) = corriere_core::panic::catch_panic_sync(|| work(self)) else { return };
         self.status.fail(&StoreError::Io(format!("journal panicked: {panic}")));
         self.write_queue.shut_down(ShutdownMode::Crash);
-        // The panicking thread may have been the group-commit leader, and the writer waits for the leader.
-        self.write_queue.release_leader(None);
         self.status.notify_watchers();
         self.shared_index.abort();
     }
@@ -295,47 +286,23 @@ impl Core {
             part => self.write_queue.push(waiter, part),
         };
         if let Err(waiter) = pushed {
-            waiter.finish(Err(self.status.failed().unwrap_or(StoreError::Closed))).call();
+            waiter.completion.complete(Err(self.status.failed().unwrap_or(StoreError::Closed)));
         }
     }
 
-    /// Writes the acks in the fast-path queue to the journal. Returns immediately if another thread holds the
-    /// committer lock, because that thread writes the queued acks after releasing the lock.
-    fn write_fast_path(&self) {
-        // Every thread that releases the committer lock must check for queued acks, because the threads that
-        // queued them do not wait for the lock.
-        for round in 1.. {
-            if !self.write_queue.has_fast_path() {
-                return;
-            }
-            let Some(mut committer) = self.committer.try_lock() else { return };
-            let Some(mut batch) = self.write_queue.take_fast_path() else { continue };
-            // Under a steady stream of acks, pass the work to the writer thread.
-            if round <= MAX_FAST_PATH_WRITES && committer.can_write_fast_path(&batch) {
-                let done = committer.commit(&mut batch, false);
-                drop(committer);
-                self.status.notify_watchers();
-                complete_all(
-                    done.finished.into_iter().map(|(_, finished)| self.apply_store_failure(finished)),
-                );
-            } else {
-                self.write_queue.demote_fast_path(batch);
-                drop(committer);
-                self.write_queue.retry();
-                return;
-            }
+    /// Writes the acks in the fast-path queue and runs their completion callbacks, without an fsync.
+    fn write_acks(&self, is_ack_thread: bool) {
+        let mut committer = self.committer.lock();
+        let acks = self.write_queue.take_fast_path(is_ack_thread, |acks| committer.can_write_fast_path(acks));
+        let Some(mut acks) = acks else { return };
+        let done = committer.commit(&mut acks, false);
+        if !acks.waiters.is_empty() {
+            self.write_queue.defer(acks, true);
+            self.write_queue.retry();
         }
-    }
-
-    /// Writes the acks in the fast-path queue on the calling thread. Also commits the other queued writes on
-    /// this thread if doing so is faster than waking the writer thread.
-    fn flush(&self) {
-        if self.write_queue.is_fast_path_due() {
-            self.write_fast_path();
-        }
-        if let Some(mut batch) = self.write_queue.try_lead() {
-            self.commit_group(&mut batch, false);
-        }
+        drop(committer);
+        self.status.notify_watchers();
+        self.complete(done.finished);
     }
 
     /// Performs one group commit and runs the completion callbacks. Submissions that do not fit on disk are
@@ -344,29 +311,16 @@ impl Core {
         let done = self.commit_reclaiming_space(batch, may_checkpoint);
         self.status.notify_watchers();
         batch.clear();
-        // Write acks that arrived while the committer was locked.
-        self.write_fast_path();
         let CommitResult { mut finished, unsynced } = done;
-        let mut solo_sync_time = None;
-        if let Some(unsynced) = unsynced {
-            let started = Instant::now();
-            match self.sync(&unsynced) {
-                Ok(()) => solo_sync_time = (finished.len() == 1).then(|| started.elapsed()),
-                // A failed store confirms nothing, not even submissions that did not need the sync.
-                Err(error) => {
-                    for (_, finished) in finished.iter_mut().filter(|(_, finished)| finished.outcome.is_ok())
-                    {
-                        finished.outcome = Err(error.clone());
-                    }
-                }
+        if let Some(unsynced) = unsynced
+            && let Err(error) = self.write_queue.while_syncing(|| self.sync(&unsynced))
+        {
+            // A failed store confirms nothing, not even submissions that did not need the sync.
+            for (_, finished) in finished.iter_mut().filter(|(_, finished)| finished.outcome.is_ok()) {
+                finished.outcome = Err(error.clone());
             }
         }
-        // If more submissions are queued, run the completions on the completion thread, so that the next
-        // write can start immediately. Otherwise run them on this thread and avoid a wakeup.
-        let finished = finished.into_iter().map(|(_, finished)| self.apply_store_failure(finished)).collect();
-        self.completer.complete(finished, self.write_queue.is_due());
-        self.write_queue.release_leader(solo_sync_time);
-        self.write_fast_path();
+        self.complete(finished);
     }
 
     /// Performs one group commit, reclaiming disk space if necessary.
@@ -435,20 +389,20 @@ impl Core {
         }
     }
 
-    /// If the store is in the failed state, replaces a batch's I/O error with `StoreError::Failed`. That
-    /// error tells the caller that the batch may or may not have reached the disk.
-    fn apply_store_failure(&self, finished: ReadyCompletion) -> ReadyCompletion {
-        match (&finished.outcome, self.status.failed()) {
-            (Err(StoreError::Io(_)), Some(failed)) => ReadyCompletion { outcome: Err(failed), ..finished },
-            _ => finished,
-        }
+    /// Runs completion callbacks in order. If the store has failed, replaces I/O errors with
+    /// `StoreError::Failed`, which tells the caller that the batch may or may not have reached the disk.
+    fn complete(&self, finished: Vec<(Durability, ReadyCompletion)>) {
+        Completion::complete_all(finished.into_iter().map(|(_, ReadyCompletion { completion, outcome })| {
+            match (&outcome, self.status.failed()) {
+                (Err(StoreError::Io(_)), Some(failed)) => (completion, Err(failed)),
+                _ => (completion, outcome),
+            }
+        }));
     }
 
     /// Syncs all unsynced writes.
     fn sync_all(&self) -> Result<(), StoreError> {
         let unsynced = self.committer.lock().unsynced();
-        // Write acks that arrived while the committer was locked.
-        self.write_fast_path();
         unsynced.map_or(Ok(()), |unsynced| self.sync(&unsynced))
     }
 
@@ -489,23 +443,18 @@ impl Core {
     /// Appends all queued writes to the journal and syncs them to disk.
     fn drain(&self) {
         loop {
-            self.write_fast_path();
-            let (mut batch, is_done) = {
-                // Holding this lock ensures that acks taken from the fast path have been written or requeued.
+            let mut batch = {
+                // Holding this lock ensures that the ack thread has written or requeued the acks that it took.
                 let _committer = self.committer.lock();
-                let batch = self.write_queue.take(WriteGroup::default());
-                let is_done = batch.waiters.is_empty() && !self.write_queue.has_fast_path();
-                (batch, is_done)
+                self.write_queue.take(WriteGroup::default())
             };
-            if is_done {
-                if self.write_queue.is_unsynced() {
-                    let _ = self.sync_all();
-                }
+            if batch.waiters.is_empty() {
                 break;
             }
-            if !batch.waiters.is_empty() {
-                self.commit_group(&mut batch, true);
-            }
+            self.commit_group(&mut batch, true);
+        }
+        if self.write_queue.is_unsynced() {
+            let _ = self.sync_all();
         }
         self.shared_index.run_loads();
     }
@@ -532,8 +481,6 @@ impl Core {
         let path = Directory::new(&self.options.directory).checkpoint();
         let checked = self.dir_lock.check().and_then(|()| {
             let active = self.committer.lock().active();
-            // Write acks that arrived while the committer was locked.
-            self.write_fast_path();
             active.map_or(Ok(()), |(path, file)| self.dir_lock.check_same_file(&*file, &path, &path))
         });
         let checked =
@@ -592,10 +539,8 @@ impl Core {
 
     /// Fails all outstanding requests and releases the directory lock.
     fn abort(&self) {
-        let mut waiters = self.write_queue.take(WriteGroup::default()).waiters;
-        waiters.extend(self.write_queue.take_fast_path().unwrap_or_default().waiters);
-        let fail = |waiter: Waiter| waiter.finish(Err(StoreError::Closed));
-        complete_all(waiters.into_iter().map(fail));
+        let waiters = self.write_queue.take(WriteGroup::default()).waiters;
+        Completion::complete_all(waiters.into_iter().map(|it| (it.completion, Err(StoreError::Closed))));
         self.shared_index.abort();
         self.dir_lock.release();
     }

@@ -26,7 +26,7 @@ const MIN_IDLE_PERIOD: Duration = Duration::from_secs(5);
 #[derive(Debug)]
 pub(super) struct Threads {
     writer: Handle,
-    completer: Handle,
+    acks: Handle,
     indexer: Handle,
     housekeeper: Handle,
 }
@@ -36,12 +36,10 @@ struct Handle(Mutex<Option<JoinHandle<()>>>);
 
 impl Threads {
     pub(super) fn start(core: &Arc<Core>) -> io::Result<Self> {
-        core.completer.attach_thread();
         let started = Self::spawn(core);
         if started.is_err() {
             // Stop the threads that did start.
             core.write_queue.shut_down(ShutdownMode::Crash);
-            core.completer.stop();
             core.shared_index.stop();
             core.housekeeper.stop();
         }
@@ -51,7 +49,11 @@ impl Threads {
     fn spawn(core: &Arc<Core>) -> io::Result<Self> {
         Ok(Self {
             writer: Handle::spawn("journal", core, run_writer)?,
-            completer: Handle::spawn("journal-complete", core, |core| core.completer.run())?,
+            acks: Handle::spawn("journal-acks", core, |core| {
+                while core.write_queue.wait_for_acks() {
+                    core.write_acks(true);
+                }
+            })?,
             indexer: Handle::spawn("journal-index", core, |core| {
                 core.shared_index.run(|| core.maintenance.page_out());
             })?,
@@ -62,8 +64,7 @@ impl Threads {
     /// Stops and joins all threads. The write queue must already be shut down.
     pub(super) fn shut_down(&self, core: &Core) {
         self.writer.join();
-        core.completer.stop();
-        self.completer.join();
+        self.acks.join();
         core.shared_index.stop();
         self.indexer.join();
         core.housekeeper.stop();
@@ -89,19 +90,17 @@ impl Handle {
 }
 
 fn run_writer(core: &Core) {
-    let mut empty = WriteGroup::default();
+    let mut group = WriteGroup::default();
     loop {
-        match core.write_queue.next(std::mem::take(&mut empty)) {
-            WriterTask::Write(mut batch) => {
-                core.commit_group(&mut batch, true);
-                empty = batch;
+        match core.write_queue.next() {
+            WriterTask::WriteAcks => core.write_acks(false),
+            WriterTask::Write => {
+                core.write_acks(false);
+                group = core.write_queue.take(group);
+                core.commit_group(&mut group, true);
             }
-            WriterTask::Sync => {
-                // A failure is recorded in the status and reported by the next batch.
-                let _ = core.sync_all();
-                core.write_queue.release_leader(None);
-                core.write_fast_path();
-            }
+            // A failure is recorded in the status and reported by the next batch.
+            WriterTask::Sync => _ = core.write_queue.while_syncing(|| core.sync_all()),
             WriterTask::DrainAndExit => return core.drain(),
             WriterTask::Exit => return,
         }

@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
-use super::completer::ReadyCompletion;
 use super::queue::{Rejection, Waiter, WriteGroup, WriteQueue};
 use super::submission::Submission;
 use super::writer::{SyncRange, WriteClass, WriteError, WriteResult, Writer};
@@ -26,7 +25,7 @@ use crate::journal::index::shared::SharedIndex;
 use crate::journal::options::JournalOptions;
 use crate::journal::segments::Segments;
 use crate::journal::status::Status;
-use crate::store::{Durability, StoreError, StoreTransaction};
+use crate::store::{Completion, Durability, StoreError, StoreTransaction};
 
 /// Performs group commits. The committer is guarded by a mutex, which serialises journal writes. The mutex is
 /// released before each fsync, so that acks can be written while the fsync runs.
@@ -65,6 +64,13 @@ pub(crate) struct CommitResult {
     /// The journal range that must be fsynced before any write that requires durability is reported as
     /// complete.
     pub(crate) unsynced: Option<SyncRange>,
+}
+
+/// A completion callback and the write result to pass to it.
+#[derive(Debug)]
+pub(crate) struct ReadyCompletion {
+    pub(crate) completion: Completion,
+    pub(crate) outcome: Result<(), StoreError>,
 }
 
 enum WriteOutcome {
@@ -124,7 +130,7 @@ impl Committer {
     }
 
     /// Returns `true` if the acks in `batch` can be written immediately, even while an fsync is running. If
-    /// not, the caller must queue the acks for the next group commit.
+    /// not, the acks must wait for the next group commit.
     pub(crate) fn can_write_fast_path(&self, batch: &WriteGroup) -> bool {
         let is_healthy = !self.context.status.has_failed() && self.context.status.full().is_none();
         is_healthy && self.pending_rollbacks.is_empty() && self.writer.fits_active_segment(&batch.parts)

@@ -1,7 +1,6 @@
 //! The write path, from submission through group commit to completion.
 
 pub(super) mod committer;
-pub(super) mod completer;
 pub(super) mod queue;
 pub(super) mod submission;
 pub(super) mod writer;

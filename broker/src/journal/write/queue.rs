@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use parking_lot::{Condvar, Mutex};
+use parking_lot::{Condvar, Mutex, MutexGuard};
 
 use super::submission::Submission;
 use crate::store::{Completion, Durability, StoreError, StoreTransaction};
@@ -15,25 +15,16 @@ pub(crate) const LINGER: Duration = Duration::from_millis(100);
 /// written to the journal without waiting for a commit.
 const MAX_STAGED_BYTES: usize = 256 << 10;
 
-/// The fsync duration below which syncing inline is cheaper than waking the writer thread.
-const FAST_SYNC_THRESHOLD: Duration = Duration::from_micros(250);
-
-/// Maximum size in bytes of a group commit that the submitting thread performs inline. The writer thread
-/// performs larger commits.
-const MAX_INLINE_BYTES: usize = 64 << 10;
-
 /// The queue of submissions waiting to be written to the journal.
 ///
-/// Most submissions go into the main queue. Only one thread at a time, the group-commit leader, takes
-/// submissions from that queue and writes them. The leader is normally the writer thread. A submitting thread
-/// may become the leader if fsyncs are fast and no other thread is writing.
-///
-/// Non-transacted acknowledgements go into a separate fast-path queue, so that they can be flushed while an
-/// fsync is still in progress.
+/// The writer thread takes all queued submissions at once and commits them as a group. Non-transacted
+/// acknowledgements need no fsync and go into a separate fast-path queue. If a client is waiting for one of
+/// them while the writer thread is in an fsync, the ack thread writes them.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     state: Mutex<State>,
-    wake: Condvar,
+    wake_writer: Condvar,
+    wake_ack_thread: Condvar,
 }
 
 #[derive(Debug, Default)]
@@ -47,23 +38,9 @@ struct State {
     staged_since: Option<Instant>,
     /// Time of the oldest unsynced write.
     unsynced_since: Option<Instant>,
-    /// Whether some thread is currently performing a group commit.
-    has_leader: bool,
-    /// Whether a submitting thread may become the group-commit leader. Set while fsyncs are fast and
-    /// uncontended.
-    caller_may_lead: bool,
-    writer: WriterState,
+    /// Whether the writer thread is in an fsync.
+    is_syncing: bool,
     shutdown: Option<ShutdownMode>,
-}
-
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum WriterState {
-    #[default]
-    Running,
-    /// The writer thread is sleeping until the next background write or fsync is due.
-    TimedWait,
-    /// The writer thread is parked until another thread notifies it.
-    Parked,
 }
 
 /// The submissions that are written together in one group commit.
@@ -105,7 +82,10 @@ pub(crate) enum ShutdownMode {
 /// The writer thread's next action.
 #[derive(Debug)]
 pub(crate) enum WriterTask {
-    Write(WriteGroup),
+    /// Write the acks in the fast-path queue.
+    WriteAcks,
+    /// Commit all queued submissions.
+    Write,
     Sync,
     /// Write the remaining submissions and exit.
     DrainAndExit,
@@ -120,15 +100,21 @@ impl WriteQueue {
         if state.shutdown.is_some() {
             return Err(waiter);
         }
+        let is_first = state.staged_since.is_none();
         if waiter.durability == Durability::Staged && waiter.rejection.is_none() {
             state.staged_bytes += part.as_ref().map_or(0, Submission::len);
-            if state.staged_since.is_none() {
+            if is_first {
                 state.staged_since = Some(Instant::now());
             }
         } else {
             state.is_awaited = true;
         }
         state.queue.push(waiter, part);
+        // The first staged submission wakes the writer thread only so that it starts the timer.
+        if is_first || state.is_due() {
+            drop(state);
+            self.wake_writer.notify_one();
+        }
         Ok(())
     }
 
@@ -146,36 +132,50 @@ impl WriteQueue {
         }
         state.fast_path.push(waiter, Some(part));
         state.fast_path_is_awaited |= is_awaited;
+        let thread = if state.needs_ack_thread() { &self.wake_ack_thread } else { &self.wake_writer };
+        drop(state);
+        thread.notify_one();
         Ok(())
     }
 
-    pub(crate) fn has_fast_path(&self) -> bool {
-        !self.state.lock().fast_path.waiters.is_empty()
-    }
-
-    /// Returns `true` if the fast-path queue holds acks that should be written now. The acks are due if no
-    /// group commit is running, or if a caller is waiting for one of them to complete.
-    pub(crate) fn is_fast_path_due(&self) -> bool {
-        let state = self.state.lock();
-        !state.fast_path.waiters.is_empty() && (state.fast_path_is_awaited || !state.has_leader)
-    }
-
-    /// Takes all fast path submissions, or returns `None` if there are none.
-    pub(crate) fn take_fast_path(&self) -> Option<WriteGroup> {
-        let mut state = self.state.lock();
-        state.fast_path_is_awaited = false;
-        (!state.fast_path.waiters.is_empty()).then(|| std::mem::take(&mut state.fast_path))
-    }
-
-    /// Moves the acks in `batch`, which cannot use the fast path, to the front of the main queue. Any acks
-    /// still in the fast-path queue are placed directly behind them, to preserve ack order.
+    /// Takes the acks in the fast-path queue if `can_write` accepts them. Otherwise leaves them for the next
+    /// group commit. The caller must hold the committer lock, so that acks are written in order.
     ///
-    /// The caller must hold the committer lock.
-    pub(crate) fn demote_fast_path(&self, mut batch: WriteGroup) {
+    /// The ack thread gets nothing once the fsync has ended, because the writer thread may hold earlier acks.
+    pub(crate) fn take_fast_path(
+        &self,
+        is_ack_thread: bool,
+        can_write: impl FnOnce(&WriteGroup) -> bool,
+    ) -> Option<WriteGroup> {
         let mut state = self.state.lock();
-        state.is_awaited = true;
-        batch.append(std::mem::take(&mut state.fast_path));
-        state.push_front(batch);
+        if state.fast_path.waiters.is_empty() || (is_ack_thread && !state.is_syncing) {
+            return None;
+        }
+        state.fast_path_is_awaited = false;
+        let can_write = can_write(&state.fast_path);
+        state.is_awaited |= !can_write;
+        can_write.then(|| std::mem::take(&mut state.fast_path))
+    }
+
+    /// Runs `sync` on the writer thread, and lets the ack thread write acks in the meantime.
+    pub(crate) fn while_syncing<T>(&self, sync: impl FnOnce() -> T) -> T {
+        let mut state = self.state.lock();
+        state.is_syncing = true;
+        if state.needs_ack_thread() {
+            self.wake_ack_thread.notify_one();
+        }
+        let result = MutexGuard::unlocked(&mut state, sync);
+        state.is_syncing = false;
+        result
+    }
+
+    /// Blocks until the ack thread has work. Returns `false` if the queue has been shut down.
+    pub(crate) fn wait_for_acks(&self) -> bool {
+        let mut state = self.state.lock();
+        while state.shutdown.is_none() && !state.needs_ack_thread() {
+            self.wake_ack_thread.wait(&mut state);
+        }
+        state.shutdown.is_none()
     }
 
     /// Puts submissions that did not fit on disk back at the front of the queue. They are retried with the
@@ -196,55 +196,7 @@ impl WriteQueue {
     pub(crate) fn retry(&self) {
         let mut state = self.state.lock();
         state.is_awaited |= !state.queue.waiters.is_empty();
-        if state.is_awaited && !state.has_leader && state.writer != WriterState::Running {
-            state.writer = WriterState::Running;
-            drop(state);
-            self.wake.notify_one();
-        }
-    }
-
-    /// Tries to make the calling thread the group-commit leader. On success, returns the submissions that the
-    /// caller must commit. Otherwise returns `None`, and wakes the writer thread if it has work to do.
-    pub(crate) fn try_lead(&self) -> Option<WriteGroup> {
-        let mut state = self.state.lock();
-        let has_staged = state.staged_since.is_some();
-        if state.has_leader || state.shutdown.is_some() || !(state.is_due() || has_staged) {
-            return None;
-        }
-        if state.is_due() && state.caller_may_lead && state.queue.is_small() {
-            state.has_leader = true;
-            return Some(state.take(WriteGroup::default()));
-        }
-        // If uncommitted transaction data is buffered, also wake a parked writer, so that it starts the timer
-        // for writing that data.
-        if state.is_due() && state.writer != WriterState::Running || state.writer == WriterState::Parked {
-            state.writer = WriterState::Running;
-            drop(state);
-            self.wake.notify_one();
-        }
-        None
-    }
-
-    /// Releases the group-commit leadership acquired by [`WriteQueue::try_lead`] or [`WriteQueue::next`].
-    /// Wakes the writer thread if more submissions are queued.
-    ///
-    /// If the finished commit contained a single submission, pass the duration of its fsync as
-    /// `solo_sync_time`. Otherwise, pass `None`. A short duration allows the next submitting thread to
-    /// perform its own write instead of handing the write to the writer thread.
-    pub(crate) fn release_leader(&self, solo_sync_time: Option<Duration>) {
-        let mut state = self.state.lock();
-        state.has_leader = false;
-        let is_due = state.is_due();
-        if let Some(elapsed) = solo_sync_time {
-            state.caller_may_lead = elapsed < FAST_SYNC_THRESHOLD && !is_due;
-        } else if is_due {
-            state.caller_may_lead = false;
-        }
-        if (is_due || state.shutdown.is_some()) && state.writer != WriterState::Running {
-            state.writer = WriterState::Running;
-            drop(state);
-            self.wake.notify_one();
-        }
+        self.wake_writer.notify_one();
     }
 
     /// Records an unsynced write, so that the writer thread syncs it within [`LINGER`].
@@ -252,11 +204,7 @@ impl WriteQueue {
         let mut state = self.state.lock();
         if state.unsynced_since.is_none() {
             state.unsynced_since = Some(Instant::now());
-            if state.writer == WriterState::Parked {
-                state.writer = WriterState::Running;
-                drop(state);
-                self.wake.notify_one();
-            }
+            self.wake_writer.notify_one();
         }
     }
 
@@ -269,61 +217,46 @@ impl WriteQueue {
         self.state.lock().unsynced_since.is_some()
     }
 
-    /// Returns `true` if the submissions in the main queue should be written to the journal now.
-    pub(crate) fn is_due(&self) -> bool {
-        self.state.lock().is_due()
-    }
-
-    /// Takes all submissions from the main queue. `empty` becomes the queue's new buffer, which avoids an
+    /// Takes all submissions, with the acks first. `empty` becomes the queue's new buffer, which avoids an
     /// allocation.
     pub(crate) fn take(&self, empty: WriteGroup) -> WriteGroup {
-        self.state.lock().take(empty)
+        let mut state = self.state.lock();
+        if !state.fast_path.waiters.is_empty() {
+            let acks = std::mem::take(&mut state.fast_path);
+            state.push_front(acks);
+        }
+        state.fast_path_is_awaited = false;
+        state.is_awaited = false;
+        state.staged_bytes = 0;
+        state.staged_since = None;
+        std::mem::replace(&mut state.queue, empty)
     }
 
     /// Blocks until a write or sync is due, or the queue is shut down.
-    pub(crate) fn next(&self, empty: WriteGroup) -> WriterTask {
+    pub(crate) fn next(&self) -> WriterTask {
         let mut state = self.state.lock();
         loop {
+            let has_lingered = |since: Option<Instant>| since.is_some_and(|since| since.elapsed() >= LINGER);
             match state.shutdown {
-                Some(ShutdownMode::Graceful) if !state.has_leader => return WriterTask::DrainAndExit,
-                Some(ShutdownMode::Crash) if !state.has_leader => return WriterTask::Exit,
-                _ => {}
+                Some(ShutdownMode::Graceful) => return WriterTask::DrainAndExit,
+                Some(ShutdownMode::Crash) => return WriterTask::Exit,
+                None if has_lingered(state.unsynced_since) => return WriterTask::Sync,
+                None if state.is_due() || has_lingered(state.staged_since) => return WriterTask::Write,
+                None if !state.fast_path.waiters.is_empty() => return WriterTask::WriteAcks,
+                None => {}
             }
-            let now = Instant::now();
-            let staged_due = state.staged_since.map(|since| since + LINGER);
-            let sync_due = state.unsynced_since.map(|since| since + LINGER);
-            if !state.has_leader {
-                if state.is_due() || staged_due.is_some_and(|due| due <= now) {
-                    state.has_leader = true;
-                    return WriterTask::Write(state.take(empty));
-                }
-                if sync_due.is_some_and(|due| due <= now) {
-                    state.has_leader = true;
-                    return WriterTask::Sync;
-                }
+            match state.staged_since.into_iter().chain(state.unsynced_since).min() {
+                Some(since) => _ = self.wake_writer.wait_until(&mut state, since + LINGER),
+                None => self.wake_writer.wait(&mut state),
             }
-            let due = [staged_due, sync_due].into_iter().flatten().min();
-            match due {
-                Some(due) => {
-                    state.writer = WriterState::TimedWait;
-                    // The deadline may pass while another thread is leader. Wait at least 1 ms to avoid
-                    // spinning.
-                    let timeout = due.saturating_duration_since(now).max(Duration::from_millis(1));
-                    self.wake.wait_for(&mut state, timeout);
-                }
-                None => {
-                    state.writer = WriterState::Parked;
-                    self.wake.wait(&mut state);
-                }
-            }
-            state.writer = WriterState::Running;
         }
     }
 
-    /// Rejects all further submissions and tells the writer thread to exit.
+    /// Rejects all further submissions and tells the writer and ack threads to exit.
     pub(crate) fn shut_down(&self, mode: ShutdownMode) {
         self.state.lock().shutdown.get_or_insert(mode);
-        self.wake.notify_all();
+        self.wake_writer.notify_one();
+        self.wake_ack_thread.notify_one();
     }
 }
 
@@ -337,11 +270,8 @@ impl State {
         self.queue = batch;
     }
 
-    fn take(&mut self, empty: WriteGroup) -> WriteGroup {
-        self.is_awaited = false;
-        self.staged_bytes = 0;
-        self.staged_since = None;
-        std::mem::replace(&mut self.queue, empty)
+    fn needs_ack_thread(&self) -> bool {
+        self.is_syncing && self.fast_path_is_awaited
     }
 }
 
@@ -356,11 +286,6 @@ impl WriteGroup {
         self.has_rejected |= other.has_rejected;
         self.parts.extend(other.parts);
         self.waiters.extend(other.waiters);
-    }
-
-    /// Returns `true` if these submissions are small enough for the submitting thread to write inline.
-    fn is_small(&self) -> bool {
-        self.parts.iter().map(Submission::len).sum::<usize>() <= MAX_INLINE_BYTES
     }
 
     /// Removes all submissions, keeping the allocated capacity.

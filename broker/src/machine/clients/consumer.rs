@@ -10,17 +10,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use corriere_core::provider::{
-    Ack, AckKind, AttemptToken, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe,
-};
+use corriere_core::provider::{Ack, AckKind, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
 use corriere_core::{RedeliveryPolicy, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
+use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Queue, SCAN_BUDGET};
 use crate::machine::usage::UsageToken;
-use crate::store::Attempt;
+use crate::store::StoredId;
 
 /// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.
 #[derive(Debug)]
@@ -61,6 +60,7 @@ pub(crate) struct Consumer {
 
 #[derive(Debug)]
 pub(crate) struct Unacked {
+    id: StoredId,
     pub(crate) position: Position,
     /// The uncommitted transaction that acknowledged the delivery.
     pub(crate) transaction: Option<TransactionId>,
@@ -273,21 +273,23 @@ impl Consumer {
 
     /// Dispatches the message at `position` to this consumer. The message body must be in memory.
     ///
-    /// If the message is in the store, `token` is called to create the token with which the client records
-    /// the delivery attempt. Redelivering a message to the same consumer does not advance the queue's
-    /// round-robin order.
+    /// Redelivering a message to the same consumer does not advance the queue's round-robin order.
     pub(crate) fn dispatch(
         &mut self,
         queue: &mut Queue,
         position: Position,
-        token: impl FnOnce(Attempt) -> AttemptToken,
+        marks: &mut DispatchMarks,
     ) -> Option<Dispatch> {
         let was_reserved = self.reserved.remove(&position);
         let is_queue_persistent = queue.is_persistent();
         let (entry, message) = queue.begin_delivery(position, self.key)?;
         self.last_size = entry.message().size().max(1);
         self.buffered_bytes += self.last_size;
+        if is_queue_persistent && entry.message().is_persistent() && entry.delivery_count() == 1 {
+            marks.set(entry.message().id(), true);
+        }
         let unacked = Unacked {
+            id: entry.message().id(),
             position,
             transaction: None,
             was_reserved,
@@ -304,7 +306,7 @@ impl Consumer {
             epoch: self.epoch,
             message,
             delivery_count: entry.delivery_count(),
-            token: (is_queue_persistent && entry.message().is_persistent()).then(|| token(entry.attempt())),
+            token: None,
         })
     }
 
@@ -366,11 +368,6 @@ impl Consumer {
         }
     }
 
-    /// Returns the delivery number up to which all deliveries have reached the application.
-    pub(crate) fn delivered_through(&self) -> u64 {
-        self.delivered_through
-    }
-
     /// Returns the last delivery that the application received, or `None` if that delivery is already
     /// settled.
     pub(crate) fn latest_delivered(&self) -> Option<(u64, &Unacked)> {
@@ -389,6 +386,10 @@ impl Consumer {
 
     pub(super) fn has_unacked(&self) -> bool {
         !self.unacked.is_empty()
+    }
+
+    pub(crate) fn unacked_ids(&self) -> impl Iterator<Item = StoredId> {
+        self.unacked.values().map(|unacked| unacked.id)
     }
 
     pub(crate) fn unacked_positions(&self) -> impl Iterator<Item = Position> {

@@ -158,6 +158,10 @@ impl Clients {
         self.consumers.get(&key)
     }
 
+    pub(crate) fn all_consumers(&self) -> impl ExactSizeIterator<Item = &Consumer> {
+        self.consumers.values()
+    }
+
     pub(crate) fn consumer_mut(&mut self, key: ConsumerKey) -> Option<&mut Consumer> {
         self.consumers.get_mut(&key)
     }

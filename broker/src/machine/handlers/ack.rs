@@ -57,6 +57,7 @@ impl Machine {
                 let (cause, policy) = (Cause::failure(Arc::clone(reason)), Arc::clone(consumer.policy()));
                 self.for_each_unacked(key, range, Consumer::recall, |machine, _, at| {
                     machine.clear_attempt(key, at);
+                    machine.unmark(at);
                     machine.handle_undeliverable(at, &cause, &policy);
                 });
             }
@@ -157,22 +158,13 @@ impl Machine {
     }
 
     /// Records that deliveries up to `number` reached the application. Has no effect on a browser.
-    pub(super) fn mark_delivered(
-        &mut self,
-        key: ConsumerKey,
-        number: u64,
-        client_recorded_attempt: bool,
-    ) -> Result<(), ProviderError> {
+    pub(super) fn mark_delivered(&mut self, key: ConsumerKey, number: u64) -> Result<(), ProviderError> {
         if self.clients.is_browser(key) {
             return Ok(());
         }
         let consumer = self.clients.try_consumer(key)?;
         consumer.mark_delivered_through(number);
-        if !client_recorded_attempt {
-            self.attempts.mark_dirty(key);
-        } else if let Some(queue) = self.destinations.queue(consumer.queue()) {
-            self.attempts.on_client_write(consumer, queue, |id| self.transactions.is_xa_in_doubt(id));
-        }
+        self.attempts.mark_dirty(key);
         self.schedule_consumer(key);
         Ok(())
     }

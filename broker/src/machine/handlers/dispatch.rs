@@ -10,7 +10,7 @@ use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
 use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, QueueKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -81,8 +81,9 @@ impl Machine {
                 self.dead_letter(queue_key.at(position), &cause);
                 continue;
             }
-            let token = |attempt| self.attempts.token(key, attempt);
-            let Some(dispatch) = consumer.dispatch(queue, position, token).expected() else { break };
+            let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
+                break;
+            };
             if consumer.sync_dispatcher(queue) {
                 self.context.schedule_queue(queue);
             }
@@ -122,11 +123,30 @@ impl Machine {
                 }
                 break;
             }
-            let token = |attempt| self.attempts.token(key, attempt);
-            let Some(dispatch) = consumer.dispatch(queue, position, token).expected() else { break };
+            let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
+                break;
+            };
             self.clients.push_delivery(key.0, dispatch);
         }
         self.sync_dispatcher(key);
+    }
+
+    /// Removes the dispatch mark of a message that did not reach the application. A flagged message keeps its
+    /// mark, because the flag may not have been stored yet.
+    pub(super) fn unmark(&mut self, at: EntryKey) {
+        let entry = self.destinations.queue(at.queue).and_then(|queue| queue.stored_entry(at.position));
+        if let Some(entry) = entry.filter(|entry| entry.delivery_count() == 1) {
+            self.marks.set(entry.message().id(), false);
+        }
+    }
+
+    /// Frees the slots of obsolete dispatch marks. The step's store batches must have been submitted.
+    pub(super) fn sweep_marks(&mut self) {
+        let consumers = self.clients.all_consumers();
+        if self.marks.is_sweep_due(consumers.len()) {
+            self.marks.sweep(consumers.flat_map(Consumer::unacked_ids), self.writes.last_submitted());
+        }
+        self.marks.reclaim(|batch| self.writes.is_complete_through(batch));
     }
 
     fn report_slow_consumers(&mut self, queue: QueueKey) {

@@ -55,6 +55,8 @@ impl Machine {
         let mut effects = std::mem::take(self.context.effects());
         self.writes.submit(&mut effects.store);
         effects.attempts = self.attempts.take_updates();
+        effects.marks = self.marks.take_updates();
+        self.sweep_marks();
         effects.load = self.pager.take_requests();
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
@@ -136,8 +138,8 @@ impl Machine {
                     return Ok(Reply::Now(Confirmation::Done));
                 }
             }
-            Command::MarkDelivered { subscription, number, token: mark } => {
-                self.mark_delivered((connection, subscription), number, mark.is_some())?;
+            Command::MarkDelivered { subscription, number, .. } => {
+                self.mark_delivered((connection, subscription), number)?;
             }
             Command::MarkWritten { subscription, number } => {
                 self.mark_written((connection, subscription), number);

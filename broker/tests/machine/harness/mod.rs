@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use corriere_broker::machine::{
     Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
-    RequestId, SlotUpdate,
+    RequestId,
 };
 use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, EnqueueReason, Recipient, Recovered, RecoveredMessage, ScanRange,
-    StoreError, StoreOperation, StoredId, group_key,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recipient, Recovered, RecoveredMessage,
+    ScanRange, StoreError, StoreOperation, StoredId, group_key,
 };
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
@@ -69,9 +69,9 @@ pub(crate) struct Harness {
     /// The slow-consumer events that the broker emitted, each with the connection that it was sent to.
     pub(crate) slow_consumers: Vec<(ConnectionKey, Event)>,
     pub(crate) admin_results: Vec<(RequestId, Result<Managed, ProviderError>)>,
+    /// The latest dispatch mark in each slot.
+    pub(crate) marks: BTreeMap<u32, DispatchMark>,
     /// All updates to the store's delivery attempt slots, in order.
-    pub(crate) slot_updates: Vec<SlotUpdate>,
-    /// The slot and the delivery attempt of each entry in `slot_updates`.
     pub(crate) attempts: Vec<(AttemptSlot, Option<Attempt>)>,
     outcomes: BTreeMap<RequestId, Outcome>,
     inboxes: BTreeMap<(ConnectionKey, SubscriptionId), Vec<Dispatch>>,
@@ -115,7 +115,7 @@ impl Harness {
             browsers: Vec::new(),
             slow_consumers: Vec::new(),
             admin_results: Vec::new(),
-            slot_updates: Vec::new(),
+            marks: BTreeMap::new(),
             attempts: Vec::new(),
             now: NOW,
             pending_batches: VecDeque::new(),
@@ -157,7 +157,7 @@ impl Harness {
         effects.remove_spilled.iter().for_each(|id| drop(self.spilled.remove(id)));
         self.warnings.extend(effects.flow_warnings);
         self.quarantined.extend(effects.quarantined);
-        self.slot_updates.extend(effects.attempts.iter().copied());
+        self.marks.extend(effects.marks);
         self.attempts.extend(effects.attempts.iter().map(|update| (update.slot, update.attempt)));
         self.events.extend(effects.notifications);
         self.admin_results.extend(effects.admin_results);

@@ -159,8 +159,16 @@ impl Harness {
         for next in confirmed_len..=batches.len() {
             let mut after = state.clone();
             after.restart();
-            let difference = after.difference(recovered, |stored, failed, found| {
-                self.is_valid_count(stored, failed, found, is_process_crash)
+            let difference = after.difference(recovered, |stored, model, found| {
+                let is_valid_flag = found.possibly_delivered == model.possibly_delivered
+                    || (found.possibly_delivered && self.marked.contains(&stored));
+                is_valid_flag
+                    && self.is_valid_count(
+                        stored,
+                        model.failed_deliveries,
+                        found.failed_deliveries,
+                        is_process_crash,
+                    )
             });
             let Some(difference) = difference.filter(|_| !self.clients_only) else {
                 self.coverage.counted_attempts += after.adopt_attempts(recovered);
@@ -221,9 +229,8 @@ impl Harness {
                     self.parked.extend(message.headers().message_id.clone());
                 }
             }
-            let states = queue.messages.iter().map(|message| message.state.failed_deliveries);
-            let found =
-                messages.into_iter().zip(states).map(|(message, failed)| SnapshotMessage { message, failed });
+            let states = queue.messages.iter().map(|message| message.state);
+            let found = messages.into_iter().zip(states).map(SnapshotMessage::new);
             snapshot.queues.insert(queue.destination.clone(), found.collect());
             snapshot.totals.insert(queue.destination.clone(), queue.totals);
         }
@@ -232,9 +239,9 @@ impl Harness {
             snapshot.definitions.insert(found.subscription.clone(), definition);
             let messages = self.read(found.messages.iter().map(|message| message.stored).collect())?;
             self.coverage.recovered_copies += messages.len() as u64;
-            let states = found.messages.iter().map(|message| message.state.failed_deliveries);
+            let states = found.messages.iter().map(|message| message.state);
             let backlog = messages.into_iter().zip(states);
-            let backlog = backlog.map(|(message, failed)| SnapshotMessage { message, failed });
+            let backlog = backlog.map(SnapshotMessage::new);
             snapshot.subscriptions.insert(found.subscription.clone(), backlog.collect());
         }
         for branch in &recovered.prepared {

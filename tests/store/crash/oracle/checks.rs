@@ -28,6 +28,7 @@ pub(crate) struct Snapshot {
 pub(crate) struct SnapshotMessage {
     pub(crate) message: Arc<Message>,
     pub(crate) failed: u32,
+    pub(crate) is_flagged: bool,
 }
 
 /// A prepared XA transaction branch that was recovered from the store.
@@ -42,6 +43,11 @@ pub(crate) struct Branch {
 }
 
 impl SnapshotMessage {
+    pub(crate) fn new((message, state): (Arc<Message>, corriere_broker::store::DeliveryState)) -> Self {
+        let failed = state.failed_deliveries;
+        Self { message, failed, is_flagged: state.possibly_delivered && failed == 0 }
+    }
+
     pub(super) fn id(&self) -> MessageId {
         id_of(&self.message)
     }
@@ -221,6 +227,7 @@ impl Oracle {
             }
             let Some(location) = record.location(destination) else { continue };
             let deliveries = record.deliveries(location);
+            deliveries.check_flag(found)?;
             let min = deliveries.min_failures(|step| guarantees.survives(step));
             if found.failed < min || found.failed > deliveries.delivered {
                 return Err(Violation(format!(
@@ -330,7 +337,7 @@ impl Oracle {
             for found in found {
                 let Some(record) = self.records.get_mut(&found.id()) else { continue };
                 if let Some(location) = record.location(destination) {
-                    record.deliveries(location).floor = found.failed;
+                    record.deliveries(location).adopt(found);
                 }
             }
         }

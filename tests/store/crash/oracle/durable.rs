@@ -288,7 +288,7 @@ impl Oracle {
         };
         tracked.record.check(Location::Queue, &dispatch.message)?;
         let delivered = tracked.record.counts.delivered;
-        if dispatch.delivery_count > delivered + 1 {
+        if dispatch.delivery_count > tracked.record.counts.max_count() {
             return Err(Violation(format!(
                 "{id} has delivery count {} after only {delivered} deliveries from {}",
                 dispatch.delivery_count, copy.1
@@ -474,6 +474,7 @@ impl Oracle {
             for item in found {
                 let copy = (item.id(), name.clone(), self.durable.states[name].generation);
                 let counts = &self.durable.copies[&copy].record.counts;
+                counts.check_flag(item)?;
                 let min = counts.min_failures(|step| guarantees.survives(step));
                 if item.failed < min || item.failed > counts.delivered {
                     return Err(Violation(format!(
@@ -501,7 +502,7 @@ impl Oracle {
             for item in found {
                 let copy = (item.id(), name.clone(), self.durable.states[name].generation);
                 if let Some(tracked) = self.durable.copies.get_mut(&copy) {
-                    tracked.record.counts.floor = item.failed;
+                    tracked.record.counts.adopt(item);
                 }
             }
         }

@@ -6,7 +6,7 @@ use corriere_broker::machine::RequestId;
 use corriere_core::{Destination, Message, Timestamp};
 
 use super::location_set::LocationSet;
-use super::{Guarantees, Outcome, Responses, TransactionKey};
+use super::{CheckResult, Guarantees, Outcome, Responses, SnapshotMessage, TransactionKey, Violation};
 
 /// The location of a message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,9 +67,36 @@ pub(super) struct Deliveries {
     /// A lower bound on the message's failure count after recovery: this many failures are known to be
     /// persisted.
     pub(super) floor: u32,
+    /// Whether a client or the last recovery flagged the message as redelivered without counting a failure.
+    pub(super) is_flagged: bool,
+    /// Whether an application held the message when the broker process was killed.
+    pub(super) must_be_flagged: bool,
 }
 
 impl Deliveries {
+    /// Returns the highest delivery count with which the message may be dispatched.
+    pub(super) fn max_count(&self) -> u32 {
+        self.delivered.max(self.is_flagged.into()) + 1
+    }
+
+    /// Returns the lowest failure count after a delivery with delivery count `count` has failed.
+    pub(super) fn failures_after(&self, count: u32) -> u32 {
+        count - u32::from(self.is_flagged && count == 2)
+    }
+
+    /// Checks that a message that an application has seen is recovered as redelivered.
+    pub(super) fn check_flag(&self, found: &SnapshotMessage) -> CheckResult {
+        if self.must_be_flagged && found.failed == 0 && !found.is_flagged {
+            return Err(Violation(format!("{found:?} was seen before the crash but is not flagged")));
+        }
+        Ok(())
+    }
+
+    /// Makes the recovered state the baseline for the next run.
+    pub(super) fn adopt(&mut self, found: &SnapshotMessage) {
+        (self.floor, self.is_flagged, self.must_be_flagged) = (found.failed, found.is_flagged, false);
+    }
+
     /// Returns the lowest failure count that the broker may recover for the message. `survives` tells whether
     /// the writes of a given state machine step are guaranteed to survive the crash.
     pub(super) fn min_failures(&self, survives: impl Fn(u64) -> bool) -> u32 {

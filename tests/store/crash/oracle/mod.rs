@@ -163,7 +163,7 @@ impl Oracle {
         record.check(location, &dispatch.message)?;
         if record.is_persistent() {
             let delivered = record.deliveries(location).delivered;
-            if dispatch.delivery_count > delivered + 1 {
+            if dispatch.delivery_count > record.deliveries(location).max_count() {
                 return Err(Violation(format!(
                     "{id} on {from} has delivery count {} after only {delivered} deliveries",
                     dispatch.delivery_count
@@ -202,17 +202,30 @@ impl Oracle {
     }
 
     /// Records that a failed delivery of message `id` was reported to the broker in state machine step
-    /// `step`. `count` is the message's resulting failure count.
+    /// `step`. `count` is the delivery count of the failed delivery.
     pub(crate) fn record_failure(&mut self, from: &Origin, id: &MessageId, step: u64, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else { return };
-        record.deliveries(location).recorded.push((step, count));
+        let deliveries = record.deliveries(location);
+        deliveries.recorded.push((step, deliveries.failures_after(count)));
     }
 
-    /// Records that the message must have at least `count` failed deliveries after recovery.
+    /// Records that the delivery with delivery count `count` must count as failed after recovery.
     pub(crate) fn record_attempt(&mut self, from: &Origin, id: &MessageId, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else { return };
         let deliveries = record.deliveries(location);
-        deliveries.floor = deliveries.floor.max(count);
+        deliveries.floor = deliveries.floor.max(deliveries.failures_after(count));
+    }
+
+    /// Records that a client flagged the message as redelivered.
+    pub(crate) fn record_flag(&mut self, from: &Origin, id: &MessageId) {
+        let Some((record, location)) = self.find_record(from, id) else { return };
+        record.deliveries(location).is_flagged = true;
+    }
+
+    /// Records that the message must be flagged as redelivered after recovery.
+    pub(crate) fn require_flag(&mut self, from: &Origin, id: &MessageId) {
+        let Some((record, location)) = self.find_record(from, id) else { return };
+        record.deliveries(location).must_be_flagged = true;
     }
 
     pub(crate) fn record_ack(

@@ -13,12 +13,12 @@ use super::{ModelMessage, ModelQueue, Staged, StoreModel};
 impl StoreModel {
     /// Describes how `recovered` differs from the model. Returns `None` if they match.
     ///
-    /// The callback `allowed(stored_id, model_count, recovered_count)` decides whether a recovered failure
+    /// The callback `allowed(stored_id, model_state, recovered_state)` decides whether a recovered failure
     /// count is acceptable.
     pub(crate) fn difference(
         &self,
         recovered: &Recovered,
-        allowed: impl Fn(StoredId, u32, u32) -> bool,
+        allowed: impl Fn(StoredId, DeliveryState, DeliveryState) -> bool,
     ) -> Option<String> {
         let empty = ModelQueue::default();
         let mut report = String::new();
@@ -54,7 +54,7 @@ impl StoreModel {
     fn compare_subscriptions(
         &self,
         recovered: &Recovered,
-        allowed: &impl Fn(StoredId, u32, u32) -> bool,
+        allowed: &impl Fn(StoredId, DeliveryState, DeliveryState) -> bool,
         report: &mut String,
     ) {
         let actual = recovered.subscriptions.iter();
@@ -117,7 +117,7 @@ fn compare_messages(
     label: &str,
     messages: &[RecoveredMessage],
     expected: &[ModelMessage],
-    allowed: &impl Fn(StoredId, u32, u32) -> bool,
+    allowed: &impl Fn(StoredId, DeliveryState, DeliveryState) -> bool,
     report: &mut String,
 ) {
     let (ids, expected_ids): (Vec<_>, Vec<_>) = (
@@ -129,9 +129,12 @@ fn compare_messages(
         return;
     }
     for (message, model) in messages.iter().zip(expected) {
-        let count_is_valid =
-            allowed(model.stored, model.state.failed_deliveries, message.state.failed_deliveries);
-        let state = DeliveryState { failed_deliveries: model.state.failed_deliveries, ..message.state };
+        let count_is_valid = allowed(model.stored, model.state, message.state);
+        let state = DeliveryState {
+            failed_deliveries: model.state.failed_deliveries,
+            possibly_delivered: model.state.possibly_delivered,
+            ..message.state
+        };
         let same = message.priority.level() == model.priority
             && message.expiration == model.expiration
             && message.size == model.size

@@ -15,6 +15,7 @@ mod transactions;
 
 use std::path::{Path, PathBuf};
 use std::sync::mpsc;
+use std::time::Instant;
 
 use bytes::Bytes;
 use corriere_core::id::Xid;
@@ -96,12 +97,6 @@ impl JournalStore {
         self.core.recovered.lock().take().unwrap_or_default()
     }
 
-    pub(crate) fn flush(&self) {
-        if !self.core.stepwise {
-            self.core.fail_on_panic(Core::flush);
-        }
-    }
-
     pub(crate) fn record_attempt(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
         self.core.record_attempt(slot, attempt);
     }
@@ -128,7 +123,6 @@ fn limited(max_file_length: u64, capacity: u64) -> JournalOptions {
 fn submit(store: &JournalStore, operations: Vec<StoreOperation>) -> mpsc::Receiver<Result<(), StoreError>> {
     let (sender, receiver) = mpsc::channel();
     store.write(operations.into(), Completion::new(move |outcome| drop(sender.send(outcome))));
-    store.flush();
     receiver
 }
 

@@ -1,7 +1,6 @@
 //! Tests that run the store with its background threads enabled.
 
 use std::sync::mpsc::{Receiver, RecvTimeoutError};
-use std::time::Instant;
 
 use super::*;
 use crate::fs::{Disk, Fault, Operation};
@@ -104,7 +103,6 @@ fn completion_callbacks_run_in_the_order_the_writes_were_submitted() {
         let sender = sender.clone();
         store
             .write(send(stored).into(), Completion::new(move |outcome| drop(sender.send((stored, outcome)))));
-        store.flush();
         if stored % 97 == 0 {
             thread::sleep(Duration::from_millis(1));
         }
@@ -134,12 +132,11 @@ fn delivery_state_updates_are_not_reordered() {
         state: DeliveryState { failed_deliveries, ..DeliveryState::default() },
     };
     let (sender, outcomes) = mpsc::channel();
-    // The first update is queued together with a dead letter, and is not flushed yet.
+    // The first update is queued together with a dead letter.
     for operations in [vec![append_op(2, 10, None, EnqueueReason::MovedIn), failed(1)], vec![failed(2)]] {
         let sender = sender.clone();
         store.write(operations.into(), Completion::new(move |outcome| drop(sender.send(outcome))));
     }
-    store.flush();
     for _ in 0..2 {
         wait(&outcomes).unwrap();
     }
@@ -263,25 +260,22 @@ fn dropping_the_store_in_a_completion_callback_does_not_deadlock() {
             let _ = sender.send(());
         }),
     );
-    store.flush();
     drop(store);
     drop(release);
     wait(&receiver);
 }
 
 #[test]
-fn checkpoint_flushes_acks_that_were_queued_while_the_committer_lock_was_held() {
+fn awaited_ack_completes_while_the_writer_thread_is_in_an_fsync() {
     let directory = tempfile::tempdir().unwrap();
-    let store = open(&disk_options(&directory));
-    let sent = submit(&store, send(1));
-    store.flush();
-    wait(&sent).unwrap();
-    let acknowledged = {
-        let _busy = store.core.committer.lock();
-        let acknowledged = submit(&store, remove(1));
-        store.flush();
-        acknowledged
+    let store = Arc::new(open(&disk_options(&directory)));
+    let (sender, outcome) = mpsc::channel();
+    let shared = Arc::clone(&store);
+    // The callback runs on the writer thread and imitates an fsync that lasts until the ack completes.
+    let slow_sync = move |_| {
+        drop(sender.send(shared.core.write_queue.while_syncing(|| wait(&submit(&shared, remove(1))))));
     };
-    store.core.checkpoint().unwrap();
-    wait(&acknowledged).unwrap();
+    store.write(send(1).into(), Completion::new(slow_sync));
+    wait(&outcome).unwrap();
+    store.close().unwrap();
 }

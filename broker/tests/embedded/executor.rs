@@ -1,9 +1,7 @@
-//! Tests how the combiner handles re-entrant calls, its per-call work limit and store panics. The combiner is
-//! the thread that is currently running the broker's queued work on behalf of all callers.
+//! Tests which threads execute the broker's effects, and what happens when an effect blocks or panics.
 
-use std::cell::Cell;
 use std::future::Future;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, mpsc};
 use std::task::{Context, Wake, Waker};
 
@@ -14,75 +12,43 @@ use corriere_broker::store::{
     StoreEvent, StoreWatcher, StoredId, WriteBatch,
 };
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::provider::{Command, DeliverySink, Dispatch, Event, Provider};
-use corriere_core::{Clock, SubscriptionId};
+use corriere_core::Clock;
+use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
 
 use crate::support::*;
 
-thread_local! {
-    static FLUSH_DEPTH: Cell<usize> = const { Cell::new(0) };
-}
-
-/// A journal that records the maximum nesting depth of `flush`.
-#[derive(Debug)]
-struct DepthTrackingStore {
-    journal: JournalStore,
-    max_depth: Arc<AtomicUsize>,
-}
-
-impl MessageStore for DepthTrackingStore {
-    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        let mut opened = self.journal.open(watcher)?;
-        let (flush, max_depth) = (opened.after_write.take().unwrap(), Arc::clone(&self.max_depth));
-        opened.after_write = Some(Box::new(move || {
-            FLUSH_DEPTH.set(FLUSH_DEPTH.get() + 1);
-            max_depth.fetch_max(FLUSH_DEPTH.get(), Ordering::Relaxed);
-            flush();
-            FLUSH_DEPTH.set(FLUSH_DEPTH.get() - 1);
-        }));
-        Ok(opened)
-    }
-
-    fn write(&self, WriteBatch { operations: batch, .. }: WriteBatch, completion: Completion) {
-        self.journal.write(batch.into(), completion);
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        self.journal.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        self.journal.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        self.journal.close()
-    }
-}
-
+/// The runtime has one thread, so the test cannot end the stall if any broker call waits for the disk.
 #[tokio::test]
-async fn acknowledging_inside_a_delivery_callback_does_not_flush_the_store_recursively() {
-    const BACKLOG: usize = 4_000;
-    let mut unsynced = JournalOptions::new("data/broker");
-    unsynced.sync_on_write = false;
-    let journal = JournalStore::open(Arc::new(SimFileSystem::new()), unsynced).unwrap();
-    let store = Arc::new(DepthTrackingStore { journal, max_depth: Arc::default() });
-    let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
-    let broker = Broker::start("led", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
-    let (sender, _) = connect_sender("led").await;
-    let receipts: Vec<_> = (0..BACKLOG).map(|number| sender.submit(send(message(number as u64)))).collect();
+async fn stalled_disk_does_not_block_the_tokio_worker() {
+    let files = SimFileSystem::new();
+    let store = JournalStore::open(Arc::new(files.clone()), JournalOptions::new("data/broker")).unwrap();
+    let broker = Broker::start("stalled", BrokerConfig::default(), Arc::new(store), Clock::system()).unwrap();
+    let (connection, sink) = connect("stalled").await;
+    for sequence in 1..=11 {
+        assert_eq!(with_timeout(connection.submit(send(message(sequence)))).await, DONE);
+    }
+    let ((stalled, has_stalled), (resume, resumed)) = (mpsc::channel(), mpsc::channel());
+    let disk = std::thread::spawn(move || {
+        files.stall(|| {
+            stalled.send(()).unwrap();
+            resumed.recv_timeout(std::time::Duration::from_secs(60))
+        })
+    });
+    has_stalled.recv().unwrap();
+    let receipts = [
+        connection.submit(send(message(12))),
+        connection.submit(acknowledge(2, AckKind::Individual)),
+        attempt_redelivery(&*connection),
+    ];
+    tokio::task::yield_now().await;
+    assert_eq!(broker.counts(&orders()).unwrap().acknowledged, 1);
+    assert_eq!(sink.sequences().len(), 10, "a delivery must wait until its dispatch is recorded");
+    resume.send(()).expect("the worker should not have waited for the disk");
+    disk.join().unwrap().unwrap();
     for receipt in receipts {
         assert_eq!(with_timeout(receipt).await, DONE);
     }
-    let sink = Arc::new(Sink::default());
-    let connection = broker.connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>).await.unwrap();
-    sink.ack_connection.set(Arc::downgrade(&connection)).unwrap();
-    open_sender(&*connection).await;
-    drop(connection.submit(Command::OpenSubscription(Box::new(subscription_request(1)))));
-    let delivered_inline = sink.sequences().len();
-    assert!(delivered_inline < BACKLOG / 2, "a single call delivered {delivered_inline} messages");
-    sink.wait_for(BACKLOG).await;
-    assert_eq!(store.max_depth.load(Ordering::Relaxed), 1);
+    sink.wait_for(12).await;
     broker.stop();
 }
 
@@ -104,33 +70,33 @@ impl DeliverySink for BlockingSink {
     fn notify(&self, _: Event) {}
 }
 
-/// Spawns a thread that blocks while processing the broker's inbox, so that later commands stay queued. Send
+/// Spawns a thread that blocks while executing an effect, so that later effects stay queued. Send
 /// on the returned channel to unblock the thread.
-async fn block_combiner(broker: &Broker) -> (mpsc::Sender<()>, std::thread::JoinHandle<()>) {
+async fn block_executor(broker: &Broker) -> (mpsc::Sender<()>, std::thread::JoinHandle<()>) {
     let (release, gate) = mpsc::channel();
     let sink = Arc::new(BlockingSink { gate: Mutex::new(Some(gate)), entered: AtomicBool::new(false) });
     let connection = broker.connect(options(None), Arc::clone(&sink) as Arc<dyn DeliverySink>).await.unwrap();
     open_sender(&*connection).await;
     open_consumer(&*connection).await;
-    let combiner = std::thread::spawn(move || drop(connection.submit(send(message(1)))));
+    let executor = std::thread::spawn(move || drop(connection.submit(send(message(1)))));
     with_timeout(async {
         while !sink.entered.load(Ordering::Acquire) {
             tokio::task::yield_now().await;
         }
     })
     .await;
-    (release, combiner)
+    (release, executor)
 }
 
 #[tokio::test]
 async fn queued_close_command_succeeds_even_if_the_connection_is_dropped() {
     let broker = start("closed_and_dropped");
     let (other, _sink) = connect_sender("closed_and_dropped").await;
-    let (release, combiner) = block_combiner(&broker).await;
+    let (release, executor) = block_executor(&broker).await;
     let receipt = other.submit(Command::Close);
     drop(other);
     release.send(()).unwrap();
-    combiner.join().unwrap();
+    executor.join().unwrap();
     assert_eq!(with_timeout(receipt).await, DONE);
 }
 
@@ -164,22 +130,16 @@ impl MessageStore for PanickingAttemptStore {
 
 #[tokio::test]
 async fn broker_stops_if_the_store_panics_while_recording_a_delivery_attempt() {
-    for (name, has_token) in [("attempt", false), ("attempt_with_token", true)] {
-        let store = Arc::new(PanickingAttemptStore::default());
-        let broker = Broker::start(name, BrokerConfig::default(), store, Clock::system()).unwrap();
-        let (connection, sink) = connect(name).await;
-        assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
-        sink.wait_for(1).await;
-        let token = sink.deliveries.lock().unwrap()[0].token.filter(|_| has_token);
-        connection.submit_oneway(Command::MarkDelivered {
-            subscription: SubscriptionId(1),
-            number: 1,
-            token,
-        });
-        let failure = with_timeout(broker.failed()).await;
-        assert!(failure.to_string().contains("message store panicked"), "{failure}");
-        assert_eq!(with_timeout(connection.submit(send(message(2)))).await, Err(failure));
-    }
+    let name = "attempt";
+    let store = Arc::new(PanickingAttemptStore::default());
+    let broker = Broker::start(name, BrokerConfig::default(), store, Clock::system()).unwrap();
+    let (connection, sink) = connect(name).await;
+    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    sink.wait_for(1).await;
+    drop(attempt_redelivery(&*connection));
+    let failure = with_timeout(broker.failed()).await;
+    assert!(failure.to_string().contains("message store panicked"), "{failure}");
+    assert_eq!(with_timeout(connection.submit(send(message(2)))).await, Err(failure));
 }
 
 /// A store that keeps the broker's event callback, so that the test can raise store events.
