@@ -1,11 +1,12 @@
 //! The in-memory message cache and its memory accounting.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use corriere_core::message::Priority;
 use corriere_core::{Message, Timestamp};
+use hashlink::DefaultHashBuilder;
 
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
@@ -157,7 +158,7 @@ pub(crate) struct MessageCache {
     limit: u64,
     used: u64,
     body_count: u64,
-    used_by_target: BTreeMap<Target, u64>,
+    used_by_target: HashMap<Target, u64, DefaultHashBuilder>,
     /// The maximum memory usage, in bytes, at which a destination is still considered small.
     small_limit: u64,
     used_by_small: u64,

@@ -43,7 +43,7 @@ pub(crate) fn transaction_key(connection: ConnectionKey, id: &TransactionId) -> 
 
 /// Identifies a queue. Keys are assigned in creation order and never reused, so the key of a deleted queue
 /// cannot refer to a new queue.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct QueueKey(pub(crate) u64);
 
 impl QueueKey {
@@ -53,11 +53,11 @@ impl QueueKey {
 }
 
 /// Key of a topic. Assigned in creation order and never reused.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct TopicKey(pub(crate) u64);
 
 /// A destination whose name has been resolved to the key of a queue or topic.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) enum Target {
     Queue(QueueKey),
     Topic(TopicKey),

@@ -3,7 +3,7 @@
 //! The state is divided into components, listed as the fields of [`Machine`]. Each component keeps its fields
 //! private and does not depend on `Machine`. Operations that span components are in `handlers`.
 //!
-//! The machine is deterministic: it owns no thread, clock, socket or file, and it never iterates over a hash map.
+//! The machine is deterministic: it owns no thread, clock, socket or file, and it never depends on hash order.
 //! Tests can therefore replay any history of inputs and compare the effects with a reference model.
 
 mod admission;

@@ -54,7 +54,7 @@ pub(crate) struct Pager {
     is_enabled: bool,
     /// Messages enqueued or requeued in this step. They become page-out candidates unless they are dispatched
     /// immediately.
-    newly_idle: Vec<EntryKey>,
+    newly_idle: VecDeque<EntryKey>,
     /// Messages that can be paged out immediately, because the store or temporary storage already holds a
     /// copy.
     candidates: Candidates,
@@ -102,12 +102,12 @@ impl Pager {
     /// Marks a message as idle, so that its body is considered for paging out.
     pub(crate) fn mark_idle(&mut self, at: EntryKey) {
         if self.is_enabled {
-            self.newly_idle.push(at);
+            self.newly_idle.push_back(at);
         }
     }
 
-    pub(crate) fn take_newly_idle(&mut self) -> Vec<EntryKey> {
-        std::mem::take(&mut self.newly_idle)
+    pub(crate) fn pop_newly_idle(&mut self) -> Option<EntryKey> {
+        self.newly_idle.pop_front()
     }
 
     pub(crate) fn candidates(&mut self) -> &mut Candidates {

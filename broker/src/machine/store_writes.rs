@@ -109,6 +109,8 @@ impl<C: Continuation> StoreWrites<C> {
     /// Attaches a continuation to the batch of the last recorded operation.
     pub(crate) fn on_complete(&mut self, continuation: C) {
         if let Some((_, waiters)) = self.batches.last_mut().expected() {
+            // Most batches have exactly one continuation.
+            waiters.continuations.reserve_exact(1);
             waiters.continuations.push(continuation);
         }
     }
@@ -160,7 +162,7 @@ impl<C: Continuation> StoreWrites<C> {
         }
         let is_removal =
             |operation: &_| matches!(operation, StoreOperation::Remove { transaction: None, .. });
-        for (operations, waiters) in take(&mut self.batches).into_iter().chain(take(&mut self.transfers)) {
+        for (operations, waiters) in self.batches.drain(..).chain(take(&mut self.transfers)) {
             self.appends_in_flight += usize::from(waiters.continuations.first().is_some_and(C::is_append));
             let is_awaited = waiters.request.is_some() || !waiters.continuations.is_empty();
             if !is_awaited

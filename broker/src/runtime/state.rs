@@ -184,9 +184,8 @@ impl State {
     /// Detaches the sink of a connection and fails the connection's pending commands.
     pub(super) fn disconnect(&mut self, connection: ConnectionKey) {
         self.remove_connection(connection);
-        let pending = self.confirmers.iter().filter(|(_, (owner, _))| *owner == connection);
-        let ids: Vec<_> = pending.map(|(id, _)| *id).collect();
-        let confirmers = ids.iter().filter_map(|id| Some(self.confirmers.remove(id)?.1)).collect();
+        let pending = self.confirmers.extract_if(.., |_, (owner, _)| *owner == connection);
+        let confirmers = pending.map(|(_, (_, confirmer))| confirmer).collect();
         self.work_queue.push_back(Work::Drop(confirmers));
     }
 

@@ -21,6 +21,7 @@ use std::sync::Arc;
 
 use corriere_core::message::Priority;
 use corriere_core::{Destination, MessageId, Timestamp};
+use hashlink::DefaultHashBuilder;
 
 pub(crate) use changes::{Changes, Snapshot, TransactionChange, TransactionSnapshot};
 pub(crate) use owner::{Owner, QueueState};
@@ -49,12 +50,12 @@ pub(crate) struct Index {
     references: BTreeMap<StoredId, Reference>,
     /// Queues and durable subscriptions.
     queues: BTreeMap<u32, Queue>,
-    queue_numbers: HashMap<Destination, u32>,
+    queue_numbers: HashMap<Destination, u32, DefaultHashBuilder>,
     subscription_numbers: HashMap<SubscriptionName, u32>,
     /// Durable subscriptions that were recreated during a repair. A subscription is recreated if its creation
     /// record was lost but messages still refer to it. `None` unless the index is in repair mode.
     inferred: Option<Vec<SubscriptionName>>,
-    transactions: HashMap<StoreTransaction, Transaction>,
+    transactions: HashMap<StoreTransaction, Transaction, DefaultHashBuilder>,
     /// Messages sent by open or prepared transactions.
     uncommitted: BTreeMap<StoredId, Reference>,
     producers: Producers,

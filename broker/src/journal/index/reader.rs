@@ -19,6 +19,62 @@ use crate::journal::format::record::{StoredMessage, read_change, record_at};
 use crate::journal::segments::Segments;
 use crate::store::{StoreError, StoredId};
 
+/// Maximum size of one read that covers several records.
+const MAX_SPAN_BYTES: u64 = 256 << 10;
+/// Maximum distance between two records of one read. Copying a larger gap costs more than another read.
+const MAX_GAP_BYTES: u64 = 4 << 10;
+
+/// A range of the journal that was read with one system call, because it holds several requested messages.
+#[derive(Debug, Default)]
+pub(super) struct Span {
+    start: u64,
+    bytes: Vec<u8>,
+}
+
+impl Span {
+    /// Returns a message from this span. If the span does not hold the record, first reads a new span that also
+    /// covers the nearby `following` records.
+    ///
+    /// Returns `None` for an isolated record, a large message and any error. Use [`read_message`] for those.
+    pub(super) fn message<'a>(
+        &mut self,
+        segments: &Segments,
+        stored: StoredId,
+        reference: &Reference,
+        following: impl Iterator<Item = &'a Reference>,
+    ) -> Option<Arc<Message>> {
+        if self.record(reference).is_none() {
+            *self = Self::read(segments, reference, following)?;
+        }
+        // Copy the record, so that one message does not keep the whole span in memory.
+        let record = Bytes::copy_from_slice(record_at(self.record(reference)?, reference.lsn).ok()?);
+        let message = StoredMessage::read(&record).ok().filter(|it| it.appended.has_id(stored))?;
+        message.message(|_| Err("the payload is in a separate file")).ok().map(Arc::new)
+    }
+
+    fn record(&self, reference: &Reference) -> Option<&[u8]> {
+        let offset = usize::try_from(reference.lsn.0.checked_sub(self.start)?).ok()?;
+        self.bytes.get(offset..)?.get(..reference.length as usize)
+    }
+
+    fn read<'a>(
+        segments: &Segments,
+        first: &Reference,
+        following: impl Iterator<Item = &'a Reference>,
+    ) -> Option<Self> {
+        let (segment, start) = (segments.locate(first.lsn).ok()?, first.lsn.0);
+        let limit = segment.end().0.min(start + MAX_SPAN_BYTES);
+        let ends = following.scan(start + u64::from(first.length), |end, next| {
+            let gap = next.lsn.0.checked_sub(*end)?;
+            *end = next.lsn.0.saturating_add(next.length.into());
+            (gap <= MAX_GAP_BYTES && *end <= limit).then_some(*end)
+        });
+        let mut bytes = vec![0; usize::try_from(ends.last()? - start).ok()?];
+        segments.file(segment.base).ok()?.read_exact_at(&mut bytes, start - segment.base.0).ok()?;
+        Some(Self { start, bytes })
+    }
+}
+
 /// Reads the message with the id `stored` from the journal location given by `reference`.
 ///
 /// # Errors

@@ -10,7 +10,7 @@ use std::time::Duration;
 use corriere_core::Message;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::reader::read_message;
+use super::reader::{Span, read_message};
 use super::{Index, Reference, SizeEstimate};
 use crate::journal::format::change::Entry;
 use crate::journal::format::lsn::Lsn;
@@ -202,8 +202,14 @@ impl SharedIndex {
                 let mut state = self.lock_current();
                 ids.into_iter().map(|stored| (stored, state.index.locate(stored))).collect()
             };
-            let read = |(stored, found)| (stored, self.read(stored, found, may_wait));
-            complete_load(completion, found.into_iter().map(read).collect());
+            let mut span = Span::default();
+            let messages = found.iter().enumerate().map(|(index, (stored, location))| {
+                let mut references = found[index..].iter().map_while(|(_, it)| it.as_ref().ok()?.as_ref());
+                let message =
+                    references.next().and_then(|it| span.message(&self.segments, *stored, it, references));
+                (*stored, message.map_or_else(|| self.read(*stored, location.clone(), may_wait), Ok))
+            });
+            complete_load(completion, messages.collect());
         }
     }
 

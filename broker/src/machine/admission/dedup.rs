@@ -11,6 +11,7 @@ use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
 use corriere_core::MessageId;
+use hashlink::DefaultHashBuilder;
 
 use super::blocked_sends::SendRequest;
 use crate::producers::{RecentProducers, touch};
@@ -31,10 +32,10 @@ pub(crate) enum Original {
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateDetector {
     producers: RecentProducers<History>,
-    in_doubt: HashSet<MessageId>,
+    in_doubt: HashSet<MessageId, DefaultHashBuilder>,
     /// The non-transacted messages that the store is currently writing. Each value lists the resends of that
     /// message that are waiting for the write to finish.
-    storing: HashMap<MessageId, Vec<SendRequest>>,
+    storing: HashMap<MessageId, Vec<SendRequest>, DefaultHashBuilder>,
 }
 
 #[derive(Debug, Default)]

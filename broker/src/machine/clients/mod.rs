@@ -10,6 +10,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Dispatch, ProviderError};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
+use hashlink::LinkedHashMap;
 
 pub(crate) use browser::{BrowseStep, Browser};
 pub(crate) use consumer::{Consumer, Unacked};
@@ -25,7 +26,7 @@ pub(crate) struct Clients {
     connections: BTreeMap<ConnectionKey, Connection>,
     sessions: BTreeMap<(ConnectionKey, SessionId), Session>,
     producers: BTreeMap<ProducerKey, SessionId>,
-    consumers: BTreeMap<ConsumerKey, Consumer>,
+    consumers: LinkedHashMap<ConsumerKey, Consumer>,
     browsers: BTreeMap<ConsumerKey, Browser>,
     /// Requests whose replies are deferred until the available messages have been dispatched, keyed by
     /// consumer or browser. These are requests to subscribe, to change the prefetch or to drain credit.
@@ -174,11 +175,16 @@ impl Clients {
     /// Returns all consumers of `queue`, including closed consumers. Takes time linear in the total number of
     /// consumers in the broker.
     pub(crate) fn consumers_of(&self, queue: QueueKey) -> Vec<ConsumerKey> {
-        self.consumers.values().filter(|consumer| consumer.queue() == queue).map(Consumer::key).collect()
+        let mut keys: Vec<_> =
+            self.consumers.values().filter(|it| it.queue() == queue).map(Consumer::key).collect();
+        keys.sort_unstable();
+        keys
     }
 
     pub(crate) fn open_consumers(&self, key: ConnectionKey) -> impl Iterator<Item = &Consumer> {
-        self.consumers.range(keys_of(key)).map(|(_, consumer)| consumer).filter(|it| !it.is_closed())
+        let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
+        let ids = sessions.flat_map(|(_, session)| &session.consumers);
+        ids.filter_map(move |id| self.consumer((key, *id))).filter(|it| !it.is_closed())
     }
 
     /// Removes a consumer if it is closed and has no unsettled deliveries.

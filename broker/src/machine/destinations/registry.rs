@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, Selector, Timestamp};
+use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
@@ -25,10 +26,10 @@ use crate::store::{EnqueueReason, StoreOperation, StoreTransaction};
 #[derive(Debug, Default)]
 pub(crate) struct Destinations {
     config: BrokerConfig,
-    queues: BTreeMap<QueueKey, Queue>,
+    queues: LinkedHashMap<QueueKey, Queue>,
     topics: BTreeMap<TopicKey, Topic>,
-    queue_names: HashMap<Arc<str>, Target>,
-    topic_names: HashMap<Arc<str>, Target>,
+    queue_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
+    topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
     last_key: u64,
 }

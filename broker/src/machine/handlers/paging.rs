@@ -34,7 +34,9 @@ impl Machine {
             return false;
         }
         let used_before = self.cache.used();
-        self.pager.take_newly_idle().into_iter().for_each(|at| self.add_candidate(at));
+        while let Some(at) = self.pager.pop_newly_idle() {
+            self.add_candidate(at);
+        }
         while self.cache.exceeds_paging_threshold() && self.page_out_one() {}
         let needed = self.admission.shortage().and_then(|shortage| shortage.bytes_needed);
         needed.into_iter().for_each(|size| self.page_out_for(size));

@@ -36,17 +36,22 @@ impl Machine {
         self.context.advance_to(now);
         self.fire_timers();
         self.run_until_idle();
+        let mut follows_completion = false;
         for input in inputs {
-            if matches!(input, Input::Stored { .. }) {
+            let is_completion = matches!(input, Input::Stored { .. });
+            if is_completion {
                 // Consecutive completions, as from a group commit, share one dispatch pass.
                 self.handle_input(input);
             } else {
-                self.run_until_idle();
+                if follows_completion {
+                    self.run_until_idle();
+                }
                 self.handle_input(input);
                 self.run_until_idle();
                 self.confirm_dispatched();
             }
             self.writes.submit(&mut self.context.effects().store);
+            follows_completion = is_completion;
         }
         self.run_until_idle();
         self.confirm_dispatched();

@@ -194,6 +194,11 @@ impl Dispatcher {
 
     /// Moves a consumer to the back of the round-robin order for its priority.
     pub(super) fn rotate(&mut self, key: ConsumerKey) {
+        if self.dispatch_count > 0
+            && self.members.get(&key).is_some_and(|it| it.rank.last_dispatch == self.dispatch_count)
+        {
+            return;
+        }
         self.dispatch_count += 1;
         let count = self.dispatch_count;
         self.update(key, |member| member.rank.last_dispatch = count);
