@@ -226,7 +226,7 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
 }
 
 /// The variant of the `vm:` scheme through which the test kit injects faults.
-pub(crate) const TEST_SCHEME: &str = "vm-test";
+pub(crate) const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.
 pub(crate) fn vm_name(url: &str) -> Option<&str> {
