@@ -23,9 +23,9 @@ pub mod __private {
         SelectBeanVia, SyncClose,
     };
     pub use crate::listener::{
-        ArgumentKind, BoxFuture, FromDelivery, FromHeader, Handler, HandlerFn, IntoOutcome, Invocation,
-        ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn, Probe, ReturnKind,
-        Returns, SelectReturn, SelectVia, call_blocking,
+        ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
+        IntoOutcome, Invocation, ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn,
+        Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking, reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
     #[cfg(feature = "testing")]

@@ -9,6 +9,9 @@ mod getting_started {}
 #[doc = include_str!("../../docs/guide/listeners.md")]
 mod listeners {}
 
+#[doc = include_str!("../../docs/guide/listener-forms.md")]
+mod listener_forms {}
+
 #[doc = include_str!("../../docs/guide/sending.md")]
 mod sending {}
 

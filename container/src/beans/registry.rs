@@ -65,6 +65,11 @@ impl Beans {
         self.entries.len() - 1
     }
 
+    /// Returns the names and instances of all beans, in creation order.
+    pub(crate) fn instances(&self) -> impl Iterator<Item = (&str, &Arc<BeanInstance>)> {
+        self.entries.iter().map(|entry| (&*entry.name, &entry.bean))
+    }
+
     pub(super) fn at(&self, index: usize) -> Option<Arc<BeanInstance>> {
         self.entries.get(index).map(|entry| Arc::clone(&entry.bean))
     }

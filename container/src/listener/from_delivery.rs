@@ -56,6 +56,12 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
 
+    /// Returns whether this argument is a payload of the type that the message's type id names. A listener uses
+    /// the result to select a `#[jms_handler]` method.
+    fn matches_type_id(_invocation: &Invocation) -> bool {
+        false
+    }
+
     /// Extracts the argument for one invocation.
     ///
     /// # Errors
@@ -85,6 +91,10 @@ pub struct Payload<T>(pub T);
 impl<T: DeserializeOwned + Send> FromDelivery<via::Body> for T {
     const IS_PAYLOAD: bool = true;
 
+    fn matches_type_id(invocation: &Invocation) -> bool {
+        invocation.converter().matches_type::<T>(invocation.message())
+    }
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         payload(invocation)
     }
@@ -93,6 +103,10 @@ impl<T: DeserializeOwned + Send> FromDelivery<via::Body> for T {
 #[diagnostic::do_not_recommend]
 impl<T: DeserializeOwned + Send> FromDelivery for Payload<T> {
     const IS_PAYLOAD: bool = true;
+
+    fn matches_type_id(invocation: &Invocation) -> bool {
+        invocation.converter().matches_type::<T>(invocation.message())
+    }
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         payload(invocation).map(Self)

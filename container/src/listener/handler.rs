@@ -4,7 +4,7 @@ use std::any::TypeId;
 use std::fmt;
 use std::sync::Arc;
 
-use super::{BoxFuture, FromDelivery, IntoOutcome, Invocation, Outcome};
+use super::{BoxFuture, FromDelivery, IntoOutcome, Invocation, ListenerError, Outcome};
 use crate::beans::BeanArgument;
 
 /// A function that extracts a handler's arguments, calls the handler and converts its result.
@@ -25,6 +25,20 @@ impl fmt::Debug for Handler {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Handler").finish_non_exhaustive()
     }
+}
+
+/// Dead-letters a message whose type id matches none of a listener's `#[jms_handler]` methods.
+pub fn reject_type_id(invocation: &mut Invocation) -> BoxFuture<'_, Outcome> {
+    let converter = invocation.converter();
+    let reason = match converter.message_type_id(invocation.message()) {
+        Some(id) => format!("no `#[jms_handler]` method accepts the type id {id:?}; add a method for it"),
+        None => format!(
+            "the message has no type id in property `{}`; set `type_id_property` in the sender's converter",
+            converter.type_id_property()
+        ),
+    };
+    let error = ListenerError::dead_letter(format!("{reason}, or add a `#[jms_handler(default)]` method"));
+    Box::pin(std::future::ready(Outcome::Failed(error)))
 }
 
 /// An async closure or function that [`ListenerDef::new`](super::ListenerDef::new) accepts. The compiler infers

@@ -26,6 +26,10 @@ impl<T> Deref for Valid<T> {
 impl<T: DeserializeOwned + Validate<Context: Default> + Send> FromDelivery for Valid<T> {
     const IS_PAYLOAD: bool = true;
 
+    fn matches_type_id(invocation: &Invocation) -> bool {
+        invocation.converter().matches_type::<T>(invocation.message())
+    }
+
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
         let value: T = payload(invocation)?;
         value.validate().map_err(|report| ListenerError::dead_letter(describe(&report)))?;

@@ -3,12 +3,12 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere_core::SlowConsumer;
-use corriere_core::{Connection, ConnectionFactory, Error};
+use corriere_core::{Connection, Error};
 use parking_lot::Mutex;
 use tokio::sync::{Mutex as AsyncMutex, watch};
 
-use super::{DeliveryObserver, SlowListener};
+use super::ContainerSettings;
+use super::connection_source::ConnectionSource;
 
 /// Opens the container's connection and reopens it after a failure.
 ///
@@ -17,28 +17,20 @@ use super::{DeliveryObserver, SlowListener};
 #[derive(Debug)]
 pub(super) struct Connector {
     listener: &'static str,
-    factory: ConnectionFactory,
-    observer: Option<Arc<dyn DeliveryObserver>>,
+    source: Arc<ConnectionSource>,
     backoff: Backoff,
     /// The connection that all workers share. A worker holds the lock while it connects, so the other workers
     /// wait.
-    connection: AsyncMutex<Option<Connection>>,
+    connection: AsyncMutex<Option<Arc<Connection>>>,
     failure: watch::Sender<Option<String>>,
 }
 
 impl Connector {
-    pub(super) fn new(
-        listener: &'static str,
-        factory: ConnectionFactory,
-        observer: Option<Arc<dyn DeliveryObserver>>,
-        initial: Duration,
-        maximum: Duration,
-    ) -> Self {
+    pub(super) fn new(listener: &'static str, settings: &ContainerSettings) -> Self {
         Self {
             listener,
-            factory,
-            observer,
-            backoff: Backoff::new(initial, maximum),
+            source: ConnectionSource::new(listener, settings),
+            backoff: Backoff::new(settings.recovery_interval, settings.maximum_recovery_interval),
             connection: AsyncMutex::new(None),
             failure: watch::Sender::new(None),
         }
@@ -49,13 +41,13 @@ impl Connector {
     pub(super) async fn connection(&self, on_error: impl Fn(&Error)) -> Connection {
         let mut connection = self.connection.lock().await;
         if let Some(open) = connection.as_ref().filter(|connection| connection.is_open()) {
-            return open.clone();
+            return Connection::clone(open);
         }
         *connection = None;
         loop {
             self.backoff.wait().await;
             let attempt = self.backoff.begin_attempt(Instant::now());
-            match self.connect().await {
+            match self.source.connect().await {
                 Ok(opened) => {
                     if attempt > 1 {
                         tracing::info!(
@@ -64,7 +56,7 @@ impl Connector {
                             "listener reconnected to the broker"
                         );
                     }
-                    return connection.insert(opened).clone();
+                    return Connection::clone(connection.insert(opened));
                 }
                 Err(error) => {
                     self.backoff.restart_delay(Instant::now());
@@ -117,22 +109,9 @@ impl Connector {
     }
 
     /// Removes and returns the connection so that the caller can close it. Returns `None` if there is no
-    /// connection or a worker is still connecting.
+    /// connection, a worker is still connecting, or another container still uses the connection.
     pub(super) fn take(&self) -> Option<Connection> {
-        self.connection.try_lock().ok()?.take()
-    }
-
-    async fn connect(&self) -> Result<Connection, Error> {
-        let connection = self.factory.create_connection().await?;
-        if let Some(observer) = self.observer.clone() {
-            let listener = self.listener;
-            connection.on_slow_consumer(move |slow| {
-                let SlowConsumer { destination, unacknowledged, .. } = slow.clone();
-                observer.slow(&SlowListener { listener, destination, unacknowledged });
-            })?;
-        }
-        connection.start()?;
-        Ok(connection)
+        self.connection.try_lock().ok()?.take().and_then(Arc::into_inner)
     }
 
     fn set_failure(&self, failure: Option<String>) {

@@ -56,6 +56,20 @@ pub enum ContainerError {
         /// A description of the remedy.
         expected: &'static str,
     },
+    /// A listener was registered with an id that is in use.
+    #[error(
+        "the application already has a listener with id `{listener}`; unregister it or choose another id"
+    )]
+    DuplicateId {
+        /// The listener's id.
+        listener: String,
+    },
+    /// A listener was registered or unregistered after the application began to stop.
+    #[error("cannot register or unregister listener `{listener}`: the application has stopped")]
+    ApplicationStopped {
+        /// The listener's id.
+        listener: String,
+    },
     /// The application has no listener with the requested id.
     #[error("the application has no listener with id `{listener}`")]
     Unknown {

@@ -8,6 +8,7 @@
 
 mod batcher;
 mod chain;
+mod connection_source;
 mod connector;
 mod container;
 mod dispatch;
@@ -26,6 +27,7 @@ mod worker;
 pub use container::ListenerContainer;
 pub use error::ContainerError;
 pub use observer::{DeliveryObserver, DeliveryOutcome, DeliveryReport, SlowListener};
+pub(crate) use registry::ContainerSet;
 pub use registry::ListenerRegistry;
 pub use settings::ContainerSettings;
 pub use status::{AbandonedInvocation, ContainerState, ContainerStatus, StopReport};

@@ -2,23 +2,25 @@
 
 use std::sync::{Arc, Weak};
 
-use super::container::Owner;
-use super::{ContainerError, ListenerContainer, StopReport};
+use parking_lot::Mutex;
+
+use super::{ContainerError, ContainerSettings, ListenerContainer, StopReport};
+use crate::listener::ListenerDef;
 
 /// A cloneable handle that controls an application's listeners by id, like Spring's
 /// `JmsListenerEndpointRegistry`. The registry does not keep the listeners running.
 #[derive(Clone, Debug)]
-pub struct ListenerRegistry(Arc<[Weak<Owner>]>);
+pub struct ListenerRegistry(Weak<Mutex<Members>>);
 
 impl ListenerRegistry {
-    pub(crate) fn new(containers: &[ListenerContainer]) -> Self {
-        Self(containers.iter().map(|container| Arc::downgrade(&container.owner)).collect())
+    pub(crate) fn new(containers: &ContainerSet) -> Self {
+        Self(Arc::downgrade(&containers.0))
     }
 
     /// Returns the containers of all listeners.
     #[must_use]
     pub fn all(&self) -> Vec<ListenerContainer> {
-        self.0.iter().filter_map(Weak::upgrade).map(|owner| ListenerContainer { owner }).collect()
+        self.0.upgrade().map(|members| ContainerSet(members).all()).unwrap_or_default()
     }
 
     /// Returns the container of a listener.
@@ -60,5 +62,55 @@ impl ListenerRegistry {
     /// Fails if the id is unknown or the listener is stopped.
     pub fn resume(&self, id: &str) -> Result<(), ContainerError> {
         self.get(id)?.resume()
+    }
+}
+
+/// The containers that an application owns. Clones refer to the same set.
+#[derive(Clone, Debug, Default)]
+pub(crate) struct ContainerSet(Arc<Mutex<Members>>);
+
+#[derive(Debug, Default)]
+struct Members {
+    containers: Vec<ListenerContainer>,
+    /// Whether the application has begun to stop, so that no container may be added.
+    is_sealed: bool,
+}
+
+impl ContainerSet {
+    pub(crate) fn all(&self) -> Vec<ListenerContainer> {
+        self.0.lock().containers.clone()
+    }
+
+    /// Starts a container and adds it to the set. The lock covers both steps, so a rejected listener never
+    /// receives a message and a concurrent shutdown never misses a container.
+    pub(crate) fn start(
+        &self,
+        listener: ListenerDef,
+        settings: ContainerSettings,
+    ) -> Result<ListenerContainer, ContainerError> {
+        let mut members = self.0.lock();
+        if members.is_sealed {
+            return Err(ContainerError::ApplicationStopped { listener: listener.id.to_owned() });
+        }
+        if members.containers.iter().any(|container| container.listener().id == listener.id) {
+            return Err(ContainerError::DuplicateId { listener: listener.id.to_owned() });
+        }
+        let container = ListenerContainer::start(listener, settings)?;
+        members.containers.push(container.clone());
+        Ok(container)
+    }
+
+    /// Stops a container permanently and then removes it. While the container drains, it remains in the set,
+    /// so that a concurrent shutdown waits for its handlers.
+    pub(crate) async fn remove(&self, container: &ListenerContainer) -> StopReport {
+        container.close();
+        let report = container.stop().await;
+        self.0.lock().containers.retain(|member| !Arc::ptr_eq(&member.owner, &container.owner));
+        report
+    }
+
+    /// Prevents further containers from being added.
+    pub(crate) fn seal(&self) {
+        self.0.lock().is_sealed = true;
     }
 }

@@ -60,21 +60,7 @@ impl Shared {
         chain: Chain,
         runtime: Handle,
     ) -> Self {
-        let ContainerSettings {
-            factory,
-            recovery_interval,
-            maximum_recovery_interval,
-            concurrency,
-            observer,
-            ..
-        } = &settings;
-        let connector = Connector::new(
-            listener.id,
-            factory.clone(),
-            observer.clone(),
-            *recovery_interval,
-            *maximum_recovery_interval,
-        );
+        let connector = Connector::new(listener.id, &settings);
         Self {
             id: ContainerId::unique(),
             listener,
@@ -87,7 +73,7 @@ impl Shared {
             connection_failures: AtomicU32::new(0),
             reply_warning_given: AtomicBool::new(false),
             runtime,
-            pool: Mutex::new(Pool::new(*concurrency)),
+            pool: Mutex::new(Pool::new(settings.concurrency)),
             chain: Mutex::new(Arc::new(chain)),
             settings,
         }

@@ -60,7 +60,7 @@ impl RunningTestApp {
     pub async fn settled(&self, listener: ListenerDef) -> ListenerStats {
         let container = self.container(&listener);
         let destination = container.settings().destination.clone();
-        let wait = self.wait_until_idle(container);
+        let wait = self.wait_until_idle(&container);
         let Ok((counts, delayed)) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
             panic!(
                 "listener `{}` did not become idle within {WAIT_TIMEOUT:?}: {destination}: {:?}, \
@@ -124,7 +124,7 @@ impl RunningTestApp {
         true
     }
 
-    fn container(&self, listener: &ListenerDef) -> &ListenerContainer {
+    fn container(&self, listener: &ListenerDef) -> ListenerContainer {
         self.instance.application.container(listener.id).unwrap_or_else(|| {
             panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
         })

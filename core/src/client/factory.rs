@@ -30,7 +30,7 @@ pub struct ConnectionFactory {
     /// factory.
     url: Arc<FactoryUrl>,
     clock: Option<Clock>,
-    /// Overrides the URL's `jms.clientID`.
+    /// The client id, which is initially the URL's `jms.clientID`.
     client_id: Option<Arc<str>>,
 }
 
@@ -60,7 +60,8 @@ impl ConnectionFactory {
     /// # Errors
     /// Returns [`Error::Url`] if the URL is malformed or has an unknown or invalid option.
     pub fn from_url(url: &str) -> Result<Self, Error> {
-        Ok(Self { url: Arc::new(FactoryUrl::parse(url)?), clock: None, client_id: None })
+        let url = Arc::new(FactoryUrl::parse(url)?);
+        Ok(Self { client_id: url.options.client_id.clone(), url, clock: None })
     }
 
     /// Makes new connections use `clock` instead of the provider's clock.
@@ -76,10 +77,16 @@ impl ConnectionFactory {
         Self { client_id: Some(client_id.into()), ..self }
     }
 
+    /// Removes the client id, so that new connections do not conflict with the connection that has it.
+    #[must_use]
+    pub fn without_client_id(self) -> Self {
+        Self { client_id: None, ..self }
+    }
+
     /// Returns the client id for new connections, if any.
     #[must_use]
     pub fn client_id(&self) -> Option<&str> {
-        self.client_id.as_ref().or(self.url.options.client_id.as_ref()).map(|id| &**id)
+        self.client_id.as_deref()
     }
 
     /// Returns `true` if `other` is this factory or a clone of it.

@@ -27,9 +27,10 @@ enum Route {
 pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<TokenStream> {
     let methods = both(check_block(block), parse_methods(block));
     if methods.as_ref().is_ok_and(|((), methods)| methods.is_empty()) {
-        // Without this step, each annotated method would repeat the error.
+        // Remove the attributes of the methods and their arguments, which would cause further errors.
         for method in annotated(&mut block.items, "jms_listener") {
             method.attrs.retain(|attribute| !has_name(attribute, "jms_listener"));
+            _ = Function::parse(&mut method.sig, &mut method.block, None);
         }
         return Err(Error::custom(
             "this `impl` block has no `#[jms_handler]` methods; add them to dispatch by type id, or use \
@@ -102,7 +103,9 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
                 let extractors = function.extractors().map(extractor);
                 quote!(false #(|| #extractors::matches_type_id(#invocation))*)
             }
-            Route::TypeId(id) => quote!(#invocation.message_type_id() == ::core::option::Option::Some(#id)),
+            Route::TypeId(id) => {
+                quote!(#invocation.converter().message_type_id(#invocation.message()) == ::core::option::Option::Some(#id))
+            }
             Route::Default => {
                 default = invoke;
                 continue;

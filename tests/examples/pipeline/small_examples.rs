@@ -14,6 +14,18 @@ fn quickstart_prints_greeting_and_stops_on_sigterm() {
 }
 
 #[test]
+fn quickstart_finds_its_configuration_file() {
+    for (file, code, expected) in [("", 0, "vm://from-file"), ("missing.toml", 1, "missing.toml")] {
+        let directory = tempfile::tempdir().unwrap();
+        std::fs::write(directory.path().join("config.toml"), "broker.name = 'from-file'").unwrap();
+        let environment = [("CORRIERE_CHECK", "1"), ("CORRIERE_CONFIG", file)];
+        let output = Program::start_with(directory, "quickstart", [""; 0], &environment).wait();
+        assert_eq!(output.code, Some(code), "{output:?}");
+        assert!(output.stdout.contains(expected) || output.stderr.contains(expected), "{output:?}");
+    }
+}
+
+#[test]
 fn orders_example_writes_one_email_and_exits() {
     let output = Program::start("orders", ["--once"]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");

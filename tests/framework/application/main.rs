@@ -5,6 +5,7 @@
 
 mod acceptors;
 mod admin;
+mod auto_configuration;
 mod bean_names;
 mod bean_order;
 mod beans;
@@ -12,8 +13,12 @@ mod broker_availability;
 mod converter_beans;
 mod data_directory;
 mod deletion;
+mod durable_listeners;
 mod flow_control;
+mod handler_errors;
+mod handler_signatures;
 mod lifecycle;
+mod listener_forms;
 mod listeners;
 mod recovery;
 mod remote_delivery;

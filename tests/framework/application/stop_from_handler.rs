@@ -101,7 +101,7 @@ async fn beans_are_dropped_before_stop_returns() {
         let (app, dropped) = start("noted", uses_drop_flag::DEF, &AppHandle::default()).await;
         let template: JmsTemplate = app.bean("any").unwrap();
         // A container handle must not keep the beans alive.
-        let container = app.container("uses_drop_flag").unwrap().clone();
+        let container = app.container("uses_drop_flag").unwrap();
         template.convert_and_send_to("noted", "x").await.unwrap();
         timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
         assert!(dropped.load(Ordering::SeqCst), "round {round}");

@@ -224,7 +224,7 @@ async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires
     let app = app.config(text).bean(started.clone()).listeners([receives_indefinitely::DEF]).start().await;
     app.send("patient", "one").await;
     timeout(TEST_TIMEOUT, started.0.notified()).await.unwrap();
-    let container = app.application().container("receives_indefinitely").unwrap().clone();
+    let container = app.application().container("receives_indefinitely").unwrap();
     let report = timeout(TEST_TIMEOUT, container.stop()).await.unwrap();
     assert_eq!(report.abandoned.len(), 1);
     app.advance(Duration::from_secs(1));

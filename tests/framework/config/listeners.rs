@@ -145,41 +145,37 @@ fn client_id_of_a_durable_listener_defaults_to_the_connection_factory_client_id(
 }
 
 #[test]
-fn durable_listeners_cannot_share_client_id() {
-    for text in ["client_id = \"auditor\"\n", "[listeners.on_audit_copy]\nclient_id = \"auditor\"\n"] {
-        let messages = durable(text).unwrap_err();
+fn listeners_with_one_client_id_need_distinct_subscriptions_and_the_same_factory() {
+    let same_client = "[listeners.on_audit_copy]\nclient_id = 'auditor'\n";
+    let other_factory = "connection_factory = 'other'\n[listeners.on_audit]\nconnection_factory = 'main'\n\
+                         [connection_factories.other]\nurl = 'tcp://127.0.0.1:1'";
+    for (text, remedy) in
+        [("subscription = 'audit'", "unique `subscription`"), (other_factory, "same connection factory")]
+    {
+        let messages = durable(&format!("{same_client}{text}")).unwrap_err();
         assert_eq!(messages.len(), 1, "{messages:?}");
-        for fragment in ["client id `auditor`", "listener `on_audit`", "`[listeners.on_audit_copy]`"] {
+        for fragment in ["client id `auditor`", "listener `on_audit`", remedy] {
             assert!(messages[0].contains(fragment), "{messages:?}");
         }
     }
 }
 
+#[jms_listener(queue = "${env:QUEUE:-q}", concurrency = "${env:WORKERS}")]
+async fn with_placeholders() {}
+
 #[test]
-fn template_cannot_share_client_id_with_durable_listener() {
-    for template in ["[templates.mail]\n", "[templates.mail]\nconnection_factory = \"main\"\n"] {
-        let messages = durable(&format!("client_id = \"shop\"\n{template}")).unwrap_err();
-        assert_eq!(messages.len(), 1, "{messages:?}");
-        for fragment in
-            ["templates.mail", "client id `shop`", "listener `on_audit_copy`", "`[listeners.on_audit_copy]`"]
-        {
-            assert!(messages[0].contains(fragment), "{messages:?}");
-        }
-        // The configuration is valid if the listener has a different client id, or if the template can join
-        // the listener's transaction.
-        for listener in ["client_id = \"second\"", "transacted = true"] {
-            let text = format!("client_id = \"shop\"\n{template}[listeners.on_audit_copy]\n{listener}\n");
-            assert_eq!(durable(&text).unwrap().len(), 2, "{text}");
-        }
+fn placeholders_in_the_attribute_are_expanded_and_validated() {
+    let check = |variables: &[(&str, &str)]| {
+        let document = Document::new().with_environment(variables.iter().copied());
+        let report = Application::from_document(document).listeners([with_placeholders::DEF]).check();
+        report.map(|report| report.listeners[0].to_string()).map_err(|error| error.to_string())
+    };
+    assert!(check(&[("WORKERS", "2-3")]).unwrap().contains("queue://q, ack auto, concurrency 2-3"));
+    assert!(check(&[("WORKERS", "1"), ("QUEUE", "orders")]).unwrap().contains("queue://orders,"));
+    for variables in [&[][..], &[("WORKERS", "many")]] {
+        let error = check(variables).unwrap_err();
+        assert!(error.contains(file!()) && error.contains("`WORKERS`"), "{error}");
     }
-    let other = "client_id = \"shop\"\n[connection_factories.other]\nurl = \"tcp://127.0.0.1:1?jms.clientID=shop\"\n\
-                 [listener_containers.default]\nconnection_factory = \"main\"\n\
-                 [templates.mail]\nconnection_factory = \"other\"\n";
-    let messages = durable(&format!("{other}[listeners.on_audit_copy]\ntransacted = true\n")).unwrap_err();
-    assert!(
-        messages[0].contains("templates.mail.connection_factory"),
-        "a template on another factory cannot join the transaction: {messages:?}"
-    );
 }
 
 #[test]

@@ -245,15 +245,8 @@ fn destination_in_a_listener_attribute_must_be_listed_in_the_destinations_table(
 
 #[test]
 fn error_for_a_missing_connection_factory_mentions_the_listener() {
-    let errors = check_errors("");
-    assert_eq!(errors.len(), 3, "{errors:?}");
-    assert_eq!(
-        errors[0],
-        "listener `on_order` has no connection factory: \
-         `listener_containers.default.connection_factory` is required unless exactly one factory is \
-         defined; available: none"
-    );
     let errors = check_errors(&format!("{BASE}[connection_factories.other]\nurl = \"tcp://127.0.0.1:1\""));
+    assert_eq!(errors.len(), 3, "{errors:?}");
     assert_eq!(
         errors[1],
         "listener `on_plain_order` has no connection factory: \

@@ -4,7 +4,7 @@ use corriere::prelude::*;
 struct Order {}
 
 #[jms_listener(queue = "orders")]
-async fn on_order(_order: Order) -> Result<(), String> {
+async fn on_order(_order: Order) -> Result<(), u32> {
     Ok(())
 }
 

@@ -5,8 +5,6 @@ struct Order {}
 
 #[jms_listener(
     topic = "prices",
-    no_local = "price > 10",
-    durable,
     shared = true,
     converter = "text",
     reply_to = "answers"

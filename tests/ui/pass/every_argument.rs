@@ -96,6 +96,16 @@ async fn renamed_result(_number: u64) -> Outcome {
 #[corriere::jms_listener(id = "export.orders", queue = "g.export")]
 async fn twice(_order: Order) {}
 
+#[jms_listeners]
+impl Mailer {
+    #[jms_listener(queue = "i")]
+    async fn on_email(&self, _order: Order, _other: Bean<Self>) {}
+
+    #[cfg(any())]
+    #[jms_listener(queue = "j")]
+    async fn not_compiled(&self, _order: Missing) {}
+}
+
 fn main() {
     assert_eq!(on_order::DEF.id, "on_order");
     assert_eq!(on_order::DEF.setting("concurrency"), Some("2-8"));
@@ -108,7 +118,7 @@ fn main() {
     assert_eq!(twice::DEFS.map(|listener| listener.id), ["local", "export.orders"]);
     assert_eq!(twice::EXPORT_ORDERS.setting("queue"), Some("g.export"));
     assert_eq!(twice::LOCAL.setting("queue"), Some("g"));
-    assert_eq!(corriere::listener::ListenerDef::all().len(), 12);
+    assert_eq!(corriere::listener::ListenerDef::all().len(), 13);
 
     #[jms_listener(queue = "h")]
     async fn within_a_function() {}

@@ -33,5 +33,5 @@ mod blocking {
 fn main() {
     assert_eq!(run::DEF.id, "run");
     assert_eq!(r#type::DEF.id, "type");
-    assert_eq!(corriere::listener::ListenerDef::all().len(), 16);
+    assert_eq!(ListenerDef::all().len(), 16);
 }

@@ -8,16 +8,17 @@ use std::sync::Arc;
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
 
+use super::registrar::Launcher;
 use super::{Application, bean_close_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::NamedFactory;
-use crate::application::plan::{Plan, PlanInputs, PlannedListener};
+use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
-use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
+use crate::beans::{Bean, BeanInstance, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::listener::ListenerDef;
-use crate::listener_container::{ContainerError, DeliveryObserver, ListenerContainer};
+use crate::listener_container::{ContainerSet, DeliveryObserver};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 
 /// Builds an application from its configuration and from components registered in code.
@@ -261,22 +262,37 @@ impl ApplicationBuilder {
             }
             _ => None,
         };
-        // Wait only for listeners on the embedded broker. A remote broker may be down for a long time and
-        // must not block startup.
         let embedded = configuration.broker.as_ref().filter(|_| broker.is_some()).map(|table| &*table.name);
         let embedded_name = self.url.as_deref().and_then(factories::vm_name).or(embedded);
 
-        let Plan { beans, mut listeners, .. } = plan;
+        let Plan { factories, beans, mut listeners, .. } = plan;
         let close_timeout = bean_close_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
-        let containers = match self.start_listeners(&mut listeners, &beans, embedded_name).await {
-            Ok(containers) => containers,
-            Err(error) => {
-                beans.close(close_timeout).await;
-                return Err(error);
-            }
-        };
-        Ok(Application { containers, listeners, beans, destinations: configuration.destinations, broker })
+        let launcher = Arc::new(Launcher {
+            containers: ContainerSet::default(),
+            document: self.document.clone(),
+            listener_ids: self.listener_ids(),
+            factories,
+            beans: Arc::clone(&beans),
+            clock: self.clock.clone(),
+            observer: self.observer.clone(),
+            embedded_name: embedded_name.map(str::to_owned),
+        });
+        if let Err(error) = launcher.start_all(&mut listeners).await {
+            // Stop the listeners that did start before their beans are closed.
+            drop(launcher);
+            beans.close(close_timeout).await;
+            return Err(error);
+        }
+        let containers = launcher.containers.clone();
+        Ok(Application {
+            containers,
+            launcher,
+            listeners,
+            beans,
+            destinations: configuration.destinations,
+            broker,
+        })
     }
 
     /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the application
@@ -292,42 +308,6 @@ impl ApplicationBuilder {
             Err(Error::CheckOnly) => Ok(()),
             started => started?.run_until_shutdown().await,
         }
-    }
-
-    /// Starts the listener containers. Waits until every container that uses the embedded broker has
-    /// subscribed.
-    async fn start_listeners(
-        &self,
-        listeners: &mut [PlannedListener],
-        beans: &Arc<Beans>,
-        embedded_name: Option<&str>,
-    ) -> Result<Vec<ListenerContainer>, Error> {
-        if listeners.is_empty() {
-            tracing::info!("no message listeners are registered");
-        }
-        let mut containers = Vec::new();
-        for planned in &mut *listeners {
-            let settings = &mut planned.settings;
-            settings.beans = Arc::clone(beans);
-            settings.observer.clone_from(&self.observer);
-            if let Some(name) = &planned.message_converter {
-                settings.converter = beans.named::<dyn MessageConverter>(name)?.into_arc();
-            }
-            containers.push(ListenerContainer::start(planned.listener.clone(), settings.clone())?);
-        }
-        for (container, planned) in containers.iter().zip(listeners) {
-            if embedded_name.is_some() && embedded_name == factories::vm_name(planned.settings.factory.url())
-            {
-                tokio::select! {
-                    () = container.ready() => {}
-                    reason = container.wait_for_failure() => {
-                        let listener = planned.listener.id.to_owned();
-                        return Err(ContainerError::Rejected { listener, reason }.into());
-                    }
-                }
-            }
-        }
-        Ok(containers)
     }
 
     /// Returns the listeners to start.

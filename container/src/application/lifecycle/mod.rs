@@ -1,6 +1,7 @@
 //! Starts, runs and stops an application.
 
 mod builder;
+mod registrar;
 pub(crate) mod runtime;
 mod signals;
 
@@ -11,13 +12,17 @@ use std::time::Duration;
 
 pub use builder::ApplicationBuilder;
 use corriere_templates::JmsTemplate;
+use registrar::Launcher;
+pub use registrar::ListenerRegistrar;
 use signals::Signals;
 
 use super::embedded::{EmbeddedBroker, FailureWatch};
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document};
-use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRegistry, StopReport};
+use crate::listener_container::{
+    ContainerSet, ContainerSettings, ListenerContainer, ListenerRegistry, StopReport,
+};
 
 /// A running application: its listeners, its beans and an optional embedded broker.
 ///
@@ -26,7 +31,8 @@ use crate::listener_container::{ContainerSettings, ListenerContainer, ListenerRe
 #[derive(Debug)]
 pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the broker.
-    containers: Vec<ListenerContainer>,
+    containers: ContainerSet,
+    launcher: Arc<Launcher>,
     listeners: Vec<PlannedListener>,
     beans: Arc<Beans>,
     destinations: Destinations,
@@ -139,8 +145,8 @@ impl Application {
 
     /// Returns the container of the listener `id`, or `None` if that listener was not started.
     #[must_use]
-    pub fn container(&self, id: &str) -> Option<&ListenerContainer> {
-        self.containers.iter().find(|container| container.listener().id == id)
+    pub fn container(&self, id: &str) -> Option<ListenerContainer> {
+        self.listener_registry().get(id).ok()
     }
 
     /// Returns a cloneable handle that starts, stops, pauses and resumes listeners by id.
@@ -149,7 +155,13 @@ impl Application {
         ListenerRegistry::new(&self.containers)
     }
 
-    /// Returns the listeners with their effective settings.
+    /// Returns a cloneable handle that adds and removes listeners while the application runs.
+    #[must_use]
+    pub fn listener_registrar(&self) -> ListenerRegistrar {
+        ListenerRegistrar(Arc::downgrade(&self.launcher))
+    }
+
+    /// Returns the listeners that the application started with, and their effective settings.
     #[must_use]
     pub fn listeners(&self) -> &[PlannedListener] {
         &self.listeners
@@ -174,8 +186,8 @@ impl Application {
 
     /// Returns all listener containers.
     #[must_use]
-    pub fn containers(&self) -> &[ListenerContainer] {
-        &self.containers
+    pub fn containers(&self) -> Vec<ListenerContainer> {
+        self.containers.all()
     }
 
     /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
@@ -221,10 +233,11 @@ impl Application {
     /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
     /// set.
     pub async fn stop(self) -> StopReport {
-        if let Some(phase) = self.containers.iter().map(ListenerContainer::phase).max() {
+        self.containers.seal();
+        if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
             self.close_phase(phase);
         }
-        if self.containers.iter().any(ListenerContainer::is_current) {
+        if self.containers().iter().any(ListenerContainer::is_current) {
             // Waiting inside the handler would deadlock, so finish the shutdown in a separate task.
             tokio::spawn(self.finish_stop());
             return StopReport { deferred: true, abandoned: Vec::new() };
@@ -234,7 +247,7 @@ impl Application {
 
     /// Begins to stop all containers of a phase, so that they drain concurrently.
     fn close_phase(&self, phase: i32) {
-        self.containers
+        self.containers()
             .iter()
             .filter(|container| container.phase() == phase)
             .for_each(ListenerContainer::close);
@@ -242,15 +255,15 @@ impl Application {
 
     async fn finish_stop(self) -> StopReport {
         let mut report = StopReport::default();
-        let mut containers: Vec<_> = self.containers.iter().collect();
+        let mut containers = self.containers();
         containers.sort_by_key(|container| Reverse(container.phase()));
         for container in containers {
             self.close_phase(container.phase());
             report.abandoned.extend(container.stop().await.abandoned);
         }
         self.beans.close(bean_close_timeout(&self.listeners)).await;
-        let Self { containers, listeners, beans, destinations: _, broker } = self;
-        drop((containers, listeners, beans));
+        let Self { containers, launcher, listeners, beans, destinations: _, broker } = self;
+        drop((containers, launcher, listeners, beans));
         if let Some(broker) = broker {
             broker.stop().await;
         }
@@ -289,7 +302,8 @@ mod tests {
         let broker = broker.expect("broker should start");
         let factory = ConnectionFactory::from_url(&format!("vm://{name}")).expect("valid URL");
         let app = Application {
-            containers: Vec::new(),
+            containers: ContainerSet::default(),
+            launcher: Arc::default(),
             listeners: Vec::new(),
             beans: Arc::default(),
             destinations: Destinations::default(),

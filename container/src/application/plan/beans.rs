@@ -29,8 +29,8 @@ pub(crate) struct ProvidedBean {
 }
 
 impl ProvidedBean {
-    pub(crate) fn named(name: &str, bean: BeanInstance) -> Self {
-        Self { name: name.into(), is_named_after_type: false, is_fake: false, bean: Arc::new(bean) }
+    pub(crate) fn named(name: &str, bean: impl Into<Arc<BeanInstance>>) -> Self {
+        Self { name: name.into(), is_named_after_type: false, is_fake: false, bean: bean.into() }
     }
 
     /// Returns whether this bean is a fake for the configured bean `name`. A fake without an explicit name also

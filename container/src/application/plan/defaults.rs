@@ -35,8 +35,7 @@ impl Planner<'_> {
             return;
         }
         let template = PlannedTemplate {
-            builder: JmsTemplate::builder(only.factory.clone())
-                .destination_resolver(Arc::new(self.configuration.destinations.clone())),
+            builder: self.template_builder(only.factory.clone()),
             converter: PlannedConverter::Instance(Arc::new(JsonConverter::new())),
         };
         let location = Location::in_code(format!("templates.{DEFAULT_TEMPLATE}"));

@@ -5,7 +5,6 @@
 use std::fmt;
 use std::sync::Arc;
 
-use corriere_core::client::validate_name;
 use corriere_core::nearest::nearest;
 use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
@@ -13,7 +12,8 @@ use corriere_templates::MessageConverter;
 use super::beans::{PlannedConverter, converter_dependency};
 use super::converter_stub::ConverterStub;
 use super::factories::NamedFactory;
-use super::{ConfigNotice, Planner};
+use super::subscriptions::DurableSubscription;
+use super::{ConfigNotice, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{
     ConfigError, ListenerConfig, ListenerContainerConfig, Location, Setting, known_names, transacted_conflict,
@@ -62,12 +62,7 @@ impl fmt::Display for PlannedListener {
     }
 }
 
-struct DurableSubscription {
-    name: String,
-    client_id: String,
-}
-
-pub(super) enum ListenerPlan {
+enum ListenerPlan {
     Disabled,
     Enabled {
         /// The listener's bean dependencies.
@@ -114,9 +109,16 @@ impl Planner<'_> {
         }
     }
 
-    pub(super) fn listeners(&mut self) -> Vec<ListenerPlan> {
-        let listeners = self.inputs.listeners;
-        listeners.iter().map(|listener| self.listener(listener)).collect()
+    /// Returns the bean dependencies of the enabled listeners, and the listeners whose settings are valid.
+    pub(super) fn listeners(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
+        let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
+        for listener in self.inputs.listeners {
+            if let ListenerPlan::Enabled { dependent, planned } = self.listener(listener) {
+                dependents.push(dependent);
+                listeners.extend(planned.map(|planned| *planned));
+            }
+        }
+        (dependents, listeners)
     }
 
     fn listener(&mut self, listener: &ListenerDef) -> ListenerPlan {
@@ -256,131 +258,7 @@ impl Planner<'_> {
         None
     }
 
-    /// Resolves the listener's durable subscription. Returns `Some(None)` if the listener is not durable. If
-    /// the settings are invalid, reports the error and returns `None`.
-    fn subscription(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-        destination: &Destination,
-        factory: &NamedFactory,
-    ) -> Option<Option<DurableSubscription>> {
-        let Some(ListenerConfig { durable, subscription, client_id, .. }) = overrides else {
-            return Some(None);
-        };
-        let client_id = client_id.clone();
-        let name = match durable {
-            Some(Setting { value: false, .. }) => return Some(None),
-            Some(Setting { location, .. }) if subscription.is_none() => {
-                Some(Setting { value: listener.id.to_owned(), location: location.clone() })
-            }
-            _ => subscription.clone(),
-        };
-        let mut is_valid = true;
-        let named = [&name, &client_id].into_iter().flatten();
-        for setting in named.filter(|configured| validate_name(&configured.value).is_some()) {
-            self.reject(setting, "a name of at most 1,024 bytes, without control characters");
-            is_valid = false;
-        }
-        let Some(name) = name else {
-            if let Some(client_id) = client_id {
-                self.reject(
-                    &client_id,
-                    "`durable` or `subscription` to be set too, because only durable subscriptions need a client id",
-                );
-                return None;
-            }
-            return is_valid.then_some(None);
-        };
-        if !destination.is_topic() {
-            let expected =
-                format!("a topic listener, because queue `{}` cannot have subscriptions", destination.name());
-            self.reject(&name, &expected);
-            return None;
-        }
-        let factory_client_id = || factory.factory.client_id().map(str::to_owned);
-        let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
-            let (id, factory) = (listener.id, &factory.name);
-            let expected = format!(
-                "a client id: set `client_id` in the attribute or in `[listeners.{id}]`, or in \
-                 `[connection_factories.{factory}]` if that factory opens only one connection"
-            );
-            self.reject(&name, &expected);
-            return None;
-        };
-        is_valid.then_some(Some(DurableSubscription { name: name.value, client_id }))
-    }
-
-    /// Reports an error if a durable listener has the same client id as another listener. Each listener opens
-    /// its own connection, and two connections cannot share a client id.
-    pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
-        let client_of = |listener: &PlannedListener| {
-            let factory = &listener.settings.factory;
-            factory.client_id().map(|id| (factory.url().to_owned(), id.to_owned()))
-        };
-        for (index, listener) in listeners.iter().enumerate() {
-            let Some(client) = client_of(listener).filter(|_| listener.settings.subscription.is_some())
-            else {
-                continue;
-            };
-            // If two durable listeners share a client id, report the conflict only for the second listener.
-            let others = listeners.iter().enumerate().filter(|(other_index, other)| {
-                *other_index < index || (*other_index > index && other.settings.subscription.is_none())
-            });
-            let mut others = others.map(|(_, other)| other);
-            let Some(other) = others.find(|other| client_of(other).as_ref() == Some(&client)) else {
-                continue;
-            };
-            let id = listener.listener.id;
-            let setting =
-                self.configuration.listeners.get(id).and_then(|setting| setting.subscription.as_ref());
-            let location = setting.map_or_else(
-                || in_definition(&listener.listener, "subscription"),
-                |setting| setting.location.clone(),
-            );
-            self.problems.push(ConfigError::Value {
-                location,
-                found: format!(
-                    "using client id `{}`, already used by listener `{}`",
-                    client.1, other.listener.id
-                ),
-                expected: format!(
-                    "a unique `client_id` in `[listeners.{id}]`, because each listener has its own \
-                     connection"
-                ),
-            });
-        }
-    }
-
-    /// Reports an error if a template has the same client id as a durable listener, because two connections
-    /// cannot share a client id.
-    ///
-    /// There is no conflict if the listener is transacted and uses the same connection factory. The template
-    /// then reuses the listener's session instead of opening a connection.
-    pub(super) fn check_templates(&mut self, listeners: &[PlannedListener]) {
-        for (location, factory) in std::mem::take(&mut self.templates) {
-            let Some(client_id) = factory.client_id() else { continue };
-            let conflicts = |PlannedListener { settings, .. }: &&PlannedListener| {
-                let joins = settings.acknowledge == AckMode::Transacted && settings.factory.is_same(&factory);
-                settings.subscription.is_some()
-                    && settings.factory.url() == factory.url()
-                    && settings.factory.client_id() == Some(client_id)
-                    && !joins
-            };
-            let Some(PlannedListener { listener, .. }) = listeners.iter().find(conflicts) else { continue };
-            let id = listener.id;
-            self.problems.push(ConfigError::Value {
-                location,
-                found: format!("using client id `{client_id}`, already used by listener `{id}`"),
-                expected: format!(
-                    "a connection factory without that client id, or a different `client_id` in \
-                     `[listeners.{id}]`, because connections cannot share a client id"
-                ),
-            });
-        }
-    }
-
-    fn reject(&mut self, configured: &Setting<String>, expected: &str) {
+    pub(super) fn reject(&mut self, configured: &Setting<String>, expected: &str) {
         self.problems.push(configured.location.error(
             || expected.to_owned(),
             |location| ConfigError::Value {
@@ -526,9 +404,4 @@ impl Planner<'_> {
             None => Some(table.concurrency.unwrap_or_default()),
         }
     }
-}
-
-/// Returns the location of a listener's definition, for errors about `key`.
-pub(super) fn in_definition(listener: &ListenerDef, key: &str) -> Location {
-    Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
 }

@@ -10,6 +10,7 @@ pub(super) mod factories;
 mod listener_options;
 mod listeners;
 mod notice;
+mod subscriptions;
 #[cfg(all(test, feature = "embedded"))]
 mod tests;
 mod type_names;
@@ -17,8 +18,7 @@ mod type_names;
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory, Destination, SendOptions};
-use corriere_templates::{ConverterType, JmsTemplate, JsonConverter};
-use listeners::ListenerPlan;
+use corriere_templates::{ConverterType, JmsTemplate, JmsTemplateBuilder, JsonConverter};
 pub use listeners::PlannedListener;
 pub use notice::ConfigNotice;
 
@@ -66,24 +66,13 @@ impl Plan {
     ) -> Self {
         let factories = factories(configuration, inputs, problems);
         let beans = BeanPlan::default();
-        let (templates, notices) = (Vec::new(), Vec::new());
-        let mut planner = Planner { configuration, inputs, factories, beans, templates, problems, notices };
+        let mut planner = Planner { configuration, inputs, factories, beans, problems, notices: Vec::new() };
         planner.check_listener_ids();
         planner.beans();
         planner.templates();
         planner.default_template();
-        let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
-        for plan in planner.listeners() {
-            match plan {
-                ListenerPlan::Disabled => {}
-                ListenerPlan::Enabled { dependent, planned } => {
-                    dependents.push(dependent);
-                    listeners.extend(planned.map(|planned| *planned));
-                }
-            }
-        }
+        let (dependents, listeners) = planner.listeners();
         planner.check_client_ids(&listeners);
-        planner.check_templates(&listeners);
         let Planner { factories, beans, problems, mut notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
         notices.extend(configuration.ignored_keys.iter().cloned().map(ConfigNotice::IgnoredKey));
@@ -91,14 +80,29 @@ impl Plan {
     }
 }
 
+/// Resolves listeners for a running application. `inputs.beans` holds all of the application's beans.
+pub(super) fn plan_additional_listeners(
+    configuration: &Configuration,
+    inputs: &PlanInputs<'_>,
+    factories: Vec<NamedFactory>,
+) -> Result<Vec<PlannedListener>, ConfigError> {
+    let (mut problems, mut beans) = (ConfigErrors::default(), BeanPlan::default());
+    for bean in inputs.beans {
+        beans.add_provided(bean);
+    }
+    let mut planner =
+        Planner { configuration, inputs, factories, beans, problems: &mut problems, notices: Vec::new() };
+    let (dependents, listeners) = planner.listeners();
+    planner.notices.iter().for_each(ConfigNotice::log);
+    planner.beans.wire(&dependents, planner.problems);
+    problems.into_result(listeners)
+}
+
 struct Planner<'a> {
     configuration: &'a Configuration,
     inputs: &'a PlanInputs<'a>,
     factories: Vec<NamedFactory>,
     beans: BeanPlan,
-    /// Each template's connection factory, with the location of the configuration entry that selects the
-    /// factory.
-    templates: Vec<(Location, ConnectionFactory)>,
     problems: &'a mut ConfigErrors,
     notices: Vec<ConfigNotice>,
 }
@@ -178,23 +182,17 @@ impl Planner<'_> {
             &dependent,
             &format!("templates.{name}.connection_factory"),
         );
-        if let Some(NamedFactory { factory, .. }) = &factory {
-            let location = table.connection_factory.as_ref().map_or(&table.location, |named| &named.location);
-            self.templates.push((location.clone(), factory.clone()));
-        }
         let converter = self.converter(table.message_converter.as_ref());
         let destination = table.default_destination.as_ref().map(|name| self.resolve_destination(name));
         let reply_queue = table.reply_destination.as_ref().map(|name| {
             self.check_destination(&name.location, self.configuration.destinations.queue(&name.value))
         });
-        let mut builder = JmsTemplate::builder(factory?.factory)
-            .destination_resolver(Arc::new(self.configuration.destinations.clone()))
-            .send_options(SendOptions {
-                delivery_mode: table.delivery_mode,
-                priority: table.priority,
-                time_to_live: table.time_to_live,
-                ..SendOptions::default()
-            });
+        let mut builder = self.template_builder(factory?.factory).send_options(SendOptions {
+            delivery_mode: table.delivery_mode,
+            priority: table.priority,
+            time_to_live: table.time_to_live,
+            ..SendOptions::default()
+        });
         if let Some(destination) = destination {
             builder = builder.default_destination(destination?);
         }
@@ -217,6 +215,12 @@ impl Planner<'_> {
             builder = builder.session_pool_size(sessions);
         }
         Some(PlannedTemplate { builder, converter: converter? })
+    }
+
+    fn template_builder(&self, factory: ConnectionFactory) -> JmsTemplateBuilder {
+        // Only one connection can have the client id, and the durable listeners need it.
+        JmsTemplate::builder(factory.without_client_id())
+            .destination_resolver(Arc::new(self.configuration.destinations.clone()))
     }
 
     fn factory(
@@ -318,4 +322,9 @@ impl Planner<'_> {
     fn report_unknown(&mut self, kind: &'static str, named: &Setting<String>, known: Vec<String>) {
         self.problems.push(unknown_name(kind, named, known));
     }
+}
+
+/// Returns the location of a listener's definition, for errors about `key`.
+fn in_definition(listener: &ListenerDef, key: &str) -> Location {
+    Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
 }

@@ -62,7 +62,8 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "client_id",
             NOT_EMPTY,
-            "The JMS client id. Only one connection can use a client id at a time.",
+            "The JMS client id. The factory's listeners share one connection with this id, and its templates \
+             connect without it.",
         )
         .equivalent("`spring.jms.client-id`, `jms.clientID`"),
         KeySchema::new(

@@ -75,7 +75,7 @@ static SCHEMA: TableSchema = TableSchema {
             "client_id",
             Kind::Text("a name"),
             "The client id that owns the durable subscription. Overrides the connection factory's \
-             client id. Only one connection can use a client id at a time.",
+             client id. Listeners with the same client id share a connection.",
         )
         .equivalent("`DefaultJmsListenerContainerFactory.setClientId`"),
         KeySchema::new(

@@ -1,0 +1,137 @@
+//! Starts listeners, both at startup and while the application runs.
+
+use std::fmt;
+use std::sync::{Arc, Weak};
+
+use corriere_core::Clock;
+use corriere_templates::MessageConverter;
+
+use crate::application::Error;
+use crate::application::plan::beans::ProvidedBean;
+use crate::application::plan::factories::{NamedFactory, vm_name};
+use crate::application::plan::{PlanInputs, PlannedListener, plan_additional_listeners};
+use crate::beans::Beans;
+use crate::config::{ConfigError, Document};
+use crate::listener::ListenerDef;
+use crate::listener_container::{
+    ContainerError, ContainerSet, DeliveryObserver, ListenerContainer, ListenerRegistry, StopReport,
+};
+
+/// A cloneable handle that adds listeners to a running application and removes them. The handle does not keep
+/// the application running.
+///
+/// ```no_run
+/// # use corriere_container::application::{Application, Error};
+/// # use corriere_container::listener::ListenerDef;
+/// # async fn example(app: Application) -> Result<(), Error> {
+/// let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
+/// app.listener_registrar().register(audit).await?;
+/// # Ok(()) }
+/// ```
+#[derive(Clone, Debug)]
+pub struct ListenerRegistrar(pub(super) Weak<Launcher>);
+
+impl ListenerRegistrar {
+    /// Validates and starts a listener, unless the configuration disables it. If the listener uses the embedded
+    /// broker, this method waits until it has subscribed. Cancelling that wait leaves the listener registered.
+    ///
+    /// # Errors
+    /// Fails if a setting is invalid, a bean is missing, the id is in use, the embedded broker rejects the
+    /// listener, or the application has stopped. The listener is then not registered.
+    pub async fn register(&self, listener: ListenerDef) -> Result<(), Error> {
+        let launcher = self.launcher(listener.id)?;
+        let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
+        let container = launcher.start(&mut planned)?;
+        let subscribed = launcher.wait_until_subscribed(&container).await;
+        if subscribed.is_err() {
+            launcher.containers.remove(&container).await;
+        }
+        subscribed
+    }
+
+    /// Stops a listener like [`ListenerContainer::stop`], and removes it so that its id can be reused. A durable
+    /// subscription remains on the broker. If the future is cancelled, the listener stops but remains registered.
+    ///
+    /// # Errors
+    /// Fails if the id is unknown or the application has stopped.
+    pub async fn unregister(&self, id: &str) -> Result<StopReport, Error> {
+        let containers = self.launcher(id)?.containers.clone();
+        Ok(containers.remove(&ListenerRegistry::new(&containers).get(id)?).await)
+    }
+
+    fn launcher(&self, id: &str) -> Result<Arc<Launcher>, ContainerError> {
+        self.0.upgrade().ok_or_else(|| ContainerError::ApplicationStopped { listener: id.to_owned() })
+    }
+}
+
+/// The parts of an application that are needed to start a listener.
+#[cfg_attr(test, derive(Default))]
+pub(super) struct Launcher {
+    pub(super) containers: ContainerSet,
+    pub(super) document: Document,
+    /// The ids that environment variables may refer to.
+    pub(super) listener_ids: Vec<&'static str>,
+    pub(super) factories: Vec<NamedFactory>,
+    pub(super) beans: Arc<Beans>,
+    pub(super) clock: Clock,
+    pub(super) observer: Option<Arc<dyn DeliveryObserver>>,
+    /// The name of the application's embedded broker, if it has one.
+    pub(super) embedded_name: Option<String>,
+}
+
+impl Launcher {
+    /// Starts the listeners of the startup plan, and waits until those on the embedded broker have subscribed.
+    pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
+        if listeners.is_empty() {
+            tracing::info!("no message listeners are registered");
+        }
+        for planned in listeners {
+            self.start(planned)?;
+        }
+        for container in self.containers.all() {
+            self.wait_until_subscribed(&container).await?;
+        }
+        Ok(())
+    }
+
+    /// Resolves the settings of one more listener. Returns `None` if the listener is disabled.
+    fn plan(&self, listener: ListenerDef) -> Result<Option<PlannedListener>, ConfigError> {
+        let listeners = &[listener];
+        let configuration = self.document.with_listeners(listeners).read(&self.listener_ids)?;
+        let beans: Vec<_> =
+            self.beans.instances().map(|(name, bean)| ProvidedBean::named(name, Arc::clone(bean))).collect();
+        let inputs = PlanInputs { factories: &[], beans: &beans, url: None, listeners, clock: &self.clock };
+        Ok(plan_additional_listeners(&configuration, &inputs, self.factories.clone())?.pop())
+    }
+
+    fn start(&self, planned: &mut PlannedListener) -> Result<ListenerContainer, Error> {
+        let settings = &mut planned.settings;
+        settings.beans = Arc::clone(&self.beans);
+        settings.observer.clone_from(&self.observer);
+        if let Some(name) = &planned.message_converter {
+            settings.converter = self.beans.named::<dyn MessageConverter>(name)?.into_arc();
+        }
+        Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
+    }
+
+    /// Waits only for a listener on the embedded broker. A remote broker may be down for a long time and must
+    /// not block the caller.
+    async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
+        let broker = vm_name(container.settings().factory.url());
+        if broker.is_none() || broker != self.embedded_name.as_deref() {
+            return Ok(());
+        }
+        tokio::select! {
+            () = container.ready() => Ok(()),
+            reason = container.wait_for_failure() => {
+                Err(ContainerError::Rejected { listener: container.listener().id.to_owned(), reason }.into())
+            }
+        }
+    }
+}
+
+impl fmt::Debug for Launcher {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Launcher").finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,105 @@
+//! Resolves the durable subscriptions and client ids of listeners.
+
+use corriere_core::Destination;
+use corriere_core::client::validate_name;
+
+use super::factories::NamedFactory;
+use super::{PlannedListener, Planner, in_definition};
+use crate::config::{ConfigError, ListenerConfig, Setting};
+use crate::listener::ListenerDef;
+
+pub(super) struct DurableSubscription {
+    pub(super) name: String,
+    pub(super) client_id: String,
+}
+
+impl Planner<'_> {
+    /// Resolves the listener's durable subscription. Returns `Some(None)` if the listener is not durable. If
+    /// the settings are invalid, reports the error and returns `None`.
+    pub(super) fn subscription(
+        &mut self,
+        listener: &ListenerDef,
+        overrides: Option<&ListenerConfig>,
+        destination: &Destination,
+        factory: &NamedFactory,
+    ) -> Option<Option<DurableSubscription>> {
+        let Some(ListenerConfig { durable, subscription, client_id, .. }) = overrides else {
+            return Some(None);
+        };
+        let client_id = client_id.clone();
+        let name = match durable {
+            Some(Setting { value: false, .. }) => return Some(None),
+            Some(Setting { location, .. }) if subscription.is_none() => {
+                Some(Setting { value: listener.id.to_owned(), location: location.clone() })
+            }
+            _ => subscription.clone(),
+        };
+        let mut is_valid = true;
+        let named = [&name, &client_id].into_iter().flatten();
+        for setting in named.filter(|configured| validate_name(&configured.value).is_some()) {
+            self.reject(setting, "a name of at most 1,024 bytes, without control characters");
+            is_valid = false;
+        }
+        let Some(name) = name else {
+            if let Some(client_id) = client_id {
+                self.reject(
+                    &client_id,
+                    "`durable` or `subscription` to be set too, because only durable subscriptions need a client id",
+                );
+                return None;
+            }
+            return is_valid.then_some(None);
+        };
+        if !destination.is_topic() {
+            let expected =
+                format!("a topic listener, because queue `{}` cannot have subscriptions", destination.name());
+            self.reject(&name, &expected);
+            return None;
+        }
+        let factory_client_id = || factory.factory.client_id().map(str::to_owned);
+        let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
+            let (id, factory) = (listener.id, &factory.name);
+            let expected = format!(
+                "a client id: set `client_id` in the attribute or in `[listeners.{id}]`, or in \
+                 `[connection_factories.{factory}]`"
+            );
+            self.reject(&name, &expected);
+            return None;
+        };
+        is_valid.then_some(Some(DurableSubscription { name: name.value, client_id }))
+    }
+
+    /// Checks that listeners with the same client id can share one connection, and that their subscriptions
+    /// have different names.
+    pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
+        for (index, PlannedListener { listener, settings, .. }) in listeners.iter().enumerate() {
+            let Some(client_id) = settings.factory.client_id() else { continue };
+            for earlier in &listeners[..index] {
+                let (factory, other) = (&earlier.settings.factory, earlier.listener.id);
+                let (key, expected) = if factory.url() != settings.factory.url()
+                    || factory.client_id() != Some(client_id)
+                {
+                    continue;
+                } else if !factory.is_same(&settings.factory) {
+                    (
+                        "connection_factory",
+                        "the same connection factory for both listeners, or another `client_id`",
+                    )
+                } else if settings.subscription.is_some()
+                    && settings.subscription == earlier.settings.subscription
+                {
+                    ("subscription", "a unique `subscription`, because a subscription has only one consumer")
+                } else {
+                    continue;
+                };
+                self.problems.push(ConfigError::Value {
+                    location: in_definition(listener, key),
+                    found: format!(
+                        "in conflict with listener `{other}`, which also has client id `{client_id}`"
+                    ),
+                    expected: expected.to_owned(),
+                });
+            }
+        }
+    }
+}

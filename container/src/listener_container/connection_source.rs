@@ -1,0 +1,84 @@
+//! Opens the connections of listener containers.
+//!
+//! A broker accepts only one connection per client id. Containers with the same factory and client id
+//! therefore share a connection, which the last of them closes. Every other container has its own connection.
+
+use std::sync::{Arc, Weak};
+
+use corriere_core::{Connection, ConnectionFactory, Destination, Error, SlowConsumer};
+use parking_lot::Mutex;
+use tokio::sync::Mutex as AsyncMutex;
+
+use super::{ContainerSettings, DeliveryObserver, SlowListener};
+
+/// The sources of all containers that have a client id.
+static SOURCES: Mutex<Vec<Weak<ConnectionSource>>> = Mutex::new(Vec::new());
+
+/// One container's access to its connection.
+#[derive(Debug)]
+pub(super) struct ConnectionSource {
+    listener: &'static str,
+    destination: Destination,
+    observer: Option<Arc<dyn DeliveryObserver>>,
+    factory: ConnectionFactory,
+    slot: Arc<Slot>,
+}
+
+/// The state that the users of one connection share.
+#[derive(Debug, Default)]
+struct Slot {
+    /// The current connection. A container holds the lock while it connects, so the other containers wait.
+    connection: AsyncMutex<Weak<Connection>>,
+    users: Mutex<Vec<Weak<ConnectionSource>>>,
+}
+
+impl ConnectionSource {
+    pub(super) fn new(listener: &'static str, settings: &ContainerSettings) -> Arc<Self> {
+        let ContainerSettings { factory, destination, observer, .. } = settings.clone();
+        let mut sources = SOURCES.lock();
+        let mut others = sources.iter().filter_map(Weak::upgrade);
+        let peer = others.find(|other| {
+            other.factory.is_same(&factory) && other.factory.client_id() == factory.client_id()
+        });
+        let slot = peer.map(|peer| Arc::clone(&peer.slot)).unwrap_or_default();
+        let source = Arc::new(Self { listener, destination, observer, factory, slot });
+        source.add_to(&mut source.slot.users.lock());
+        if source.factory.client_id().is_some() {
+            source.add_to(&mut sources);
+        }
+        source
+    }
+
+    fn add_to(self: &Arc<Self>, list: &mut Vec<Weak<Self>>) {
+        list.retain(|source| source.strong_count() > 0);
+        list.push(Arc::downgrade(self));
+    }
+
+    /// Returns the open connection of another container, or else opens a connection. The caller that releases
+    /// the last `Arc` must close the connection.
+    pub(super) async fn connect(&self) -> Result<Arc<Connection>, Error> {
+        let mut current = self.slot.connection.lock().await;
+        if let Some(open) = current.upgrade().filter(|connection| connection.is_open()) {
+            return Ok(open);
+        }
+        let connection = Arc::new(self.factory.create_connection().await?);
+        let slot = Arc::clone(&self.slot);
+        connection.on_slow_consumer(move |slow| slot.report(slow))?;
+        connection.start()?;
+        *current = Arc::downgrade(&connection);
+        Ok(connection)
+    }
+}
+
+impl Slot {
+    /// Reports a slow consumer to the observers of the listeners that consume from its destination.
+    fn report(&self, slow: &SlowConsumer) {
+        let users: Vec<_> = self.users.lock().iter().filter_map(Weak::upgrade).collect();
+        for user in users.iter().filter(|user| user.destination.name() == slow.destination.name()) {
+            if let Some(observer) = &user.observer {
+                let SlowConsumer { destination, unacknowledged, .. } = slow.clone();
+                observer.slow(&SlowListener { listener: user.listener, destination, unacknowledged });
+            }
+        }
+    }
+}

@@ -1,0 +1,64 @@
+//! Applications with no configuration, or with a single setting.
+
+use corriere::application::ConfigNotice;
+use corriere::config::Document;
+use corriere::prelude::*;
+
+fn unconfigured() -> corriere::ApplicationBuilder {
+    Application::builder().listeners([])
+}
+
+fn with_variable(name: &str, value: &str) -> corriere::ApplicationBuilder {
+    Application::from_document(Document::new().with_environment([(name, value)])).listeners([])
+}
+
+fn pending(app: &Application) -> u64 {
+    app.broker().unwrap().counts(&"queue://work".parse().unwrap()).unwrap_or_default().pending
+}
+
+#[tokio::test]
+async fn each_unconfigured_application_gets_its_own_in_memory_broker() {
+    assert_eq!(unconfigured().check().unwrap().notices, [ConfigNotice::InMemoryBroker]);
+    let (first, second) = (unconfigured().start().await.unwrap(), unconfigured().start().await.unwrap());
+    first.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+    assert_eq!((pending(&first), pending(&second)), (1, 0));
+}
+
+#[tokio::test]
+async fn one_url_connects_to_a_remote_broker_and_starts_no_embedded_broker() {
+    let server =
+        crate::application("[broker]\nname = 'one-url'\nlisten = ['tcp://127.0.0.1:0']").listeners([]);
+    let server = server.start().await.unwrap();
+    let url = &server.listen_urls()[0];
+    for client in
+        [unconfigured().url(url), with_variable("CORRIERE__CONNECTION_FACTORIES__DEFAULT__URL", url)]
+    {
+        let client = client.start().await.unwrap();
+        assert!(matches!(client.broker(), Err(Error::NoBroker)));
+        client.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+    }
+    assert_eq!(pending(&server), 2);
+}
+
+#[tokio::test]
+async fn data_directory_retains_messages_across_a_restart() {
+    let directory = tempfile::tempdir().unwrap();
+    let start =
+        || unconfigured().set("broker.name", "one-directory").data_directory(directory.path()).start();
+    let app = start().await.unwrap();
+    app.template().unwrap().convert_and_send_to("work", &7).await.unwrap();
+    app.stop().await;
+    assert_eq!(pending(&start().await.unwrap()), 1);
+}
+
+#[test]
+fn configured_template_replaces_the_default_template() {
+    let beans = unconfigured().set("templates.orders.priority", 7).check().unwrap().beans;
+    assert_eq!(beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(), ["default", "orders"]);
+}
+
+#[tokio::test]
+async fn run_in_check_mode_succeeds_only_for_a_valid_configuration() {
+    with_variable("CORRIERE_CHECK", "1").run().await.unwrap();
+    with_variable("CORRIERE_CHECK", "1").set("broker.unknown", 1).run().await.unwrap_err();
+}

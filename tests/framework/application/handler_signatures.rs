@@ -1,0 +1,88 @@
+//! Header and validated arguments, replies with their own destination, and typed destinations.
+
+use corriere::core::{DeliveryMode, Destination};
+use corriere::prelude::*;
+use garde::Validate;
+
+#[derive(Debug, PartialEq, Serialize, Deserialize, Validate)]
+struct Order {
+    #[garde(range(min = 1))]
+    quantity: u32,
+}
+
+#[jms_listener(queue = "in", send_to = "out")]
+async fn reads_jms_headers(
+    #[header("jms_correlationId")] correlation: String,
+    #[header("JMSType")] kind: Option<String>,
+    #[header("JMSXDeliveryCount")] count: u32,
+    #[header] size: u8,
+) -> String {
+    format!("{correlation} {kind:?} {count} {size}")
+}
+
+#[corriere::test]
+async fn header_arguments_read_jms_headers_and_check_integer_ranges(app: TestApp) {
+    let app = app.listeners([reads_jms_headers::DEF]).start().await;
+    for size in [255, 256] {
+        let mut message = Message::text("");
+        message.headers_mut().correlation_id = Some("A".into());
+        message.set_property("size", size).unwrap();
+        app.send_message("in", &message).await;
+    }
+    assert_eq!(
+        app.settled(reads_jms_headers::DEF).await.failures(),
+        ["property `size` is out of range: 256"]
+    );
+    assert_eq!(app.take_one::<String>("out").await, "A None 1 255");
+}
+
+const ORDERS: Queue<Order> = Queue::new("orders");
+const QUANTITIES: Topic<u32> = Topic::new("quantities");
+const OUT: &str = "out";
+
+#[jms_listener(queue = ORDERS, send_to = QUANTITIES)]
+async fn on_valid_order(order: Valid<Order>, _headers: Headers) -> anyhow::Result<Option<u32>> {
+    Ok(Some(order.quantity))
+}
+
+#[jms_listener(topic = QUANTITIES, send_to = OUT)]
+async fn on_quantity(quantity: u32) -> Message {
+    Message::text(format!("{quantity} items"))
+}
+
+#[corriere::test]
+async fn typed_constants_connect_a_template_and_two_listeners(app: TestApp) {
+    let app = app.listeners([on_valid_order::DEF, on_quantity::DEF]).start().await;
+    app.template().convert_and_send_to(ORDERS, &Order { quantity: 3 }).await.unwrap();
+    assert_eq!(app.take_one::<String>(OUT).await, "3 items");
+}
+
+#[corriere::test]
+async fn invalid_payload_is_dead_lettered_with_its_violations(app: TestApp) {
+    let app = app.listeners([on_valid_order::DEF]).start().await;
+    app.send("orders", &Order { quantity: 0 }).await;
+    let stats = app.settled(on_valid_order::DEF).await;
+    assert_eq!(stats.dead_lettered().times(1).failures(), ["invalid payload: quantity: lower than 1"]);
+}
+
+#[jms_listener(queue = "in", reply(priority = 2, delivery_mode = "non_persistent"))]
+async fn routes(destination: String) -> Reply<u8> {
+    Reply::new(1).to(destination).priority(8).time_to_live(secs(60))
+}
+
+#[corriere::test]
+async fn reply_overrides_reply_to_and_the_listener_quality_of_service(app: TestApp) {
+    let config = "[destinations]\nin = { queue = 'in' }\nexpress = { queue = 'shop.express' }";
+    let app = app.config(config).listeners([routes::DEF]).start().await;
+    for destination in ["express", "unknown"] {
+        let mut request = Message::text(destination);
+        request.headers_mut().reply_to = Some(Destination::queue("ignored").unwrap());
+        app.send_message("in", &request).await;
+    }
+    let stats = app.settled(routes::DEF).await;
+    assert!(stats.dead_lettered().times(1).failures()[0].contains("no key `unknown`"), "{stats:?}");
+    let reply = app.take_message("queue://shop.express").await;
+    let headers = reply.headers();
+    assert_eq!((headers.priority.level(), headers.delivery_mode), (8, DeliveryMode::NonPersistent));
+    assert_eq!(headers.expiration.unwrap().0 - headers.timestamp.0, 60_000);
+}

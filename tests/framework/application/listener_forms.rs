@@ -1,0 +1,150 @@
+//! Listeners that are methods, closures or groups of handlers selected by type id.
+
+use std::sync::Arc;
+
+use corriere::prelude::*;
+
+struct Greeter(&'static str);
+
+#[jms_listeners]
+impl Greeter {
+    #[jms_listener(queue = "names", send_to = "greetings")]
+    async fn greet(#[bean("polite")] &self, name: String) -> String {
+        format!("{} {name}", self.0)
+    }
+
+    #[jms_listener(queue = "greetings", send_to = "out")]
+    fn repeat(#[bean("casual")] &self, greeting: String) -> String {
+        greeting + ", " + self.0
+    }
+}
+
+#[corriere::test]
+async fn async_and_blocking_methods_are_called_on_their_beans(app: TestApp) {
+    let app = app.named_bean("polite", Greeter("Dear")).named_bean("casual", Greeter("hi"));
+    let app = app.listeners([Greeter::GREET, Greeter::REPEAT]).start().await;
+    app.send("names", "Ada").await;
+    assert_eq!(app.take_one::<String>("out").await, "Dear Ada, hi");
+}
+
+#[derive(Serialize, Deserialize)]
+struct Placed(u8);
+
+#[derive(Serialize, Deserialize)]
+struct Cancelled(u8);
+
+#[derive(Serialize)]
+struct Returned(u8);
+
+struct OrderEvents;
+
+#[jms_listener(queue = "events", send_to = "out", message_converter = "typed")]
+impl OrderEvents {
+    #[jms_handler]
+    async fn placed(&self, _headers: Headers, event: Placed) -> String {
+        format!("placed {}", event.0)
+    }
+
+    #[jms_handler(type_id = "Cancelled")]
+    async fn cancelled(&self, event: Cancelled) -> String {
+        format!("cancelled {}", event.0)
+    }
+}
+
+struct LenientEvents;
+
+#[jms_listener(queue = "events", send_to = "out", message_converter = "typed")]
+impl LenientEvents {
+    #[jms_handler(default)]
+    async fn other(#[header] kind: String) -> String {
+        kind
+    }
+
+    #[jms_handler]
+    async fn placed(_event: Placed) {}
+}
+
+#[tokio::test]
+async fn type_id_selects_the_method_in_queue_order() {
+    let config = "[message_converters.typed]\ntype = 'json'\ntype_id_property = 'kind'\n\
+                  type_id_mappings = { Placed = 'com.acme.Placed' }\n\
+                  [templates.events]\nmessage_converter = 'typed'\ndefault_destination = 'events'";
+    for (listener, replies, unknown) in [
+        (OrderEvents::DEF, ["cancelled 1", "placed 3"], 1),
+        (LenientEvents::DEF, ["Cancelled", "Returned"], 0),
+    ] {
+        let app = TestApp::new().config(config).bean(OrderEvents).listeners([listener.clone()]).start().await;
+        let events: JmsTemplate = app.bean("events");
+        events.convert_and_send(&Cancelled(1)).await.unwrap();
+        events.convert_and_send(&Returned(2)).await.unwrap();
+        events.convert_and_send(&Placed(3)).await.unwrap();
+        let stats = app.settled(listener).await;
+        assert!(
+            stats.dead_lettered().times(unknown).failures().iter().all(|text| text.contains("\"Returned\""))
+        );
+        for reply in replies {
+            assert_eq!(app.take_one::<String>("out").await, reply);
+        }
+    }
+}
+
+#[test]
+fn method_listeners_are_discovered_and_require_their_bean() {
+    let discovered = ListenerDef::all().into_iter().filter(|listener| listener.id == "order_events");
+    let discovered = discovered.map(|listener| listener.set("message_converter", "json"));
+    let error = Application::builder().listeners(discovered).check().unwrap_err().to_string();
+    assert!(error.contains("OrderEvents") && error.contains("self"), "{error}");
+}
+
+fn multiplier(factor: Arc<u32>) -> ListenerDef {
+    let handler = async move |number: u32, offset: Bean<u32>| anyhow::Ok(number * *factor + *offset);
+    ListenerDef::new("multiplier", handler).queue("numbers").set("send_to", "out")
+}
+
+#[test]
+fn closure_added_to_the_builder_is_overridden_by_the_configuration() {
+    let builder = crate::application("[listeners.multiplier]\ntopic = 'other'").bean(1_u32).listeners([]);
+    let report = builder.add_listener(multiplier(Arc::new(2))).check().unwrap();
+    assert_eq!(report.listeners[0].settings.destination.to_string(), "topic://other");
+}
+
+#[corriere::test]
+async fn closure_can_be_registered_and_removed_while_the_application_runs(app: TestApp) {
+    let app = app.bean(1_u32).start().await;
+    let (registrar, registry) =
+        (app.application().listener_registrar(), app.application().listener_registry());
+    for (factor, result) in [(Arc::new(2), 21), (Arc::new(3), 31)] {
+        app.send("numbers", &10).await;
+        registrar.register(multiplier(Arc::clone(&factor))).await.unwrap();
+        assert_eq!(app.take_one::<u32>("out").await, result);
+        assert_eq!(registry.all().len(), 1);
+        registrar.unregister("multiplier").await.unwrap();
+        corriere_tests::client_helpers::wait_until("the closure is dropped", || {
+            Arc::strong_count(&factor) == 1
+        })
+        .await;
+    }
+}
+
+#[corriere::test]
+async fn invalid_registration_is_rejected_and_leaves_no_listener(app: TestApp) {
+    let idle = |id| ListenerDef::new(id, async || {});
+    let durable = |id| idle(id).topic("t").set("subscription", "audit").set("client_id", "shop");
+    let app = app.listeners([durable("first")]).start().await;
+    let registrar = app.application().listener_registrar();
+    for (listener, reason) in [
+        (idle("first").queue("q"), "already has a listener"),
+        (idle("second"), "`.queue(name)`"),
+        (idle("second").queue("q").set("concurency", "2"), "did you mean `concurrency`"),
+        (idle("second").queue("q").set("send_to", "out"), "does not return a reply"),
+        (multiplier(Arc::new(2)), "u32"),
+        (durable("second"), "audit"),
+    ] {
+        let error = registrar.register(listener).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+        assert_eq!(app.application().containers().len(), 1, "{error}");
+    }
+    app.into_application().stop().await;
+    let error = registrar.register(idle("late").queue("q")).await.unwrap_err().to_string();
+    assert!(error.contains("application has stopped"), "{error}");
+}
