@@ -29,6 +29,8 @@ pub(crate) const DESCRIPTIONS: &[(&str, &str)] = &[
     ("C-30", "Properties keep their types in transit and convert as JMS specifies."),
     ("C-33", "Durable subscriptions reject invalid operations and lose no messages on reconnect."),
     ("C-34", "A client id is exclusive to one connection and is released when that connection fails."),
+    ("C-35", "An abandoned request leaks no temporary queue and does not block the responder."),
+    ("C-36", "Each reply reaches its own caller, even through a shared reply queue."),
     ("C-41", "Shutdown neither hangs nor requeues a message that was already handled."),
     ("C-46", "A full or failing store rejects sends without hanging, and loses no confirmed message."),
     ("C-53", "Credentials and permissions are enforced, and dead-lettering needs no permission."),
@@ -283,6 +285,35 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     skipped("C-34", "an id that is set late, or twice", NotExpressible("the client id is set only on the connection factory")),
     covered("C-34", "a pool", &["templates::concurrency::client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates"]),
+    covered("C-35", "(a) timeouts and late replies", &[
+        "templates::request_reply::timed_out_calls_leak_nothing_and_their_late_replies_are_discarded",
+        "templates::request_reply::calls_that_are_cancelled_at_any_stage_leak_nothing",
+    ]),
+    covered("C-35", "(b) the requester disconnects", &[
+        "templates::request_reply::lost_temporary_queue_fails_the_waiting_call_and_is_replaced",
+        "listeners::replies::reply_to_deleted_temporary_queue_is_dropped_without_retry",
+    ]),
+    covered("C-35", "(c, d) another connection", &[
+        "client::temporary::other_connections_can_send_to_a_temporary_destination_but_cannot_consume_from_it",
+    ]),
+    covered("C-35", "(e) deletion with an open consumer", &[
+        "client::temporary::deleting_a_temporary_queue_fails_if_it_has_a_consumer_or_is_already_deleted",
+    ]),
+    covered("C-35", "(f) one of many requesters closes", &[
+        "client::temporary::closing_a_requester_connection_does_not_affect_replies_to_other_requesters",
+    ]),
+    covered("C-36", "the correlation id of a reply", &[
+        "listeners::replies::reply_inherits_the_correlation_id_of_the_request_unless_overridden",
+    ]),
+    covered("C-36", "a shared reply queue", &[
+        "templates::request_reply::templates_that_share_a_fixed_reply_queue_get_their_own_replies",
+    ]),
+    covered("C-36", "duplicate and unusual ids", &[
+        "templates::request_reply::callers_can_use_duplicate_and_unusual_correlation_ids",
+    ]),
+    covered("C-36", "no reply", &[
+        "pipeline::small_examples::request_reply_example_prints_two_quotes_and_a_timeout",
+    ]),
     covered("C-41", "(a) a running handler", &["listeners::shutdown::stop_waits_for_running_handler"]),
     covered("C-41", "(b) an idle container", &["listeners::prefetch::idle_container_stops_cleanly_regardless_of_the_prefetch_size"]),
     covered("C-41", "(c) a stuck handler", &[

@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
 mod failover;
+mod jackson;
 mod java;
 mod programs;
 mod security;

@@ -220,7 +220,8 @@ async fn spring_jms_template_can_send_and_receive_messages() {
 async fn spring_application_runs_against_corriere() {
     let broker = TestBroker::start("spring-application", "").await;
     let output = run("SpringApp", &[broker.url()]).await.expect_success();
-    let expected = "listener got hello\nreply re:hello\nbrowse app.browsed 1\nmap {k=1}\nOK\n";
+    let expected =
+        "listener got hello\nreply re:hello\nselector listener got ruby\nbrowse app.sel 1\nmap {k=1}\nOK\n";
     assert_eq!(output, expected);
     broker.stop().await;
 }

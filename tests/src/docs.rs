@@ -15,6 +15,12 @@ mod listener_forms {}
 #[doc = include_str!("../../docs/guide/sending.md")]
 mod sending {}
 
+#[doc = include_str!("../../docs/guide/request-reply.md")]
+mod request_reply {}
+
+#[doc = include_str!("../../docs/guide/converters.md")]
+mod converters {}
+
 #[doc = include_str!("../../docs/guide/selectors.md")]
 mod selectors {}
 

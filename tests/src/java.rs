@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 
 /// Debian packages required by the Java programs.
 const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
-                        libspring-messaging-java libslf4j-java";
+                        libspring-messaging-java libslf4j-java libjackson2-databind-java";
 
 /// The jars on the class path, as named in Debian's `/usr/share/java`. They provide ActiveMQ, Spring and
 /// their dependencies.
@@ -28,6 +28,9 @@ const JARS: &[&str] = &[
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",
     "geronimo-j2ee-management-1.1-spec",
+    "jackson-annotations",
+    "jackson-core",
+    "jackson-databind",
     "slf4j-api",
     "slf4j-nop",
     "jcl-over-slf4j",

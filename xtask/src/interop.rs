@@ -15,6 +15,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-jms-java", "test -e /usr/share/java/spring3-jms.jar"),
     ("libspring-context-java", "test -e /usr/share/java/spring3-context.jar"),
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
+    ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("npm", "npm --version"),

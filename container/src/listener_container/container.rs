@@ -50,7 +50,7 @@ impl ListenerContainer {
         }
         let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
         if listener.replies && settings.send_to.is_none() {
-            tracing::warn!(
+            tracing::info!(
                 listener = listener.id,
                 "listener returns replies but has no `send_to`; replies to requests without \
                  JMSReplyTo will be dropped"

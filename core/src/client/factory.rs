@@ -8,7 +8,7 @@ use super::{Connection, validate_name};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::ConnectionId;
-use crate::provider::{ConnectOptions, Provider, provider_for};
+use crate::provider::{ConnectOptions, Password, Provider, provider_for};
 use crate::redelivery::RedeliveryOverrides;
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -81,6 +81,25 @@ impl ConnectionFactory {
     #[must_use]
     pub fn without_client_id(self) -> Self {
         Self { client_id: None, ..self }
+    }
+
+    /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and `jms.password`.
+    ///
+    /// The result is not [the same factory](Self::is_same), so a template that uses it never sends through
+    /// the session of a listener that is connected as another user.
+    ///
+    /// ```
+    /// let shared = corriere_core::ConnectionFactory::from_url("tcp://mq.example.com:61616")?;
+    /// let tenant = shared.clone().with_credentials("acme", "secret");
+    /// assert!(!tenant.is_same(&shared));
+    /// # Ok::<(), corriere_core::Error>(())
+    /// ```
+    #[must_use]
+    pub fn with_credentials(self, user: &str, password: &str) -> Self {
+        let mut url = FactoryUrl::clone(&self.url);
+        url.options.user = Some(user.into());
+        url.options.password = Some(Password(password.into()));
+        Self { url: Arc::new(url), ..self }
     }
 
     /// Returns the client id for new connections, if any.

@@ -1,6 +1,7 @@
 //! The consumer that receives the replies to all of a template's requests.
 
 use std::collections::HashMap;
+use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
@@ -21,7 +22,6 @@ const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 ///
 /// The consumer is created and run by a background task, so a cancelled call cannot leave a temporary queue
 /// behind. The task ends when its connection is lost or the router is dropped.
-#[derive(Debug)]
 pub(super) struct ReplyRouter {
     sessions: Arc<SessionPool>,
     /// The fixed reply queue, or `None` to use a temporary queue.
@@ -30,7 +30,6 @@ pub(super) struct ReplyRouter {
     consumer: Mutex<Option<ReplyConsumer>>,
 }
 
-#[derive(Debug)]
 struct Waiters {
     /// The start of every correlation id. It is unique to this template and process.
     prefix: String,
@@ -107,6 +106,12 @@ impl ReplyRouter {
             tokio::time::sleep(RECONNECT_INTERVAL).await;
             consumer = self.consumer();
         }
+    }
+}
+
+impl fmt::Debug for ReplyRouter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplyRouter").field("fixed_queue", &self.fixed_queue).finish_non_exhaustive()
     }
 }
 

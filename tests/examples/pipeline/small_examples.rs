@@ -48,6 +48,17 @@ fn batch_example_stores_every_reading_except_the_invalid_one() {
 }
 
 #[test]
+fn request_reply_example_prints_two_quotes_and_a_timeout() {
+    let output = Program::start("request_reply", [""; 0]).wait();
+    assert_eq!(output.code, Some(0), "{output:?}");
+    for line in
+        ["2 items cost 500 cents", "10 items cost 2500 cents", "no reply from queue://quotes within 1s"]
+    {
+        assert!(output.stdout.contains(line), "{output:?}");
+    }
+}
+
+#[test]
 fn check_mode_prints_effective_config_and_fails_on_invalid_values() {
     let run = |environment: &[(&str, &str)]| {
         Program::start_with(tempfile::tempdir().unwrap(), "orders", ["--once"], environment).wait()

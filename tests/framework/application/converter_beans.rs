@@ -169,8 +169,9 @@ async fn startup_fails_if_a_converter_is_misconfigured() {
         ),
         (
             "[message_converters.c]\ntype = \"text\"\nloud = true\n",
-            "`message_converters.c.loud` (config.toml:5:1): cannot create bean: unknown key `loud`: \
-             this type takes no settings",
+            "`message_converters.c.loud` (config.toml:5:1): cannot create bean: unknown key `loud`; \
+             expected `type_id_property` or `type_id_mappings` or `fallback_type_id` or `allowed_type_ids` or \
+             `converters`",
         ),
         (
             "[beans.d]\ntype = \"dictionary\"\nmark = \"\"\n[message_converters.c]\ntype = \"shouting\"\ntimes = \"often\"\n",
@@ -180,12 +181,14 @@ async fn startup_fails_if_a_converter_is_misconfigured() {
         (
             "[beans.d]\ntype = \"dictionary\"\nmark = \"\"\n[templates.t]\nmessage_converter = \"d\"\n",
             "`templates.t.message_converter` (config.toml:7:21): unknown message converter `d`; \
-             available: `bytes`, `json`, `map`, `object`, `shouting`, `text`, `upper`",
+             available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
+             `object`, `shouting`, `text`, `upper`, `xml`",
         ),
         (
             "[message_converters.c]\ntype = \"dictionary\"\n",
             "`message_converters.c.type` (config.toml:4:8): unknown message converter type \
-             `dictionary`; available: `bytes`, `json`, `map`, `object`, `shouting`, `text`, `upper`",
+             `dictionary`; available: `bytes`, `composite`, `json`, `map`, `msgpack`, \
+             `object`, `shouting`, `text`, `upper`, `xml`",
         ),
     ];
     for (text, expected) in cases {

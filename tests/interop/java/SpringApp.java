@@ -17,12 +17,13 @@ import org.springframework.jms.core.JmsMessagingTemplate;
 import org.springframework.jms.core.JmsTemplate;
 
 /**
- * A Spring application with a replying listener, a {@code JmsTemplate} and a {@code JmsMessagingTemplate}.
+ * A Spring application with a replying listener, a listener with a selector, a {@code JmsTemplate} and a
+ * {@code JmsMessagingTemplate}.
  *
  * <p>Usage: {@code java SpringApp URL}. Prints {@code OK} on success.
  */
 public final class SpringApp {
-    private static final CountDownLatch RECEIVED = new CountDownLatch(1);
+    private static final CountDownLatch RECEIVED = new CountDownLatch(2);
     private static String url;
 
     /**
@@ -78,6 +79,20 @@ public final class SpringApp {
             RECEIVED.countDown();
             return "re:" + text;
         }
+
+        @JmsListener(destination = "app.sel", selector = "colour = 'red' AND weight > 2")
+        public void onRed(String text) {
+            System.out.println("selector listener got " + text);
+            RECEIVED.countDown();
+        }
+    }
+
+    private static void sendColoured(JmsTemplate template, String text, String colour, int weight) {
+        template.convertAndSend("app.sel", text, message -> {
+            message.setStringProperty("colour", colour);
+            message.setIntProperty("weight", weight);
+            return message;
+        });
     }
 
     public static void main(String[] arguments) throws Exception {
@@ -86,21 +101,20 @@ public final class SpringApp {
         JmsTemplate template = context.getBean(JmsTemplate.class);
         Message reply = template.sendAndReceive("app.in", session -> session.createTextMessage("hello"));
         System.out.println("reply " + (reply == null ? "none" : ((TextMessage) reply).getText()));
-        boolean listenerCalled = RECEIVED.await(30, TimeUnit.SECONDS);
 
-        template.convertAndSend("app.browsed", "pale", message -> {
-            message.setStringProperty("colour", "white");
-            return message;
-        });
-        int browsed = template.browse("app.browsed",
+        sendColoured(template, "pale", "white", 9);
+        sendColoured(template, "ruby", "red", 3);
+        boolean listenersCalled = RECEIVED.await(30, TimeUnit.SECONDS);
+        // The selected message may not be acknowledged yet, so the browser counts only the other message.
+        int browsed = template.browseSelected("app.sel", "colour = 'white'",
                 (session, browser) -> Collections.list((Enumeration<?>) browser.getEnumeration()).size());
-        System.out.println("browse app.browsed " + browsed);
+        System.out.println("browse app.sel " + browsed);
 
         context.getBean(JmsMessagingTemplate.class).convertAndSend("app.conv", Collections.singletonMap("k", 1));
         Object map = template.receiveAndConvert("app.conv");
         System.out.println("map " + map);
 
-        boolean passed = listenerCalled && reply != null && "re:hello".equals(((TextMessage) reply).getText()) && browsed == 1
+        boolean passed = listenersCalled && reply != null && "re:hello".equals(((TextMessage) reply).getText()) && browsed == 1
                 && Collections.singletonMap("k", 1).equals(map);
         System.out.println(passed ? "OK" : "FAILED");
         context.close();

@@ -1,0 +1,222 @@
+//! Request/reply: correlation, timeouts, cancellation, transactions and reconnection.
+
+use std::collections::HashSet;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Message, with_session};
+use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout, TemplateError};
+use corriere_tests::client_helpers::{HANG_TIMEOUT, text};
+use corriere_tests::fault_proxy::FaultProxy;
+use tokio::task::JoinHandle;
+
+use crate::support::*;
+
+/// A responder whose steps are controlled by the test.
+struct Responder(JmsTemplate);
+
+impl Responder {
+    fn new(fixture: &Fixture) -> Self {
+        Self(fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite))
+    }
+
+    async fn receive(&self, count: usize) -> Vec<Message> {
+        let mut requests = Vec::new();
+        for _ in 0..count {
+            requests.push(or_timeout(self.0.receive()).await.unwrap().unwrap());
+        }
+        requests
+    }
+
+    /// Sends each request back as its own reply, in reverse order.
+    async fn echo(&self, requests: &[Message]) {
+        for request in requests.iter().rev() {
+            self.0.send_to(request.headers().reply_to.as_ref().unwrap(), request).await.unwrap();
+        }
+    }
+
+    /// Makes one call through `template` and checks its reply.
+    async fn round_trip(&self, template: &JmsTemplate, number: usize) {
+        let pending = call(template, number);
+        self.echo(&self.receive(1).await).await;
+        assert_eq!(result(pending).await.unwrap(), number);
+    }
+}
+
+type Call = JoinHandle<Result<usize, TemplateError>>;
+
+fn call(template: &JmsTemplate, number: usize) -> Call {
+    let template = template.clone();
+    tokio::spawn(async move { template.convert_send_and_receive_to("orders", &number).await })
+}
+
+async fn result(call: Call) -> Result<usize, TemplateError> {
+    or_timeout(call).await.unwrap()
+}
+
+fn temporary_queues(fixture: &Fixture) -> usize {
+    fixture.broker.destinations().iter().filter(|destination| destination.is_temporary()).count()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() {
+    let fixture = Fixture::start();
+    let (template, responder) = (fixture.template(), Responder::new(&fixture));
+    let calls: Vec<_> = (0..1_000).map(|number| call(&template, number)).collect();
+    let requests = responder.receive(1_000).await;
+    assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (1_000, 1));
+    responder.echo(&requests).await;
+    for (number, call) in calls.into_iter().enumerate() {
+        assert_eq!(result(call).await.unwrap(), number);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
+    let fixture = Fixture::start();
+    let responder = Responder::new(&fixture);
+    let templates: Vec<_> =
+        (0..50).map(|_| fixture.builder().reply_destination("replies").build().unwrap()).collect();
+    let calls: Vec<_> = (0..5_000).map(|number| call(&templates[number % 50], number)).collect();
+    responder.echo(&responder.receive(5_000).await).await;
+    for (number, call) in calls.into_iter().enumerate() {
+        assert_eq!(result(call).await.unwrap(), number);
+    }
+    assert_eq!((fixture.stats("replies").enqueued, temporary_queues(&fixture)), (5_000, 0));
+}
+
+#[tokio::test]
+async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
+    let fixture = Fixture::start();
+    let responder = Responder::new(&fixture);
+    for builder in [fixture.builder(), fixture.builder().reply_destination("replies")] {
+        let template = builder.build().unwrap();
+        let calls: Vec<_> = (0..1_000).map(|number| call(&template, number)).collect();
+        let requests = responder.receive(1_000).await;
+        fixture.clock.advance(Duration::from_secs(30));
+        for call in calls {
+            let error = result(call).await.unwrap_err().to_string();
+            assert_eq!(error, "no reply from queue://orders within 30s (`reply_timeout`)");
+        }
+        assert_eq!(template.pending_replies(), 0);
+
+        let later = call(&template, 1_000);
+        let later_request = responder.receive(1).await;
+        responder.echo(&requests).await;
+        responder.echo(&later_request).await;
+        assert_eq!(result(later).await.unwrap(), 1_000);
+        let queue = requests[0].headers().reply_to.as_ref().unwrap();
+        wait_for_stats(&fixture.broker, queue, |stats| stats.acknowledged == 1_001).await;
+    }
+    wait_until("the dropped template's queue is deleted", || temporary_queues(&fixture) == 0).await;
+}
+
+#[tokio::test]
+async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
+    let fixture = Fixture::start();
+    let template = fixture.template();
+    for steps in 0..20 {
+        let call = call(&template, steps);
+        for _ in 0..steps {
+            tokio::task::yield_now().await;
+        }
+        call.abort();
+        assert!(call.await.unwrap_err().is_cancelled());
+    }
+    wait_until("the reply queue exists", || temporary_queues(&fixture) > 0).await;
+    assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (0, 1));
+}
+
+#[tokio::test]
+async fn callers_can_use_duplicate_and_unusual_correlation_ids() {
+    let fixture = Fixture::start();
+    let responder = Responder::new(&fixture);
+    let template = &fixture.builder().reply_destination("replies").build().unwrap();
+    let long = "x".repeat(1_024);
+    let calls = ["A", "A", "it's", "", &long].into_iter().enumerate().map(|(number, id)| async move {
+        let request = Message::text(number.to_string());
+        let reply = template.send_builder().correlation_id(id).send_and_receive(&request).await.unwrap();
+        assert_eq!((text(&reply), reply.headers().correlation_id.as_deref()), (text(&request), Some(id)));
+    });
+    tokio::join!(or_timeout(futures_util::future::join_all(calls)), async {
+        let requests = responder.receive(5).await;
+        let ids: HashSet<_> = requests.iter().map(|request| &request.headers().correlation_id).collect();
+        assert_eq!(ids.len(), 5);
+        responder.echo(&requests).await;
+    });
+}
+
+#[tokio::test]
+async fn request_from_a_transaction_is_visible_before_the_commit() {
+    let fixture = Fixture::start();
+    let responder = Responder::new(&fixture);
+    let connection = fixture.factory.create_connection().await.unwrap();
+    let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+    for transacted in [false, true] {
+        let template = fixture.builder().transacted(transacted).build().unwrap();
+        let call = tokio::spawn(with_session(session.clone(), async move {
+            template.convert_and_send_to("audit", "uncommitted").await?;
+            template.convert_send_and_receive(&7).await
+        }));
+        responder.echo(&responder.receive(1).await).await;
+        assert_eq!(result(call).await.unwrap(), 7);
+        assert_eq!(fixture.stats("audit").enqueued, 0);
+    }
+}
+
+#[tokio::test]
+async fn request_with_an_explicit_reply_to_is_rejected() {
+    let fixture = Fixture::start();
+    let template = fixture.template();
+    let result =
+        or_timeout(template.to("orders").reply_to("other").send_and_receive(&Message::text(""))).await;
+    assert!(matches!(result, Err(TemplateError::ReplyToOnRequest)), "{result:?}");
+}
+
+async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBuilder) {
+    let broker = Arc::new(fixture.broker.clone());
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", broker, AcceptorOptions::default()).await.unwrap();
+    let proxy = FaultProxy::start(&acceptor.url()).await;
+    let factory = ConnectionFactory::from_url(&proxy.url()).unwrap();
+    // With one session, a completed round trip proves that all earlier sends were confirmed.
+    (acceptor, proxy, JmsTemplate::builder(factory).session_pool_size(1).reply_timeout(HANG_TIMEOUT))
+}
+
+#[tokio::test]
+async fn lost_temporary_queue_fails_the_waiting_call_and_is_replaced() {
+    let fixture = Fixture::start();
+    let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
+    let (template, responder) = (builder.build().unwrap(), Responder::new(&fixture));
+    let waiting = call(&template, 1);
+    responder.receive(1).await;
+    responder.round_trip(&template, 2).await;
+
+    proxy.go_offline();
+    assert!(matches!(result(waiting).await, Err(TemplateError::ReplyQueueLost(_))));
+    assert!(matches!(result(call(&template, 3)).await, Err(TemplateError::Client(_))));
+    proxy.set_target(&acceptor.url());
+    responder.round_trip(&template, 4).await;
+    wait_until("the old reply queue is deleted", || temporary_queues(&fixture) == 1).await;
+}
+
+#[tokio::test]
+async fn call_with_a_fixed_reply_queue_gets_a_reply_that_was_sent_during_an_outage() {
+    let fixture = Fixture::start();
+    let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
+    let template = builder.reply_destination("replies").build().unwrap();
+    let responder = Responder::new(&fixture);
+    let waiting = call(&template, 1);
+    let request = responder.receive(1).await;
+    responder.round_trip(&template, 2).await;
+
+    proxy.go_offline();
+    wait_for_disconnect(&template).await;
+    responder.echo(&request).await;
+    proxy.set_target(&acceptor.url());
+    assert_eq!(result(waiting).await.unwrap(), 1);
+}
+
+async fn wait_for_disconnect(template: &JmsTemplate) {
+    or_timeout(template.receive_from("empty")).await.unwrap_err();
+}
