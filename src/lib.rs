@@ -12,10 +12,14 @@
 pub use corriere_container::application::{
     Application, ApplicationBuilder, Error, PlannedListener, ValidationReport,
 };
+#[cfg(feature = "asyncapi")]
+pub use corriere_container::asyncapi;
 pub use corriere_container::beans::{Bean, BeanBuildError, BeanError, Beans};
 #[cfg(feature = "testing")]
 pub use corriere_container::testing;
-pub use corriere_container::{application, beans, config, listener, listener_container, middleware};
+pub use corriere_container::{
+    application, beans, config, listener, listener_container, middleware, observability,
+};
 pub use corriere_core as core;
 pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};
 pub use corriere_templates as templates;

@@ -1,11 +1,14 @@
 //! The Corriere framework: listener containers, beans, configuration and application lifecycle.
 
 pub mod application;
+#[cfg(feature = "asyncapi")]
+pub mod asyncapi;
 pub mod beans;
 pub mod config;
 pub mod listener;
 pub mod listener_container;
 pub mod middleware;
+pub mod observability;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -22,6 +25,7 @@ pub mod __private {
         ConstructorOutput, InterfaceProbe, IntoBean, NoBean, NoConfiguration, NoInterface, NotAsync,
         SelectBeanVia, SyncClose,
     };
+    pub use crate::listener::payload_types::{PayloadProbe, PayloadTypes, PlainPayload};
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
         IntoOutcome, Invocation, ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn,

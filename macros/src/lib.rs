@@ -183,8 +183,9 @@ pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// attribute is optional: you can create your own runtime instead.
 ///
 /// `RUST_LOG` sets the log level: `error`, `warn`, `info` (default), `debug`, `trace` or `off`. Levels can be
-/// set per module, as in `warn,corriere_broker=debug`. If a `tracing` subscriber is already installed, it is
-/// not replaced.
+/// set per module, as in `warn,corriere_broker=debug`. With the `opentelemetry` feature, setting
+/// `OTEL_EXPORTER_OTLP_ENDPOINT` also exports traces. To use your own `tracing` subscriber instead, install it
+/// before the first `.await` in `main`.
 ///
 /// ```ignore
 /// # // Not compiled: this crate cannot depend on the `corriere` facade.

@@ -2,6 +2,8 @@
 //! mapping between message bodies and application types.
 
 pub mod converter;
+#[doc(hidden)]
+pub mod telemetry;
 mod template;
 
 #[cfg(feature = "msgpack")]

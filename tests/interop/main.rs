@@ -7,6 +7,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
+mod asyncapi;
 mod failover;
 mod jackson;
 mod java;

@@ -51,6 +51,9 @@ mod security {}
 #[doc = include_str!("../../docs/guide/persistence.md")]
 mod persistence {}
 
+#[doc = include_str!("../../docs/guide/observability.md")]
+mod observability {}
+
 #[doc = include_str!("../../docs/guide/java.md")]
 mod java {}
 

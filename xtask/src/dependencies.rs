@@ -48,7 +48,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         CONTAINER => (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN]),
         FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
-        "corriere-examples" | "corriere-benches" => (&[FACADE], &[]),
+        "corriere-examples" | "web_shop" | "corriere-benches" => (&[FACADE], &[]),
         "corriere-tests" => {
             (&[CORE, MACROS, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])
         }

@@ -99,6 +99,9 @@ pub enum Error {
     /// The shutdown signal handlers could not be installed.
     #[error("cannot install shutdown signal handlers: {0}")]
     Signals(#[source] std::io::Error),
+    /// The service passed to [`Application::run_with`](super::Application::run_with) failed.
+    #[error("the service failed: {0}")]
+    Service(#[source] Box<dyn StdError + Send + Sync>),
     /// A second signal interrupted the graceful shutdown.
     #[error("shutdown interrupted by a second signal")]
     Interrupted,

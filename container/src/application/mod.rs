@@ -14,7 +14,7 @@ mod plan;
 pub(crate) use embedded::{journal_options, settings as broker_settings};
 pub use error::Error;
 pub(crate) use lifecycle::runtime;
-pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar};
+pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal};
 pub use plan::check::{PlannedBean, PlannedFactory, ValidationReport};
 #[cfg(feature = "testing")]
 pub(crate) use plan::factories::TEST_SCHEME;

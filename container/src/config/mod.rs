@@ -37,9 +37,9 @@ pub(crate) use source::environment::parse_list;
 pub(crate) use tables::transacted_conflict;
 pub use tables::{
     ApplicationConfig, BeanConfig, BeanSettings, Configuration, ConnectionFactoryConfig, DeadLetterConfig,
-    EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig, ListenerContainerConfig, MessageConverterConfig,
-    Named, NetworkConfig, PermissionConfig, PolicyConfig, Preset, StoreConfig, TemplateConfig, TlsConfig,
-    UserConfig,
+    EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig, ListenerContainerConfig, ManagementConfig,
+    MessageConverterConfig, Named, NetworkConfig, PermissionConfig, PolicyConfig, Preset, StoreConfig,
+    TemplateConfig, TlsConfig, UserConfig,
 };
 pub(crate) use value::boolean;
 

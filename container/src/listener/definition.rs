@@ -6,7 +6,7 @@ use std::panic::Location;
 
 use parking_lot::Mutex;
 
-use super::{BoxFuture, Handler, IntoHandler, Invocation, Outcome};
+use super::{BoxFuture, Handler, IntoHandler, Invocation, Outcome, PayloadTypes};
 use crate::beans::{BeanArgument, BeanRequest};
 use crate::config::ListenerDefaults;
 
@@ -35,6 +35,8 @@ pub struct ListenerDef {
     pub blocking: bool,
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     pub batch: bool,
+    /// Returns the payload and reply types. The types of a closure are not recorded.
+    pub payload_types: fn() -> PayloadTypes,
     /// The code that handles each message.
     pub handler: Handler,
 }
@@ -66,6 +68,7 @@ impl ListenerDef {
             replies: H::replies(),
             blocking: false,
             batch: H::IS_BATCH,
+            payload_types: PayloadTypes::default,
             handler: handler.into_handler(),
         }
     }

@@ -15,6 +15,7 @@ mod handler;
 mod header;
 mod invocation;
 mod outcome;
+pub(crate) mod payload_types;
 mod probe;
 mod reply;
 #[cfg(feature = "validation")]
@@ -32,6 +33,7 @@ pub use handler::{Handler, HandlerFn, IntoHandler, reject_type_id};
 pub use header::FromHeader;
 pub use invocation::Invocation;
 pub use outcome::{IntoOutcome, Outcome, returned};
+pub use payload_types::{PayloadType, PayloadTypes};
 pub use probe::{
     ArgumentKind, NoBody, NoContext, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia,
 };

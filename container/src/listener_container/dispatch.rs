@@ -8,16 +8,16 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
-use corriere_core::{Delivery, Destination, Error, Release, Session};
+use corriere_core::{Delivery, Error, Release, Session};
+use corriere_templates::telemetry::SendObservation;
 use futures_util::future::try_join_all;
-use tracing::field::Empty;
-use tracing::{Instrument, Span, info_span};
+use tracing::Instrument;
 
 use super::chain::Chain;
 use super::failure::{self, Failure, ReplyError};
 use super::pool::ActiveInvocation;
 use super::shared::{Counters, Shared};
-use super::{DeliveryOutcome, DeliveryReport};
+use super::{DeliveryOutcome, DeliveryReport, span};
 use crate::listener::{
     AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply,
 };
@@ -79,7 +79,7 @@ pub(super) async fn handle(
     busy: BusyGuard,
 ) -> SessionState {
     let Some(first) = deliveries.first() else { return SessionState::Usable };
-    let span = span(shared, first);
+    let span = span::start(shared.listener.id, &shared.settings, deliveries);
     let converter = Arc::clone(&shared.settings.converter);
     let mut invocation =
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
@@ -89,6 +89,7 @@ pub(super) async fn handle(
     let settlement = handled.instrument(span.clone()).await;
     busy.finished.store(true, Ordering::Release);
     drop(invocation);
+    span::record(&span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
     // Report before marking the worker idle, so that counters and observer are up to date whenever no worker
     // is busy. The messages of a requeued batch have no outcome yet.
     if settlement.session_state != SessionState::Requeued {
@@ -104,7 +105,6 @@ pub(super) async fn handle(
                 elapsed,
             };
             if index == 0 {
-                record(&span, &report);
                 failure::log(&report);
             }
             notify(shared, &report);
@@ -116,6 +116,8 @@ pub(super) async fn handle(
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
 pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
+    #[cfg(feature = "metrics")]
+    shared.metrics.record(report);
     let counts = &shared.counters;
     Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
     if report.panicked {
@@ -293,7 +295,10 @@ async fn send_reply(
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
-    match session.send(destination, &reply, &options.or(&shared.settings.reply_options)).await {
+    let observation = SendObservation::start(destination, &mut reply);
+    let sent = session.send(destination, &reply, &options.or(&shared.settings.reply_options)).await;
+    observation.finish(&sent);
+    match sent {
         // The requester is no longer waiting, so a retry is pointless. This error does not mark a
         // transaction rollback-only.
         Err(Error::Provider(error @ ProviderError::InvalidDestination { .. }))
@@ -304,43 +309,4 @@ async fn send_reply(
         }
         sent => sent.map(drop).map_err(|error| ReplyError(error).into()),
     }
-}
-
-/// Creates the delivery's span, following the OpenTelemetry messaging conventions.
-fn span(shared: &Shared, delivery: &Delivery) -> Span {
-    let destination: &Destination = &shared.settings.destination;
-    let headers = delivery.headers();
-    let span = info_span!(
-        "process",
-        otel.name = format!("process {}", destination.name()),
-        otel.kind = "consumer",
-        otel.status_code = Empty,
-        otel.status_description = Empty,
-        error.r#type = Empty,
-        messaging.system = "corriere",
-        messaging.operation.name = "process",
-        messaging.operation.r#type = "process",
-        messaging.destination.name = destination.name(),
-        messaging.consumer.group.name = shared.listener.id,
-        messaging.message.id = Empty,
-        messaging.message.conversation_id = headers.correlation_id.as_deref(),
-        messaging.message.delivery_count = delivery.delivery_count(),
-        messaging.outcome = Empty,
-        traceparent = Empty,
-    );
-    if let Some(id) = &headers.message_id {
-        span.record("messaging.message.id", tracing::field::display(id));
-    }
-    if let Ok(Some(parent)) = delivery.property::<String>("traceparent") {
-        span.record("traceparent", parent);
-    }
-    span
-}
-
-fn record(span: &Span, report: &DeliveryReport) {
-    span.record("messaging.outcome", tracing::field::debug(report.outcome));
-    let Some(failure) = &report.failure else { return };
-    span.record("otel.status_code", "ERROR");
-    span.record("otel.status_description", failure.as_str());
-    span.record("error.type", if report.panicked { "panic" } else { "listener_error" });
 }

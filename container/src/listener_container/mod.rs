@@ -15,11 +15,14 @@ mod dispatch;
 mod drain;
 mod error;
 mod failure;
+#[cfg(feature = "metrics")]
+mod metrics;
 mod observer;
 mod pool;
 mod registry;
 mod settings;
 mod shared;
+mod span;
 mod status;
 mod watchdog;
 mod worker;

@@ -24,6 +24,8 @@ pub(super) struct Shared {
     pub(super) settings: ContainerSettings,
     pub(super) connector: Connector,
     pub(super) counters: Counters,
+    #[cfg(feature = "metrics")]
+    pub(super) metrics: super::metrics::ListenerMetrics,
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
     /// limits change.
     pub(super) state: watch::Sender<ContainerState>,
@@ -63,6 +65,8 @@ impl Shared {
         let connector = Connector::new(listener.id, &settings);
         Self {
             id: ContainerId::unique(),
+            #[cfg(feature = "metrics")]
+            metrics: super::metrics::ListenerMetrics::new(listener.id),
             listener,
             connector,
             counters: Counters::default(),

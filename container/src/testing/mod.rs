@@ -19,11 +19,13 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 use corriere_broker::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
 use tracing::level_filters::LevelFilter;
+use tracing_subscriber::layer::SubscriberExt;
 
 use crate::application::ApplicationBuilder;
 use crate::beans::Bean;
 use crate::config::Document;
 use crate::listener::ListenerDef;
+use crate::observability::logging;
 pub use running_app::RunningTestApp;
 use setup::{Customizer, Setup};
 pub use stats::{CountAssertion, ListenerStats};
@@ -158,6 +160,6 @@ where
 fn init_logging() {
     if std::env::var_os("RUST_LOG").is_some() {
         let subscriber = tracing_subscriber::fmt().with_test_writer().with_max_level(LevelFilter::TRACE);
-        crate::application::runtime::install_subscriber(subscriber.finish());
+        logging::install(subscriber.finish().with(logging::log_filter()));
     }
 }

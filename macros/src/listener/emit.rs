@@ -45,7 +45,7 @@ pub(super) fn listeners(
     let definitions = listeners.iter().map(|listener| definition(handler, listener));
     quote! {
         const _: () = {
-            use #private::{NoBody as _, NoContext as _, PlainReturn as _};
+            use #private::{NoBody as _, NoContext as _, PlainPayload as _, PlainReturn as _};
 
             const __CORRIERE_HANDLER: #private::HandlerFn = #invoke;
 
@@ -80,6 +80,7 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
         functions.iter().flat_map(|function| &function.arguments).map(|(argument, _)| metadata(argument));
     let returned = functions.iter().map(|function| &function.returned.ty);
     let extractors = functions.iter().flat_map(|function| function.extractors());
+    let payload_types = payload_types(functions);
     let blocking = functions.iter().any(|function| function.blocking);
     quote! {
         #private::ListenerDef {
@@ -91,9 +92,27 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             replies: #(#private::Returns::<#returned>::REPLIES)||*,
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
+            payload_types: #payload_types,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),
         }
     }
+}
+
+/// Generates the closure that describes the payload and reply types of `functions`.
+fn payload_types(functions: &[&Function]) -> TokenStream {
+    let private = quote!(::corriere::__private);
+    let describe = |applies: TokenStream, ty: &dyn ToTokens| {
+        let probe = quote!(#private::PayloadProbe::<#ty>(::core::marker::PhantomData));
+        // The deepest nesting is `Result<Option<Reply<T>>, E>`.
+        quote!((#applies, #probe.strip_wrapper().strip_wrapper().strip_wrapper().payload_type()))
+    };
+    let arguments =
+        functions.iter().flat_map(|function| function.extractors()).map(|ty| describe(is_payload(ty), ty));
+    let returned = functions
+        .iter()
+        .map(|function| &function.returned.ty)
+        .map(|ty| describe(quote!(#private::Returns::<#ty>::REPLIES), ty));
+    quote!(|| #private::PayloadTypes::select(&[#(#arguments),*], &[#(#returned),*]))
 }
 
 fn setting(key: &str, value: &impl ToTokens) -> TokenStream {

@@ -16,6 +16,7 @@ use super::destination::DestinationRef;
 use super::error::TemplateError;
 use super::session_pool::Purpose;
 use super::typed::Carries;
+use crate::telemetry::SendObservation;
 
 type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError> + Send + 'a>;
 
@@ -243,8 +244,11 @@ impl<D> fmt::Debug for SendBuilder<'_, D> {
 pub(super) async fn transmit(
     session: &Session,
     destination: &Destination,
-    message: Message,
+    mut message: Message,
     options: &SendOptions,
 ) -> Result<MessageId, Error> {
-    session.send(destination, &message, options).await
+    let observation = SendObservation::start(destination, &mut message);
+    let result = session.send(destination, &message, options).await;
+    observation.finish(&result);
+    result
 }

@@ -13,4 +13,6 @@ mod poison_message;
 mod resume;
 mod small_examples;
 mod smtp;
+mod spring_samples;
 mod summary;
+mod web_shop;

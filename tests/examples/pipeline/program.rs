@@ -3,6 +3,7 @@
 use std::env;
 use std::ffi::OsStr;
 use std::fs::{self, File};
+use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::LazyLock;
@@ -21,12 +22,20 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     let test = env::current_exe().unwrap();
     let profile = test.ancestors().nth(2).unwrap();
     let name = profile.file_name().filter(|name| *name != "debug").unwrap_or("dev".as_ref());
+    // Cargo sets these variables for the test. Some build scripts watch them, so inheriting them would rebuild
+    // those dependencies here, and once more in the next build.
+    let environment = env::vars_os().filter(|(name, _)| {
+        let name = name.to_string_lossy();
+        !name.starts_with("CARGO_PKG_") && !name.starts_with("CARGO_MANIFEST_")
+    });
     // `--workspace` selects the same features as `cargo test --workspace`, so the libraries are not rebuilt.
     let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["build", "--quiet", "--workspace", "--examples", "--profile"])
+        .args(["build", "--quiet", "--workspace", "--examples", "--bin=web_shop", "--profile"])
         .arg(name)
         .arg("--target-dir")
         .arg(profile.parent().unwrap())
+        .env_clear()
+        .envs(environment)
         .current_dir(workspace())
         .status()
         .unwrap();
@@ -40,8 +49,18 @@ pub(crate) fn workspace() -> &'static Path {
 
 /// A running example with its own temporary working directory.
 pub(crate) struct Program {
-    child: Child,
+    child: KillOnDrop,
     directory: TempDir,
+}
+
+/// A child process that does not outlive a failed test.
+struct KillOnDrop(Child);
+
+impl Drop for KillOnDrop {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
 }
 
 /// The exit code and output of a finished example.
@@ -86,17 +105,20 @@ impl Program {
         arguments: impl IntoIterator<Item = A>,
         environment: &[(&str, &str)],
     ) -> Self {
-        let child = Command::new(EXAMPLES_DIR.join(name))
+        // The web shop is a package, so its binary is next to the directory of the examples.
+        let path =
+            if name == "web_shop" { EXAMPLES_DIR.with_file_name(name) } else { EXAMPLES_DIR.join(name) };
+        let child = Command::new(path)
             .args(arguments)
             .env_remove("RUST_LOG")
             .envs(environment.iter().copied())
             .current_dir(directory.path())
-            .stdin(Stdio::null())
+            .stdin(Stdio::piped())
             .stdout(File::create(directory.path().join("stdout")).unwrap())
             .stderr(File::create(directory.path().join("stderr")).unwrap())
             .spawn()
             .unwrap();
-        Self { child, directory }
+        Self { child: KillOnDrop(child), directory }
     }
 
     pub(crate) fn stdout(&self) -> String {
@@ -114,16 +136,16 @@ impl Program {
 
     /// Sends a signal, such as `TERM` or `INT`, using the shell's built-in `kill`.
     pub(crate) fn signal(&self, name: &str) {
-        let script = format!("kill -s {name} {}", self.child.id());
+        let script = format!("kill -s {name} {}", self.child.0.id());
         assert!(Command::new("sh").args(["-c", &script]).status().unwrap().success());
     }
 
     /// Kills the process with SIGKILL. Returns `(was_running, working_directory)`.
     pub(crate) fn kill(mut self) -> (bool, TempDir) {
-        let was_alive = self.child.try_wait().unwrap().is_none();
+        let was_alive = self.child.0.try_wait().unwrap().is_none();
         // The process may have exited since the check above.
-        let _ = self.child.kill();
-        self.child.wait().unwrap();
+        let _ = self.child.0.kill();
+        self.child.0.wait().unwrap();
         (was_alive, self.directory)
     }
 
@@ -132,17 +154,32 @@ impl Program {
         let start = Instant::now();
         while !condition(self) {
             if start.elapsed() > TIMEOUT {
-                self.child.kill().unwrap();
+                self.child.0.kill().unwrap();
                 panic!("timed out; process output: {}{}", self.stdout(), self.stderr());
             }
             thread::sleep(Duration::from_millis(10));
         }
     }
 
-    /// Waits for the process to exit.
+    /// Waits for a line of output that contains `marker`, and returns the rest of that line. Panics if the
+    /// process exits first.
+    pub(crate) fn wait_for_line(&mut self, marker: &str) -> String {
+        let find = |output: String| Some(output.split_once(marker)?.1.split_once('\n')?.0.to_owned());
+        let rest = |program: &Self| find(program.stdout()).or_else(|| find(program.stderr()));
+        self.wait_until(|program| rest(program).is_some() || program.child.0.try_wait().unwrap().is_some());
+        rest(self)
+            .unwrap_or_else(|| panic!("the process exited without printing `{marker}`: {}", self.stderr()))
+    }
+
+    pub(crate) fn write_input(&mut self, text: &str) {
+        self.child.0.stdin.as_mut().unwrap().write_all(text.as_bytes()).unwrap();
+    }
+
+    /// Closes standard input and waits for the process to exit.
     pub(crate) fn wait(mut self) -> Output {
-        self.wait_until(|program| program.child.try_wait().unwrap().is_some());
-        let code = self.child.wait().unwrap().code();
+        self.child.0.stdin = None;
+        self.wait_until(|program| program.child.0.try_wait().unwrap().is_some());
+        let code = self.child.0.wait().unwrap().code();
         let stdout = self.stdout();
         let stderr = self.stderr();
         Output { code, stdout, stderr, directory: self.directory }

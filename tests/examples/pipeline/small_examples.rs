@@ -88,6 +88,14 @@ fn broker_example_prints_its_url_and_stops_on_sigterm() {
 }
 
 #[test]
+fn main_function_can_install_its_own_subscriber() {
+    let output = Program::start("own_subscriber", [""; 0]).wait();
+    assert_eq!(output.code, Some(0), "{output:?}");
+    assert!(output.stderr.ends_with("installing the subscriber\n"), "{output:?}");
+    assert!(output.stdout.contains("started") && output.stdout.contains("application stopped"), "{output:?}");
+}
+
+#[test]
 fn rust_log_filters_logs_by_module_and_an_invalid_value_causes_a_warning() {
     let log = |filter| {
         let directory = tempfile::tempdir().unwrap();

@@ -17,6 +17,7 @@ mod durable_listeners;
 mod flow_control;
 mod handler_errors;
 mod handler_signatures;
+mod health;
 mod lifecycle;
 mod listener_forms;
 mod listeners;

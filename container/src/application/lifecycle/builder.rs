@@ -9,7 +9,7 @@ use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
 
 use super::registrar::Launcher;
-use super::{Application, bean_close_timeout};
+use super::{Application, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs};
@@ -20,6 +20,7 @@ use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::listener::ListenerDef;
 use crate::listener_container::{ContainerSet, DeliveryObserver};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
+use crate::observability::{Components, Monitor, logging};
 
 /// Builds an application from its configuration and from components registered in code.
 ///
@@ -242,6 +243,7 @@ impl ApplicationBuilder {
     /// Fails if the configuration is invalid, the broker cannot start, a bean constructor fails, or the
     /// embedded broker rejects a listener. If several constructors fail, the error lists every failure.
     pub async fn start(mut self) -> Result<Application, Error> {
+        logging::finish_bootstrap();
         if self.document.is_check_requested()? {
             let report = self.check();
             check::record(&report);
@@ -249,13 +251,20 @@ impl ApplicationBuilder {
             _ = writeln!(std::io::stdout(), "{}", report?);
             return Err(Error::CheckOnly);
         }
-        let (configuration, plan) = self.plan()?;
+        let (mut configuration, plan) = self.plan()?;
         // Make the startup plan the only owner of the beans, so that they are dropped in reverse creation
         // order.
         self.beans.clear();
         for notice in &plan.notices {
             notice.log();
         }
+        if self.url.is_some() {
+            // Tests run in parallel, so the test kit must not bind the configured port.
+            configuration.management.listen = None;
+        }
+        let monitor = Monitor::start(&configuration.management)?;
+        let connection_factories =
+            plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
         let broker = match &configuration.broker {
             Some(table) if self.url.is_none() => {
                 Some(embedded::EmbeddedBroker::start(table, self.clock.clone()).await?)
@@ -266,7 +275,7 @@ impl ApplicationBuilder {
         let embedded_name = self.url.as_deref().and_then(factories::vm_name).or(embedded);
 
         let Plan { factories, beans, mut listeners, .. } = plan;
-        let close_timeout = bean_close_timeout(&listeners);
+        let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         let launcher = Arc::new(Launcher {
             containers: ContainerSet::default(),
@@ -285,14 +294,22 @@ impl ApplicationBuilder {
             return Err(error);
         }
         let containers = launcher.containers.clone();
-        Ok(Application {
+        let app = Application {
             containers,
             launcher,
             listeners,
             beans,
             destinations: configuration.destinations,
             broker,
-        })
+            monitor,
+        };
+        app.monitor.set_running(Components {
+            listeners: app.listener_registry(),
+            factories: connection_factories,
+            #[cfg(feature = "embedded")]
+            broker: app.broker().ok().cloned(),
+        });
+        Ok(app)
     }
 
     /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the application
@@ -344,6 +361,7 @@ impl ApplicationBuilder {
         if let Some(table) = &configuration.broker {
             embedded::EmbeddedBroker::check(table, &mut problems);
         }
+        Monitor::check(&configuration.management, &mut problems);
         all_errors.add_later(problems);
         all_errors.into_result((configuration, plan))
     }

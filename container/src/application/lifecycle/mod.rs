@@ -2,6 +2,7 @@
 
 mod builder;
 mod registrar;
+mod run;
 pub(crate) mod runtime;
 mod signals;
 
@@ -14,15 +15,16 @@ pub use builder::ApplicationBuilder;
 use corriere_templates::JmsTemplate;
 use registrar::Launcher;
 pub use registrar::ListenerRegistrar;
-use signals::Signals;
+pub use run::ShutdownSignal;
 
-use super::embedded::{EmbeddedBroker, FailureWatch};
+use super::embedded::EmbeddedBroker;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
 use crate::config::{DEFAULT_TEMPLATE, Destinations, Document};
 use crate::listener_container::{
     ContainerSet, ContainerSettings, ListenerContainer, ListenerRegistry, StopReport,
 };
+use crate::observability::{Health, Monitor};
 
 /// A running application: its listeners, its beans and an optional embedded broker.
 ///
@@ -37,6 +39,7 @@ pub struct Application {
     beans: Arc<Beans>,
     destinations: Destinations,
     broker: Option<EmbeddedBroker>,
+    monitor: Monitor,
 }
 
 impl Application {
@@ -190,30 +193,17 @@ impl Application {
         self.containers.all()
     }
 
-    /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
-    /// [`Application::stop`].
-    ///
-    /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within 500 ms is
-    /// ignored, because some supervisors signal both the process and its process group. Cancelling the
-    /// returned future stops the application immediately.
-    ///
-    /// # Errors
-    /// - [`Error::Signals`] if the signal handlers cannot be installed.
-    /// - [`Error::Interrupted`] if a second signal aborts the shutdown.
-    /// - [`Error::BrokerFailed`] if the embedded broker fails.
-    pub async fn run_until_shutdown(self) -> Result<(), Error> {
-        let mut signals = Signals::listen()?;
-        // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
-        tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
-        let mut failure = FailureWatch::new(self.broker.as_ref());
-        tokio::select! {
-            signal = signals.next() => tracing::info!("received {}; stopping the application", signal?),
-            () = failure.wait() => tracing::error!("the embedded broker failed; stopping the application"),
-        }
-        tokio::select! {
-            _ = self.stop() => failure.into_result().await,
-            second = signals.next() => second.and(Err(Error::Interrupted)),
-        }
+    /// Returns a handle for liveness and readiness checks.
+    #[must_use]
+    pub fn health(&self) -> Health {
+        self.monitor.health()
+    }
+
+    /// Returns the URL of the management endpoint, or `None` if `management.listen` is not set. Port 0 is
+    /// replaced by the assigned port.
+    #[must_use]
+    pub fn management_url(&self) -> Option<String> {
+        self.monitor.address().map(|address| format!("http://{address}"))
     }
 
     /// Shuts the application down gracefully:
@@ -233,6 +223,7 @@ impl Application {
     /// for itself to finish. The shutdown then continues in the background, and the report has `deferred`
     /// set.
     pub async fn stop(self) -> StopReport {
+        self.monitor.set_stopping();
         self.containers.seal();
         if let Some(phase) = self.containers().iter().map(ListenerContainer::phase).max() {
             self.close_phase(phase);
@@ -261,19 +252,20 @@ impl Application {
             self.close_phase(container.phase());
             report.abandoned.extend(container.stop().await.abandoned);
         }
-        self.beans.close(bean_close_timeout(&self.listeners)).await;
-        let Self { containers, launcher, listeners, beans, destinations: _, broker } = self;
+        self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
+        let Self { containers, launcher, listeners, beans, destinations: _, broker, monitor } = self;
         drop((containers, launcher, listeners, beans));
         if let Some(broker) = broker {
             broker.stop().await;
         }
+        monitor.stop().await;
         tracing::info!("application stopped");
         report
     }
 }
 
-/// Returns the timeout for closing all beans: the longest shutdown timeout of any listener.
-fn bean_close_timeout(listeners: &[PlannedListener]) -> Duration {
+/// Returns the longest shutdown timeout of any listener, which also limits the other steps of a shutdown.
+fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
     let longest = listeners.iter().map(|planned| planned.settings.shutdown_timeout).max();
     longest.unwrap_or(ContainerSettings::DEFAULT_SHUTDOWN_TIMEOUT)
 }
@@ -288,6 +280,7 @@ mod tests {
     use corriere_core::{Clock, ConnectionFactory};
 
     use super::*;
+    use crate::application::embedded::FailureWatch;
 
     const TEST_TIMEOUT: Duration = Duration::from_secs(120);
 
@@ -308,6 +301,7 @@ mod tests {
             beans: Arc::default(),
             destinations: Destinations::default(),
             broker: Some(EmbeddedBroker::new(broker)),
+            monitor: Monitor::default(),
         };
         (app, JmsTemplate::builder(factory).build().expect("valid template"), files)
     }

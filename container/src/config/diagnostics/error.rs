@@ -124,6 +124,14 @@ pub enum ConfigError {
         /// A description of the valid values.
         expected: String,
     },
+    /// The management endpoint cannot be started.
+    #[error("{location}: {reason}{}", location.excerpt())]
+    ManagementEndpoint {
+        /// Where the address of the endpoint is set.
+        location: Location,
+        /// The reason why the address cannot be used.
+        reason: String,
+    },
     /// A required key is missing.
     #[error("{location} is missing; expected {expected}{}", location.excerpt())]
     Missing {

@@ -8,6 +8,7 @@ mod destinations;
 mod listener_containers;
 mod listener_options;
 mod listeners;
+mod management;
 mod message_converters;
 mod network;
 mod policies;
@@ -24,6 +25,7 @@ pub use connection_factories::ConnectionFactoryConfig;
 pub use listener_containers::ListenerContainerConfig;
 pub(crate) use listener_containers::transacted_conflict;
 pub use listeners::ListenerConfig;
+pub use management::ManagementConfig;
 pub use message_converters::MessageConverterConfig;
 pub use network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
 pub use policies::{FullPolicyConfig, PolicyConfig};
@@ -56,6 +58,8 @@ pub struct Configuration {
     pub beans: Named<BeanConfig>,
     /// The application-wide settings from `[application]`.
     pub application: ApplicationConfig,
+    /// The health check and metrics settings from `[management]`.
+    pub management: ManagementConfig,
     /// Keys that were accepted but have no effect.
     pub ignored_keys: Vec<IgnoredKey>,
 }
@@ -72,6 +76,7 @@ impl Configuration {
             listeners: ListenerConfig::read(reader),
             beans: BeanConfig::read(reader),
             application: ApplicationConfig::read(reader),
+            management: ManagementConfig::read(reader),
             ignored_keys: reader.take_ignored_keys(),
         }
     }

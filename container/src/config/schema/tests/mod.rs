@@ -25,6 +25,7 @@ fn every_config_table_appears_exactly_once_in_the_schema() {
             "destinations",
             "listener_containers",
             "listeners",
+            "management",
             "message_converters",
             "templates"
         ]

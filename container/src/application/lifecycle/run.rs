@@ -1,0 +1,104 @@
+//! Runs an application, and optionally a service such as an HTTP server, until the process is told to stop.
+
+use std::convert::Infallible;
+use std::error::Error as StdError;
+use std::pin::Pin;
+use std::task::{Context, Poll};
+
+use tokio::sync::oneshot;
+
+use super::signals::Signals;
+use super::{Application, longest_shutdown_timeout};
+use crate::application::Error;
+use crate::application::embedded::FailureWatch;
+
+/// A future that completes when the service passed to [`Application::run_with`] must begin to shut down.
+#[derive(Debug)]
+pub struct ShutdownSignal(oneshot::Receiver<Infallible>);
+
+impl Future for ShutdownSignal {
+    type Output = ();
+
+    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<()> {
+        Pin::new(&mut self.0).poll(context).map(drop)
+    }
+}
+
+impl Application {
+    /// Runs until the process receives Ctrl-C or SIGTERM, or until the embedded broker fails. Then calls
+    /// [`Application::stop`]. If the program also serves requests, use [`Application::run_with`] instead.
+    ///
+    /// A second signal aborts the graceful shutdown. However, a repeat of the same signal within 500 ms is
+    /// ignored, because some supervisors signal both the process and its process group. Cancelling the
+    /// returned future stops the application immediately.
+    ///
+    /// # Errors
+    /// - [`Error::Signals`] if the signal handlers cannot be installed.
+    /// - [`Error::Interrupted`] if a second signal aborts the shutdown.
+    /// - [`Error::BrokerFailed`] if the embedded broker fails.
+    pub async fn run_until_shutdown(self) -> Result<(), Error> {
+        self.run_with(|shutdown| async {
+            shutdown.await;
+            Ok::<(), Infallible>(())
+        })
+        .await
+    }
+
+    /// Like [`Application::run_until_shutdown`], but also runs a service that uses the application, such as an
+    /// HTTP server. The service stops first, so the requests in progress can still send and receive messages.
+    ///
+    /// When shutdown begins, the readiness check starts to fail and the [`ShutdownSignal`] completes. The
+    /// service is cancelled unless it returns within the longest `shutdown_timeout` of any listener (default:
+    /// 20 s). The listeners, the beans and the broker then stop. They also stop if the service returns before
+    /// a signal arrives.
+    ///
+    /// ```no_run
+    /// # use corriere_container::application::{Application, Error};
+    /// # async fn serve_http_until(_: impl Future<Output = ()>) -> std::io::Result<()> { Ok(()) }
+    /// # async fn example(app: Application) -> Result<(), Error> {
+    /// app.run_with(|shutdown| serve_http_until(shutdown)).await
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::Service`] if the service fails. See also [`Application::run_until_shutdown`].
+    pub async fn run_with<S, E>(self, service: impl FnOnce(ShutdownSignal) -> S) -> Result<(), Error>
+    where
+        S: IntoFuture<Output = Result<(), E>>,
+        E: Into<Box<dyn StdError + Send + Sync>>,
+    {
+        let mut signals = Signals::listen()?;
+        // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
+        tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
+        let mut failure = FailureWatch::new(self.broker.as_ref());
+        let (running, shutdown) = oneshot::channel();
+        let mut service = Box::pin(service(ShutdownSignal(shutdown)).into_future());
+        let mut result = None;
+        tokio::select! {
+            signal = signals.next() => tracing::info!("received {}; stopping the application", signal?),
+            () = failure.wait() => tracing::error!("the embedded broker failed; stopping the application"),
+            returned = &mut service => result = Some(returned),
+        }
+        self.monitor.set_stopping();
+        drop(running);
+        let stop = async {
+            let timeout = longest_shutdown_timeout(&self.listeners);
+            let result = match result {
+                Some(result) => result,
+                None => tokio::time::timeout(timeout, service).await.unwrap_or_else(|_| {
+                    tracing::warn!(
+                        "the service did not stop within {timeout:?} (`shutdown_timeout`) and was cancelled"
+                    );
+                    Ok(())
+                }),
+            };
+            self.stop().await;
+            failure.into_result().await?;
+            result.map_err(|error| Error::Service(error.into()))
+        };
+        tokio::select! {
+            result = stop => result,
+            second = signals.next() => second.and(Err(Error::Interrupted)),
+        }
+    }
+}

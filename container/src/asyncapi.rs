@@ -1,0 +1,133 @@
+//! Generates an [AsyncAPI](https://www.asyncapi.com) 3.0 document from the listeners of an application.
+
+use corriere_core::{Destination, Message, Properties};
+use corriere_templates::MessageConverter;
+use schemars::SchemaGenerator;
+use schemars::generate::SchemaSettings;
+use serde_json::{Map, Value, json};
+
+use crate::application::PlannedListener;
+use crate::listener::PayloadType;
+
+/// Returns an AsyncAPI document with a channel for each destination and a `receive` operation for each
+/// listener. `title` and `version` identify the application's API.
+///
+/// A message has a schema if its Rust type implements `schemars::JsonSchema`. The content type of a listener
+/// that uses a converter bean is known only after the application has started.
+///
+/// ```no_run
+/// # use corriere_container::{application::{Application, Error}, asyncapi};
+/// let listeners = Application::check("config.toml")?.listeners;
+/// println!("{:#}", asyncapi::document("Shop", "1.0.0", &listeners));
+/// # Ok::<(), Error>(())
+/// ```
+#[must_use]
+pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Value {
+    // AsyncAPI's schema format is a superset of JSON Schema draft 7.
+    let settings =
+        SchemaSettings::draft07().with(|settings| settings.definitions_path = "/components/schemas".into());
+    let mut builder = Builder { channels: Map::new(), schemas: settings.into_generator() };
+    let operations: Map<_, _> =
+        listeners.iter().map(|planned| (key(planned.listener.id), builder.operation(planned))).collect();
+    json!({
+        "asyncapi": "3.0.0",
+        "info": { "title": title, "version": version },
+        "channels": builder.channels,
+        "operations": operations,
+        "components": { "schemas": builder.schemas.take_definitions(true) },
+    })
+}
+
+/// Collects the channels and schemas that the operations refer to.
+struct Builder {
+    channels: Map<String, Value>,
+    schemas: SchemaGenerator,
+}
+
+impl Builder {
+    fn operation(&mut self, planned: &PlannedListener) -> Value {
+        let PlannedListener { listener, settings, .. } = planned;
+        let types = (listener.payload_types)();
+        let content_type = content_type(&*settings.converter);
+        let mut operation = self.add_channel(channel(&settings.destination), &types.received, content_type);
+        operation["action"] = json!("receive");
+        if let Some(selector) = &settings.selector {
+            operation["x-selector"] = json!(selector.to_string());
+        }
+        if let Some(subscription) = settings.subscription.as_deref() {
+            operation["x-durable-subscription"] = json!(subscription);
+        }
+        if listener.replies {
+            let dynamic = || (format!("reply.{}", key(listener.id)), json!({ "address": null }));
+            let reply_channel = settings.send_to.as_ref().map_or_else(dynamic, channel);
+            operation["reply"] = self.add_channel(reply_channel, &types.replies, content_type);
+            if settings.send_to.is_none() {
+                operation["reply"]["address"] = json!({ "location": "$message.header#/JMSReplyTo" });
+            }
+        }
+        operation
+    }
+
+    /// Adds a channel unless it exists, and adds a message to it for each type. Returns an object with the
+    /// references to the channel and to those messages.
+    fn add_channel(
+        &mut self,
+        (id, channel): (String, Value),
+        types: &[PayloadType],
+        content_type: Option<&str>,
+    ) -> Value {
+        let path = format!("#/channels/{id}");
+        let channel = self.channels.entry(id).or_insert(channel);
+        let mut messages = Vec::new();
+        for payload in types {
+            let name = key(&payload.name.replace("::", "."));
+            let message = &mut channel["messages"][&name];
+            message["title"] = json!(payload.name);
+            if let Some(content_type) = content_type {
+                message["contentType"] = json!(content_type);
+            }
+            if let Some(generate) = payload.schema {
+                let mut schema = generate(&mut self.schemas);
+                // The generator converts only its named definitions to draft 7.
+                self.schemas.transforms_mut().for_each(|transform| transform.transform(&mut schema));
+                message["payload"] = schema.to_value();
+            }
+            let reference = json!({ "$ref": format!("{path}/messages/{name}") });
+            if !messages.contains(&reference) {
+                messages.push(reference);
+            }
+        }
+        let mut references = json!({ "channel": { "$ref": path } });
+        // An empty list would mean that the operation accepts no message at all.
+        if !messages.is_empty() {
+            references["messages"] = messages.into();
+        }
+        references
+    }
+}
+
+/// Returns the id and the definition of a destination's channel.
+fn channel(destination: &Destination) -> (String, Value) {
+    let (kind, name) = (destination.kind().scheme(), destination.name());
+    (format!("{kind}.{}", key(name)), json!({ "address": name, "x-destination-type": kind }))
+}
+
+/// Returns the media type that `converter` reads, if it reads exactly one of the built-in formats.
+fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
+    let formats = ["application/json", "application/xml", "application/vnd.msgpack"];
+    let mut supported = formats.into_iter().filter(|format| {
+        let mut message = Message::text("");
+        message.set_property(Properties::CONTENT_TYPE, *format).is_ok()
+            && converter.matches_content_type(&message)
+    });
+    supported.next().filter(|_| supported.next().is_none())
+}
+
+/// Escapes the characters that cannot appear in an AsyncAPI key or in a reference to it.
+fn key(name: &str) -> String {
+    let escape = |character| match character {
+        'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | '_' | '-' => String::from(character),
+        _ => format!("_x{:X}_", u32::from(character)),
+    };
+    name.chars().map(escape).collect()
+}

@@ -1,0 +1,57 @@
+//! The per-message metrics of a listener.
+
+use metrics::{Counter, Histogram, counter, histogram};
+
+use super::{DeliveryOutcome, DeliveryReport};
+
+/// The metric handles of one listener. They are registered when the container is created, so every counter
+/// starts at zero and recording a message needs no lookup.
+#[derive(Debug)]
+pub(super) struct ListenerMetrics {
+    success: Counter,
+    redelivered: Counter,
+    dead_lettered: Counter,
+    discarded: Counter,
+    failed_after_settling: Counter,
+    unsettled: Counter,
+    duration: Histogram,
+}
+
+impl ListenerMetrics {
+    pub(super) fn new(listener: &'static str) -> Self {
+        let processed = |outcome: &'static str| {
+            counter!(
+                description: "Delivery attempts, by their outcome.",
+                "corriere_processed_messages_total",
+                "listener" => listener,
+                "outcome" => outcome
+            )
+        };
+        Self {
+            success: processed("success"),
+            redelivered: processed("redelivered"),
+            dead_lettered: processed("dead_lettered"),
+            discarded: processed("discarded"),
+            failed_after_settling: processed("failed_after_settling"),
+            unsettled: processed("unsettled"),
+            duration: histogram!(
+                description: "Time spent handling and settling a message.",
+                "corriere_process_duration_seconds",
+                "listener" => listener
+            ),
+        }
+    }
+
+    pub(super) fn record(&self, report: &DeliveryReport) {
+        let counter = match report.outcome {
+            DeliveryOutcome::Settled | DeliveryOutcome::LeftToListener => &self.success,
+            DeliveryOutcome::Redelivered => &self.redelivered,
+            DeliveryOutcome::DeadLettered => &self.dead_lettered,
+            DeliveryOutcome::Discarded => &self.discarded,
+            DeliveryOutcome::FailedAfterSettling => &self.failed_after_settling,
+            DeliveryOutcome::Unsettled => &self.unsettled,
+        };
+        counter.increment(1);
+        self.duration.record(report.elapsed);
+    }
+}

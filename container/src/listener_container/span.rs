@@ -1,0 +1,58 @@
+//! The process span, which follows the OpenTelemetry messaging conventions.
+
+use corriere_core::Delivery;
+#[cfg(feature = "opentelemetry")]
+use corriere_templates::telemetry::propagation;
+use corriere_templates::telemetry::{SPAN_TARGET, record_error, span_destination};
+use tracing::field::{Empty, debug};
+use tracing::{Span, info_span};
+
+use super::{ContainerSettings, DeliveryOutcome};
+
+/// Creates the span of one handler invocation. The span continues the trace of a single message. A span has
+/// only one parent, so the span of a batch links to the traces of its messages instead.
+pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
+    let single = deliveries.first().filter(|_| deliveries.len() == 1);
+    // The macro evaluates the fields only if a subscriber has enabled the span.
+    let span = info_span!(
+        target: SPAN_TARGET,
+        parent: None,
+        "process",
+        otel.name = format!("process {}", span_destination(&settings.destination)),
+        otel.kind = "consumer",
+        otel.status_code = Empty,
+        otel.status_description = Empty,
+        "error.type" = Empty,
+        messaging.system = "corriere",
+        messaging.operation.name = "process",
+        "messaging.operation.type" = "process",
+        messaging.destination.name = settings.destination.name(),
+        messaging.destination.subscription.name = settings.subscription.as_deref(),
+        messaging.consumer.group.name = listener,
+        messaging.batch.message_count = single.is_none().then_some(deliveries.len() as i64),
+        messaging.message.id = single.and_then(|delivery| delivery.headers().message_id.as_ref()).map(tracing::field::display),
+        messaging.message.conversation_id = single.and_then(|delivery| delivery.headers().correlation_id.as_deref()),
+        messaging.message.delivery_count = single.map(|delivery| i64::from(delivery.delivery_count())),
+        messaging.outcome = Empty,
+        // This field lets a program without OpenTelemetry correlate its log with the sender's trace.
+        traceparent = single.and_then(|delivery| delivery.properties().get("traceparent")?.as_str()),
+    );
+    #[cfg(feature = "opentelemetry")]
+    match single {
+        _ if span.is_disabled() => {}
+        Some(delivery) => propagation::set_parent(&span, delivery),
+        None => deliveries.iter().for_each(|delivery| propagation::add_link(&span, delivery)),
+    }
+    span
+}
+
+/// Records the result of the invocation.
+pub(super) fn record(span: &Span, outcome: DeliveryOutcome, failure: Option<&str>, panicked: bool) {
+    if span.is_disabled() {
+        return;
+    }
+    span.record("messaging.outcome", debug(outcome));
+    if let Some(failure) = failure {
+        record_error(span, if panicked { "panic" } else { "listener_error" }, failure);
+    }
+}

@@ -1,0 +1,67 @@
+//! Converts the statistics of the embedded broker to metrics. The admin API uses the same names and labels.
+
+use std::collections::HashMap;
+
+use corriere_broker::{Broker, DestinationStats};
+use corriere_core::Destination;
+use corriere_templates::telemetry::metrics::destination_labels;
+use metrics::{counter, describe_counter, describe_gauge, gauge};
+
+/// The name of a metric, its description and the function that reads its value.
+type Metric = (&'static str, &'static str, fn(&DestinationStats) -> u64);
+
+const GAUGES: &[Metric] = &[
+    ("corriere_destination_pending_messages", "Messages in the destination.", |stats| stats.pending),
+    ("corriere_destination_in_flight_messages", "Messages held by consumers.", |stats| stats.in_flight),
+];
+
+const COUNTERS: &[Metric] = &[
+    ("corriere_destination_enqueued_total", "Messages added.", |stats| stats.enqueued + stats.moved_in),
+    ("corriere_destination_acknowledged_total", "Messages acknowledged.", |stats| stats.acknowledged),
+    ("corriere_destination_redelivered_total", "Redeliveries.", |stats| stats.redelivered),
+    ("corriere_destination_dead_lettered_total", "Messages dead-lettered.", |stats| stats.dead_lettered),
+    ("corriere_destination_expired_total", "Messages that expired.", |stats| stats.expired),
+    ("corriere_destination_dropped_total", "Messages dropped.", |stats| stats.discarded + stats.evicted),
+];
+
+/// The previous sample. The counters are advanced by the difference to it, because several destinations can
+/// share a label and because the statistics of a recreated destination restart at zero.
+#[derive(Default)]
+pub(super) struct BrokerMetrics {
+    previous: HashMap<Destination, DestinationStats>,
+}
+
+impl BrokerMetrics {
+    pub(super) fn sample(&mut self, broker: &Broker) {
+        gauge!(description: "Size of the messages in memory.", "corriere_broker_memory_used_bytes")
+            .set(broker.memory_used() as f64);
+
+        let previous = std::mem::take(&mut self.previous);
+        // A recorder cannot remove a series, so the gauges of a deleted destination are set to zero.
+        let mut groups: HashMap<_, _> =
+            previous.keys().map(|known| (destination_labels(known), Vec::new())).collect();
+        for destination in broker.destinations() {
+            let Some(stats) = broker.counts(&destination) else { continue };
+            let before = previous.get(&destination).copied().unwrap_or_default();
+            groups.entry(destination_labels(&destination)).or_default().push((before, stats));
+            self.previous.insert(destination, stats);
+        }
+
+        for &(name, description, read) in GAUGES {
+            describe_gauge!(name, description);
+            for (labels, samples) in &groups {
+                let total: u64 = samples.iter().map(|(_, now)| read(now)).sum();
+                gauge!(name, labels.clone()).set(total as f64);
+            }
+        }
+        for &(name, description, read) in COUNTERS {
+            describe_counter!(name, description);
+            for (labels, samples) in &groups {
+                let increases = samples
+                    .iter()
+                    .map(|(before, now)| read(now).checked_sub(read(before)).unwrap_or(read(now)));
+                counter!(name, labels.clone()).increment(increases.sum());
+            }
+        }
+    }
+}

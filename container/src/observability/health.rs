@@ -1,0 +1,206 @@
+//! Liveness and readiness checks.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::ConnectionFactory;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use serde::Serialize;
+
+use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
+
+/// Checks the health of an application. Clones refer to the same application and do not keep it running.
+///
+/// ```
+/// # async fn example(app: corriere_container::application::Application) {
+/// let report = app.health().readiness().await;
+/// for (name, component) in &report.components {
+///     println!("{name}: {:?}", component.status);
+/// }
+/// # }
+/// ```
+#[derive(Clone, Debug, Default)]
+pub struct Health {
+    phase: Arc<Mutex<Phase>>,
+    timeout: Duration,
+}
+
+/// The lifecycle phase of the application.
+#[derive(Clone, Debug, Default)]
+pub(super) enum Phase {
+    #[default]
+    Starting,
+    Running(Arc<Components>),
+    Stopping,
+    Stopped,
+}
+
+/// The parts of a running application that health checks and metrics inspect.
+#[derive(Debug)]
+pub(crate) struct Components {
+    pub(crate) listeners: ListenerRegistry,
+    /// The connection factories, with their bean names.
+    pub(crate) factories: Vec<(String, ConnectionFactory)>,
+    #[cfg(feature = "embedded")]
+    pub(crate) broker: Option<corriere_broker::Broker>,
+}
+
+impl Health {
+    pub(super) fn new(timeout: Duration) -> Self {
+        Self { phase: Arc::default(), timeout }
+    }
+
+    pub(super) fn phase(&self) -> Phase {
+        self.phase.lock().clone()
+    }
+
+    pub(super) fn set_phase(&self, phase: Phase) {
+        *self.phase.lock() = phase;
+    }
+
+    /// Checks whether the application can continue without a restart. This method does no I/O.
+    ///
+    /// The status is [`HealthStatus::Down`] if the embedded broker has failed, a listener has given up
+    /// reconnecting, or the application has stopped. An outage of a remote broker only degrades the status,
+    /// because a restart would not end the outage.
+    #[must_use]
+    pub fn liveness(&self) -> HealthReport {
+        HealthReport::new(local_checks(&self.phase(), HealthStatus::Degraded))
+    }
+
+    /// Checks whether the application can send and receive messages now.
+    ///
+    /// In addition to the conditions of [`Health::liveness`], the status is [`HealthStatus::Down`] during
+    /// startup and shutdown, while a listener cannot subscribe, and while a broker does not accept
+    /// connections. The check opens and closes one connection per connection factory, and waits at most
+    /// `management.health_timeout` (default: 2 s). Cancel safe.
+    pub async fn readiness(&self) -> HealthReport {
+        let mut connections = Vec::new();
+        if let Phase::Running(components) = self.phase() {
+            let mut checks = Vec::new();
+            for (name, factory) in &components.factories {
+                checks.push(check_connection(name, factory, self.timeout));
+            }
+            connections = join_all(checks).await;
+        }
+        let mut checks = local_checks(&self.phase(), HealthStatus::Down);
+        checks.extend(connections);
+        HealthReport::new(checks)
+    }
+}
+
+/// Runs the checks that need no I/O. `unavailable` is the status of a component that does not work now but
+/// can recover without a restart.
+fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
+    let application = match phase {
+        Phase::Starting => ComponentHealth::new(unavailable, "starting"),
+        Phase::Running(_) => ComponentHealth::UP,
+        Phase::Stopping => ComponentHealth::new(unavailable, "stopping"),
+        Phase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),
+    };
+    let mut checks = BTreeMap::from([("application".to_owned(), application)]);
+    let Phase::Running(components) = phase else { return checks };
+    #[cfg(feature = "embedded")]
+    if let Some(broker) = &components.broker {
+        let health = match futures_util::FutureExt::now_or_never(broker.failed()) {
+            Some(error) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+            None => ComponentHealth::UP,
+        };
+        checks.insert("broker".to_owned(), health);
+    }
+    for container in components.listeners.all() {
+        let health = check_listener(&container.status(), unavailable);
+        checks.insert(format!("listeners.{}", container.listener().id), health);
+    }
+    checks
+}
+
+fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> ComponentHealth {
+    use ContainerState::{Paused, Running, Stopped, Stopping};
+
+    match (status.state, &status.connection_error, status.problem()) {
+        (Stopped, Some(error), _) => ComponentHealth::new(HealthStatus::Down, error),
+        (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
+        (_, _, Some(problem)) => ComponentHealth::new(HealthStatus::Degraded, problem),
+        (Running, ..) if status.subscribed == 0 => ComponentHealth::new(unavailable, "subscribing"),
+        (Running, ..) => ComponentHealth::UP,
+        // The application or an operator requested these states, so they are not faults.
+        (Paused, ..) => ComponentHealth::new(HealthStatus::Up, "paused"),
+        (Stopping | Stopped, ..) => ComponentHealth::new(HealthStatus::Up, "stopped"),
+    }
+}
+
+async fn check_connection(
+    name: &str,
+    factory: &ConnectionFactory,
+    timeout: Duration,
+) -> (String, ComponentHealth) {
+    // A client id is exclusive, so the check must not compete with the application's connection for it.
+    let factory = factory.clone().without_client_id();
+    let connect = async { factory.create_connection().await?.close().await };
+    let health = match tokio::time::timeout(timeout, connect).await {
+        Ok(Ok(())) => ComponentHealth::UP,
+        Ok(Err(error)) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+        Err(_) => ComponentHealth::new(
+            HealthStatus::Down,
+            format!("the broker did not respond within {timeout:?} (`management.health_timeout`)"),
+        ),
+    };
+    (format!("connection_factories.{name}"), health)
+}
+
+/// The result of a health check. It serializes to the JSON body of the health endpoints.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct HealthReport {
+    /// The worst status of any component.
+    pub status: HealthStatus,
+    /// The components by name: `application`, `broker`, `listeners.ID` and `connection_factories.NAME`.
+    pub components: BTreeMap<String, ComponentHealth>,
+}
+
+impl HealthReport {
+    fn new(components: BTreeMap<String, ComponentHealth>) -> Self {
+        let status = components.values().map(|component| component.status).max();
+        Self { status: status.unwrap_or(HealthStatus::Up), components }
+    }
+
+    /// Returns whether a probe should fail. A degraded application passes its probes.
+    #[must_use]
+    pub fn is_down(&self) -> bool {
+        self.status == HealthStatus::Down
+    }
+}
+
+/// The health of one component.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+#[non_exhaustive]
+pub struct ComponentHealth {
+    /// The status of the component.
+    pub status: HealthStatus,
+    /// The reason for the status, unless the component is running normally.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub detail: Option<String>,
+}
+
+impl ComponentHealth {
+    const UP: Self = Self { status: HealthStatus::Up, detail: None };
+
+    fn new(status: HealthStatus, detail: impl Into<String>) -> Self {
+        Self { status, detail: Some(detail.into()) }
+    }
+}
+
+/// A health status. The variants are ordered from best to worst.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
+#[serde(rename_all = "UPPERCASE")]
+pub enum HealthStatus {
+    /// The component works as configured.
+    Up,
+    /// The component needs attention, for example because a handler is stalled.
+    Degraded,
+    /// The component does not work.
+    Down,
+}

@@ -1,0 +1,155 @@
+//! The default `tracing` subscriber of `#[corriere::main]`.
+//!
+//! A process can set its global subscriber only once. The default subscriber is therefore installed late, so
+//! that the first statements of `main` can install a different one. Until then, a bootstrap subscriber that
+//! applies only to the main thread writes the log.
+
+use std::cell::Cell;
+use std::io::IsTerminal;
+
+use tracing::level_filters::LevelFilter;
+use tracing::subscriber::{DefaultGuard, NoSubscriber, set_default, set_global_default};
+use tracing::{Event, Subscriber};
+use tracing_subscriber::filter::{FilterExt, Targets, filter_fn};
+use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
+use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
+use tracing_subscriber::layer::{Layer, SubscriberExt};
+use tracing_subscriber::registry::LookupSpan;
+
+thread_local! {
+    static BOOTSTRAP: Cell<Option<DefaultGuard>> = const { Cell::new(None) };
+}
+
+/// Logs the events of the current thread to standard error until [`finish_bootstrap`] is called.
+pub(crate) fn begin_bootstrap() {
+    BOOTSTRAP.set(Some(set_default(standard_error())));
+}
+
+/// Installs the default subscriber, unless the program has installed its own. Does nothing if the current
+/// thread has no bootstrap subscriber.
+pub(crate) fn finish_bootstrap() {
+    if BOOTSTRAP.take().is_none() {
+        return;
+    }
+    if !tracing::dispatcher::get_default(tracing::Dispatch::is::<NoSubscriber>) {
+        // The cached filter decisions still include those of the bootstrap subscriber.
+        tracing::callsite::rebuild_interest_cache();
+        return;
+    }
+    #[cfg(not(feature = "opentelemetry"))]
+    install(standard_error());
+    #[cfg(feature = "opentelemetry")]
+    match super::otlp::layer() {
+        Ok(Some(layer)) => install(standard_error().with(layer)),
+        Ok(None) => install(standard_error()),
+        Err(error) => {
+            install(standard_error());
+            tracing::error!("traces will not be exported: {error}");
+        }
+    }
+}
+
+/// Exports the spans that are still buffered. Blocks for at most five seconds.
+pub(crate) fn flush() {
+    #[cfg(feature = "opentelemetry")]
+    super::otlp::shutdown();
+}
+
+fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
+    // The log format omits spans. Disabling them avoids the cost of two spans per message.
+    let events = filter_fn(|metadata| !metadata.is_span()).with_max_level_hint(LevelFilter::TRACE);
+    let layer = tracing_subscriber::fmt::layer()
+        .with_writer(std::io::stderr)
+        .with_ansi(std::io::stderr().is_terminal())
+        // Ignore write errors (full disk, closed pipe): reporting them on the same stream would panic.
+        .log_internal_errors(false)
+        .event_format(SingleLineFormat);
+    tracing_subscriber::registry().with(layer.with_filter(log_filter().and(events)))
+}
+
+/// Returns the filter that `RUST_LOG` specifies, or the default filter if the value is invalid.
+pub(crate) fn log_filter() -> Targets {
+    parse_filter(&std::env::var("RUST_LOG").unwrap_or_default())
+        .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
+}
+
+/// Installs `subscriber` globally, unless a subscriber is already installed, and reports an invalid
+/// `RUST_LOG` to it.
+pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
+    let value = std::env::var("RUST_LOG").unwrap_or_default();
+    if set_global_default(subscriber).is_ok() && parse_filter(&value).is_none() {
+        tracing::warn!(
+            "ignoring invalid RUST_LOG `{value}`: expected a level (error, warn, info, debug, trace, off) or \
+             per-module levels such as `warn,corriere_broker=debug`"
+        );
+    }
+}
+
+/// A log format that writes each event on one line. Span fields are omitted because they duplicate the
+/// event's fields.
+struct SingleLineFormat;
+
+impl<S, N> FormatEvent<S, N> for SingleLineFormat
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> std::fmt::Result {
+        SystemTime.format_time(&mut writer)?;
+        write!(writer, " {:>5} ", event.metadata().level())?;
+        context.format_fields(writer.by_ref(), event)?;
+        writeln!(writer)
+    }
+}
+
+/// Parses comma-separated `level` and `module=level` directives. The default level is `info`.
+fn parse_filter(value: &str) -> Option<Targets> {
+    // `Targets::from_str` would treat a misspelled level as a module name and silently disable all other logging.
+    let mut directives = value.split(',').map(str::trim).filter(|directive| !directive.is_empty());
+    directives.try_fold(Targets::new().with_default(LevelFilter::INFO), |filter, directive| {
+        Some(match directive.split_once('=') {
+            Some(("", _) | (_, "")) => return None,
+            Some((module, level)) => filter.with_target(module, level.parse::<LevelFilter>().ok()?),
+            None => filter.with_default(directive.parse::<LevelFilter>().ok()?),
+        })
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use tracing::Level;
+
+    use super::*;
+
+    #[test]
+    fn log_level_defaults_to_info() {
+        let level = |value| parse_filter(value).unwrap().default_level();
+        assert_eq!(level(""), Some(LevelFilter::INFO));
+        assert_eq!(level(" "), Some(LevelFilter::INFO));
+        assert_eq!(level("parcels=debug"), Some(LevelFilter::INFO));
+        assert_eq!(level("DEBUG"), Some(LevelFilter::DEBUG));
+        assert_eq!(level("off"), Some(LevelFilter::OFF));
+    }
+
+    #[test]
+    fn log_filter_accepts_per_module_levels() {
+        let filter = parse_filter("warn, parcels=debug,parcels::db=off").unwrap();
+        assert!(filter.would_enable("parcels::http", &Level::DEBUG));
+        assert!(!filter.would_enable("parcels::db", &Level::ERROR));
+        assert!(filter.would_enable("other", &Level::WARN));
+        assert!(!filter.would_enable("other", &Level::INFO));
+    }
+
+    #[test]
+    fn invalid_log_filter_fails_to_parse() {
+        for value in ["verbose", "parcels=loud", "parcels=", "=debug", "a=b=debug"] {
+            assert!(parse_filter(value).is_none(), "{value}");
+        }
+    }
+}

@@ -1,0 +1,23 @@
+//! Health checks, metrics, logging and trace export.
+//!
+//! [`Health`] is always available. The Cargo features `metrics`, `prometheus` and `opentelemetry` add
+//! metrics, the management endpoint and distributed tracing. The "Observability" chapter of the user guide
+//! lists the metrics and spans.
+
+#[cfg(all(feature = "metrics", feature = "embedded"))]
+mod broker_metrics;
+#[cfg(feature = "prometheus")]
+mod endpoint;
+mod health;
+pub(crate) mod logging;
+mod monitor;
+#[cfg(feature = "opentelemetry")]
+mod otlp;
+#[cfg(feature = "metrics")]
+mod sampler;
+
+#[cfg(feature = "opentelemetry")]
+pub use corriere_templates::telemetry::propagation::continue_trace;
+pub(crate) use health::Components;
+pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
+pub(crate) use monitor::Monitor;

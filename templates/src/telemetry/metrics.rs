@@ -1,0 +1,121 @@
+//! Send metrics, and the limit on the number of `destination` label values.
+
+use std::collections::HashMap;
+use std::sync::{Arc, LazyLock, OnceLock};
+use std::time::Instant;
+
+use corriere_core::Destination;
+use metrics::{Counter, Histogram, Label, counter, histogram};
+use parking_lot::RwLock;
+
+/// The number of destinations that get a label value of their own. Recorders keep every series forever, so
+/// generated destination names would otherwise exhaust the memory.
+const MAX_LABELLED_DESTINATIONS: usize = 1000;
+
+const KINDS: [&str; 2] = ["queue", "topic"];
+
+static REGISTRY: LazyLock<Registry> = LazyLock::new(Registry::new);
+
+/// Returns the `kind` and `destination` labels that identify `destination` in metrics.
+#[must_use]
+pub fn destination_labels(destination: &Destination) -> Vec<Label> {
+    REGISTRY.series(destination).labels.clone()
+}
+
+/// Caches the metric handles, so that a send neither builds labels nor searches the recorder.
+struct Registry {
+    named: RwLock<HashMap<Destination, Arc<Series>>>,
+    /// The shared series of temporary queues and of temporary topics.
+    temporary: [Arc<Series>; 2],
+    /// The shared series of the queues and of the topics beyond the limit.
+    overflow: [Arc<Series>; 2],
+}
+
+impl Registry {
+    fn new() -> Self {
+        let shared = |name| KINDS.map(|kind| Series::new(kind, name));
+        Self { named: RwLock::default(), temporary: shared(super::TEMPORARY), overflow: shared("(other)") }
+    }
+
+    fn series(&self, destination: &Destination) -> Arc<Series> {
+        let kind = usize::from(destination.is_topic());
+        if destination.is_temporary() {
+            return Arc::clone(&self.temporary[kind]);
+        }
+        let named = self.named.read();
+        let overflow = (named.len() >= MAX_LABELLED_DESTINATIONS).then_some(&self.overflow[kind]);
+        if let Some(series) = named.get(destination).or(overflow) {
+            return Arc::clone(series);
+        }
+        drop(named);
+        let series = Series::new(KINDS[kind], destination.name());
+        Arc::clone(self.named.write().entry(destination.clone()).or_insert(series))
+    }
+}
+
+/// The send metrics of one label value. They are registered on the first send.
+#[derive(Debug)]
+struct Series {
+    labels: Vec<Label>,
+    handles: OnceLock<(Counter, Histogram)>,
+}
+
+impl Series {
+    fn new(kind: &'static str, name: &str) -> Arc<Self> {
+        let labels = vec![Label::new("kind", kind), Label::new("destination", name.to_owned())];
+        Arc::new(Self { labels, handles: OnceLock::new() })
+    }
+
+    fn register(&self) -> (Counter, Histogram) {
+        let labels = || self.labels.clone();
+        let sent = counter!(description: "Messages sent.", "corriere_sent_messages_total", labels());
+        (sent, histogram!(description: "Duration of sends.", "corriere_send_duration_seconds", labels()))
+    }
+}
+
+/// Measures one send.
+#[derive(Debug)]
+pub(super) struct SendTimer {
+    series: Arc<Series>,
+    started_at: Instant,
+}
+
+impl SendTimer {
+    pub(super) fn start(destination: &Destination) -> Self {
+        Self { series: REGISTRY.series(destination), started_at: Instant::now() }
+    }
+
+    pub(super) fn finish(self, error_type: Option<&'static str>) {
+        let (sent, duration) = self.series.handles.get_or_init(|| self.series.register());
+        duration.record(self.started_at.elapsed());
+        match error_type {
+            None => sent.increment(1),
+            Some(error_type) => {
+                let mut labels = self.series.labels.clone();
+                labels.push(Label::new("error_type", error_type));
+                counter!(description: "Sends that failed.", "corriere_send_errors_total", labels)
+                    .increment(1);
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_core::DestinationKind;
+
+    use super::*;
+
+    #[test]
+    fn number_of_destination_labels_is_bounded() {
+        let registry = Registry::new();
+        let label = |destination: Destination| registry.series(&destination).labels[1].value().to_owned();
+        let queue = |index| Destination::queue(&format!("q{index}")).unwrap();
+        assert_eq!(label(Destination::temporary(DestinationKind::Queue, "ID:1").unwrap()), "(temporary)");
+        for index in 0..MAX_LABELLED_DESTINATIONS {
+            assert_eq!(label(queue(index)), format!("q{index}"));
+        }
+        assert_eq!(label(queue(MAX_LABELLED_DESTINATIONS)), "(other)");
+        assert_eq!(label(queue(0)), "q0");
+    }
+}

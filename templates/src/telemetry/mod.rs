@@ -1,0 +1,100 @@
+//! The span, trace context and metrics of a send. Templates and listener containers share this module. It is
+//! not public API.
+
+#[cfg(feature = "metrics")]
+pub mod metrics;
+#[cfg(feature = "opentelemetry")]
+pub mod propagation;
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Error, Message, MessageId};
+use tracing::field::{Empty, display};
+use tracing::{Span, info_span};
+
+/// The `tracing` target of the send and process spans.
+pub const SPAN_TARGET: &str = "corriere::messaging";
+
+/// Replaces the names of temporary destinations in span names and metric labels, because those names are
+/// never reused.
+const TEMPORARY: &str = "(temporary)";
+
+/// Returns the name that represents `destination` in the name of a span.
+#[must_use]
+pub fn span_destination(destination: &Destination) -> &str {
+    if destination.is_temporary() { TEMPORARY } else { destination.name() }
+}
+
+/// The span and the timer of one send. If the send is cancelled, the span ends without a result and no metric
+/// is recorded.
+#[derive(Debug)]
+pub struct SendObservation {
+    span: Span,
+    #[cfg(feature = "metrics")]
+    timer: metrics::SendTimer,
+}
+
+impl SendObservation {
+    /// Starts a span that follows the OpenTelemetry messaging conventions, and writes the span's trace
+    /// context to `message`.
+    #[must_use]
+    pub fn start(destination: &Destination, message: &mut Message) -> Self {
+        // The macro evaluates the fields only if a subscriber has enabled the span.
+        let span = info_span!(
+            target: SPAN_TARGET,
+            "send",
+            otel.name = format!("send {}", span_destination(destination)),
+            otel.kind = "producer",
+            otel.status_code = Empty,
+            otel.status_description = Empty,
+            "error.type" = Empty,
+            messaging.system = "corriere",
+            messaging.operation.name = "send",
+            "messaging.operation.type" = "send",
+            messaging.destination.name = destination.name(),
+            messaging.destination.temporary = destination.is_temporary().then_some(true),
+            messaging.message.id = Empty,
+            messaging.message.conversation_id = message.headers().correlation_id.as_deref(),
+        );
+        #[cfg(feature = "opentelemetry")]
+        if !span.is_disabled() {
+            propagation::inject(&span, message);
+        }
+        Self {
+            span,
+            #[cfg(feature = "metrics")]
+            timer: metrics::SendTimer::start(destination),
+        }
+    }
+
+    /// Records the result of the send and ends the span.
+    pub fn finish(self, result: &Result<MessageId, Error>) {
+        #[cfg(feature = "metrics")]
+        self.timer.finish(result.as_ref().err().map(error_type));
+        if self.span.is_disabled() {
+            return;
+        }
+        match result {
+            Ok(id) => _ = self.span.record("messaging.message.id", display(id)),
+            Err(error) => record_error(&self.span, error_type(error), &error.to_string()),
+        }
+    }
+}
+
+/// Marks a send or process span as failed.
+pub fn record_error(span: &Span, error_type: &str, description: &str) {
+    span.record("otel.status_code", "ERROR");
+    span.record("otel.status_description", description);
+    span.record("error.type", error_type);
+}
+
+/// Classifies a send error for the `error.type` attribute, which must have few distinct values.
+fn error_type(error: &Error) -> &'static str {
+    match error {
+        Error::Provider(error) if error.is_resource_exhausted() => "resource_exhausted",
+        Error::Provider(ProviderError::InvalidDestination { .. }) => "invalid_destination",
+        Error::Provider(
+            ProviderError::ConnectionLost | ProviderError::Stopped { .. } | ProviderError::Unreachable { .. },
+        ) => "connection_failed",
+        _ => "_OTHER",
+    }
+}

@@ -1,0 +1,79 @@
+//! Carries the W3C trace context in the message properties `traceparent` and `tracestate`.
+
+use corriere_core::{Message, Value};
+use opentelemetry::Context;
+use opentelemetry::propagation::{Extractor, Injector, TextMapPropagator};
+use opentelemetry::trace::TraceContextExt;
+use opentelemetry_sdk::propagation::TraceContextPropagator;
+use tracing::Span;
+use tracing_opentelemetry::OpenTelemetrySpanExt;
+
+/// Makes `span` a child of the span that a caller identified with the W3C headers `traceparent` and
+/// `tracestate`. The function `header` returns the value of a header, for example from an HTTP request.
+///
+/// Call this function before `span` is first entered. It has no effect if `traceparent` is missing or
+/// invalid, or if traces are not being exported.
+pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>) {
+    if let Some(context) = extract(header) {
+        // This fails if the subscriber has no OpenTelemetry layer, which is a valid setup.
+        _ = span.set_parent(context);
+    }
+}
+
+/// Makes `span` a child of the span that sent `message`.
+pub fn set_parent(span: &Span, message: &Message) {
+    continue_trace(span, |name| string_property(message, name));
+}
+
+/// Links `span` to the span that sent `message`.
+pub fn add_link(span: &Span, message: &Message) {
+    if let Some(context) = extract(|name| string_property(message, name)) {
+        span.add_link(context.span().span_context().clone());
+    }
+}
+
+/// Writes the context of a send span to `message`.
+pub(super) fn inject(span: &Span, message: &mut Message) {
+    // A message that is forwarded outside of any span stays in its original trace.
+    if Span::current().is_none() {
+        set_parent(span, message);
+    }
+    TraceContextPropagator::new().inject_context(&span.context(), &mut PropertyInjector(message));
+}
+
+fn extract<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<Context> {
+    let headers = TraceHeaders(["traceparent", "tracestate"].map(|name| (name, header(name))));
+    let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);
+    context.has_active_span().then_some(context)
+}
+
+fn string_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
+    message.properties().get(name)?.as_str()
+}
+
+/// The names and values of the trace context headers.
+struct TraceHeaders<'a>([(&'static str, Option<&'a str>); 2]);
+
+impl Extractor for TraceHeaders<'_> {
+    fn get(&self, key: &str) -> Option<&str> {
+        self.0.iter().find(|(name, _)| *name == key)?.1
+    }
+
+    fn keys(&self) -> Vec<&str> {
+        self.0.iter().map(|(name, _)| *name).collect()
+    }
+}
+
+struct PropertyInjector<'a>(&'a mut Message);
+
+impl Injector for PropertyInjector<'_> {
+    fn set(&mut self, key: &str, value: String) {
+        // The properties of a received message are read-only, but forwarding it must update its context.
+        let properties = self.0.properties_mut_unchecked();
+        if value.is_empty() {
+            properties.remove(key);
+        } else {
+            properties.set_unchecked(key, Value::String(value.into()));
+        }
+    }
+}

@@ -1,0 +1,110 @@
+//! Tests health checks, the configuration of the management endpoint, and `Application::run_with`.
+
+use corriere::listener::ListenerDef;
+use corriere::observability::HealthStatus::{self, Degraded, Down, Up};
+use corriere::observability::{Health, HealthReport};
+use corriere::prelude::*;
+use corriere_tests::client_helpers::or_timeout;
+use corriere_tests::fault_proxy::FaultProxy;
+use tokio::sync::Notify;
+
+use crate::{application, startup_errors};
+
+/// Waits for a liveness status and a readiness status, and returns the readiness report.
+async fn wait_for(health: &Health, liveness: HealthStatus, readiness: HealthStatus) -> HealthReport {
+    or_timeout(async {
+        loop {
+            let report = health.readiness().await;
+            if (health.liveness().status, report.status) == (liveness, readiness) {
+                return report;
+            }
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await
+}
+
+async fn remote_broker(name: &str) -> (Application, FaultProxy) {
+    let builder = application("[broker]\nlisten = ['tcp://127.0.0.1:0']").set("broker.name", name);
+    let broker = builder.listeners([]).start().await.unwrap();
+    let proxy = FaultProxy::start(&broker.listen_urls()[0]).await;
+    (broker, proxy)
+}
+
+fn idle_listener() -> ListenerDef {
+    ListenerDef::new("work", async |_: Message| {}).queue("work")
+}
+
+#[tokio::test]
+async fn stalled_handler_degrades_health_but_a_paused_listener_does_not() {
+    let listener = ListenerDef::new("work", async |gate: Bean<Notify>| gate.notified().await);
+    let app = application("[broker]\nname = 'health-stall'")
+        .listeners([listener.queue("work").set("stall_threshold", "10ms")])
+        .bean(Notify::new());
+    let app = app.start().await.unwrap();
+    let health = app.health();
+    assert_eq!(health.readiness().await.status, Up);
+
+    app.template().unwrap().convert_and_send_to("work", "stall").await.unwrap();
+    let report = wait_for(&health, Degraded, Degraded).await;
+    assert!(report.components["listeners.work"].detail.as_ref().unwrap().contains("stall_threshold"));
+
+    app.listener_registry().pause("work").unwrap();
+    app.bean_by_type::<Bean<Notify>>().unwrap().notify_one();
+    wait_for(&health, Up, Up).await;
+    app.stop().await;
+    assert!(health.liveness().is_down());
+}
+
+#[tokio::test]
+async fn broker_outage_fails_readiness_but_not_liveness() {
+    let (broker, proxy) = remote_broker("health-outage").await;
+    // The listener holds the client id, so the check can connect only without it.
+    let url = format!("{}?jms.clientID=exclusive", proxy.url());
+    let app = application("").url(url).listeners([idle_listener()]).start().await.unwrap();
+    wait_for(&app.health(), Up, Up).await;
+    proxy.go_offline();
+    wait_for(&app.health(), Degraded, Down).await;
+    proxy.set_target(&broker.listen_urls()[0]);
+    wait_for(&app.health(), Up, Up).await;
+}
+
+#[tokio::test]
+async fn listener_that_gives_up_reconnecting_fails_liveness() {
+    let (_broker, proxy) = remote_broker("health-give-up").await;
+    proxy.go_offline();
+    let listener = idle_listener().set("maximum_recovery_attempts", "1");
+    let app = application("").url(proxy.url()).listeners([listener]).start().await.unwrap();
+    wait_for(&app.health(), Down, Down).await;
+}
+
+#[tokio::test]
+async fn readiness_check_times_out_if_the_broker_does_not_respond() {
+    let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let builder = application("[management]\nhealth_timeout = '20ms'")
+        .set("connection_factories.main.url", format!("tcp://{}", silent.local_addr().unwrap()));
+    let app = builder.listeners([]).start().await.unwrap();
+    let report = wait_for(&app.health(), Up, Down).await;
+    assert!(
+        report.components["connection_factories.main"].detail.as_ref().unwrap().contains("health_timeout")
+    );
+}
+
+#[tokio::test]
+async fn invalid_or_occupied_management_address_fails_startup() {
+    let occupied = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
+    let address = occupied.local_addr().unwrap().to_string();
+    for (address, expected) in [("9464", "an IP address and a port"), (&*address, "cannot bind")] {
+        let errors = startup_errors(application("").listeners([]).set("management.listen", address)).await;
+        assert!(errors[0].contains("management.listen") && errors[0].contains(expected), "{errors:?}");
+    }
+}
+
+#[tokio::test]
+async fn failing_service_stops_the_application_and_its_error_is_returned() {
+    let app = application("[broker]\nname = 'failing-service'").listeners([]).start().await.unwrap();
+    let health = app.health();
+    let result = or_timeout(app.run_with(|_shutdown| async { Err("port is in use") })).await;
+    assert_eq!(result.unwrap_err().to_string(), "the service failed: port is in use");
+    assert!(health.liveness().is_down());
+}
