@@ -57,5 +57,8 @@ mod observability {}
 #[doc = include_str!("../../docs/guide/java.md")]
 mod java {}
 
+#[doc = include_str!("../../docs/guide/spring.md")]
+mod spring {}
+
 #[doc = include_str!("../../docs/guide/limitations.md")]
 mod limitations {}
