@@ -51,7 +51,7 @@ async fn dead_letters_can_be_retried_through_the_embedded_broker_handle() {
 
 #[tokio::test]
 async fn getting_the_broker_fails_if_the_application_has_no_embedded_broker() {
-    let app = application("").listeners([]).start().await.unwrap();
+    let app = application("").url("tcp://127.0.0.1:1").listeners([]).start().await.unwrap();
     let error = app.broker().unwrap_err().to_string();
     assert_eq!(error, "this application has no embedded broker; add a `[broker]` table to its configuration");
     app.stop().await;

@@ -56,9 +56,3 @@ fn configured_template_replaces_the_default_template() {
     let beans = unconfigured().set("templates.orders.priority", 7).check().unwrap().beans;
     assert_eq!(beans.iter().map(|bean| &bean.name).collect::<Vec<_>>(), ["default", "orders"]);
 }
-
-#[tokio::test]
-async fn run_in_check_mode_succeeds_only_for_a_valid_configuration() {
-    with_variable("CORRIERE_CHECK", "1").run().await.unwrap();
-    with_variable("CORRIERE_CHECK", "1").set("broker.unknown", 1).run().await.unwrap_err();
-}

@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use corriere::core::{Clock, ConnectionFactory};
+use corriere::core::{Clock, Connection, ConnectionFactory};
 use corriere::prelude::*;
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
@@ -55,16 +55,18 @@ async fn startup_does_not_wait_for_external_broker() {
     external.stop();
 }
 
-#[jms_listener(id = "one", queue = "one")]
-#[jms_listener(id = "two", queue = "two")]
-async fn on_either(_text: String) {}
+/// Takes the factory's client id before the listeners start.
+#[corriere::bean(type = "client_id_holder")]
+async fn hold_client_id(factory: Bean<ConnectionFactory>) -> Result<Connection, Error> {
+    Ok(factory.create_connection().await?)
+}
 
 #[tokio::test]
 async fn startup_fails_if_the_embedded_broker_rejects_a_listener() {
-    let text =
-        "[broker]\nname = \"strict\"\n[connection_factories.main]\nurl = \"vm://strict/?jms.clientID=same\"";
+    let text = "[broker]\nname = \"strict\"\n[connection_factories.main]\nurl = \"vm://strict/?jms.clientID=same\"\n\
+         [beans.holder]\ntype = \"client_id_holder\"";
     let errors =
-        timeout(TEST_TIMEOUT, startup_errors(application(text).listeners(on_either::DEFS))).await.unwrap();
+        timeout(TEST_TIMEOUT, startup_errors(application(text).listeners([on_anything::DEF]))).await.unwrap();
     assert!(errors[0].contains("cannot receive from the embedded broker"), "{errors:?}");
     assert!(errors[0].contains("`same`"), "{errors:?}");
     // The failed application has released the broker name.

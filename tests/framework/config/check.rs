@@ -197,3 +197,11 @@ async fn in_check_mode_the_application_validates_its_configuration_but_does_not_
         }
     }
 }
+
+#[tokio::test]
+async fn run_in_check_mode_succeeds_only_for_a_valid_configuration() {
+    let document = Document::new().with_environment([("CORRIERE_CHECK", "1")]);
+    let builder = || Application::from_document(document.clone()).listeners([]);
+    builder().run().await.unwrap();
+    builder().set("broker.unknown", 1).run().await.unwrap_err();
+}

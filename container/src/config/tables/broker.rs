@@ -19,7 +19,7 @@ use crate::config::{Setting, value};
 static SCHEMA: TableSchema = TableSchema {
     name: "broker",
     shape: Shape::Single,
-    description: "The embedded broker. It is started only if this table is present.",
+    description: "The embedded broker. It is started if this table is present, or if no connection factory is defined.",
     keys: &[
         KeySchema::new(
             "name",
