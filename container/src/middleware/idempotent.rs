@@ -52,8 +52,11 @@ impl IdempotentConsumer {
             return Ok(Outcome::DONE);
         }
         invocation.set_deliveries(new_deliveries);
+        let redelivery_requests = invocation.session().redelivery_requests();
         let outcome = next.run(invocation).await;
-        if !matches!(outcome, Outcome::Failed(_)) {
+        // A handler can roll back or release its message and still return `Ok`.
+        let was_released = invocation.session().redelivery_requests() != redelivery_requests;
+        if !was_released && !matches!(outcome, Outcome::Failed(_)) {
             // The reply or the commit can still fail. If the keys were stored now, the redelivery would then be
             // skipped and the handler's sends would be lost.
             let store = Arc::clone(&self.store);

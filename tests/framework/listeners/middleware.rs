@@ -198,3 +198,18 @@ async fn key_is_stored_only_after_the_reply_was_sent() {
         assert_eq!(log(app.idle().await).all(), ["a"]);
     }
 }
+
+#[jms_listener(queue = "in", ack = "transacted", idempotent, redelivery(maximum_redeliveries = -1, initial_delay = "0s"))]
+async fn rolls_back_once(delivery: Delivery, log: Bean<Log>) {
+    log.add("called");
+    if delivery.delivery_count() == 1 {
+        delivery.session().rollback().await.unwrap();
+    }
+}
+
+#[corriere::test]
+async fn message_that_its_handler_rolled_back_is_not_a_duplicate(app: TestApp) {
+    let app = app.listeners([rolls_back_once::DEF]).bean(Log::default()).start().await;
+    app.send("in", "text").await;
+    assert_eq!(log(app.idle().await).all().len(), 2);
+}

@@ -9,7 +9,7 @@ mod subscribe;
 mod transaction;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU8, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -44,6 +44,7 @@ pub(super) struct SessionInner {
     id: SessionId,
     mode: AcknowledgeMode,
     phase: AtomicU8,
+    redelivery_requests: AtomicU64,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
     state: Mutex<SessionState>,
@@ -76,6 +77,7 @@ impl Session {
                 mode,
                 phase: AtomicU8::new(OPEN),
                 handlers: Handlers::default(),
+                redelivery_requests: AtomicU64::new(0),
                 listener_lock: Arc::default(),
                 state: Mutex::default(),
             }),
@@ -194,6 +196,14 @@ impl Session {
         let cause = Cause::failure("the session was recovered");
         receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
         confirm_all(receipts).await
+    }
+
+    /// Returns how often this session has released messages for redelivery, including through a rollback. A
+    /// listener container uses the count to detect that a handler released its own message.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn redelivery_requests(&self) -> u64 {
+        self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
 
     /// Returns all unsettled messages to the broker for immediate redelivery, without counting a delivery

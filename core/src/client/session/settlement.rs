@@ -8,6 +8,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use super::super::buffer::{Buffer, CloseReason};
 use super::ack_batch::FlushTimer;
@@ -198,6 +199,7 @@ impl SessionInner {
     /// then requeues the prefetched messages too. `last` is the highest delivery number being released.
     pub(super) fn recall(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, last: u64) {
         tracker.buffer.recall();
+        self.redelivery_requests.fetch_add(1, Ordering::Relaxed);
         if std::mem::take(&mut tracker.unreported) > 0 && tracker.is_open && last < tracker.last_delivered {
             // Report the later deliveries that the application holds, or the provider would recall them too.
             let number = tracker.last_delivered;
