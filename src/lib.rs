@@ -28,6 +28,10 @@ pub use corriere_templates as templates;
 #[cfg(feature = "embedded")]
 pub use corriere_broker as broker;
 
+/// The admin API and web console of the embedded broker.
+#[cfg(feature = "admin")]
+pub use corriere_admin as admin;
+
 /// Connection limits, TLS and users, which all network protocols share.
 #[cfg(feature = "openwire")]
 pub use corriere_net as net;

@@ -1,1 +1,34 @@
 //! The admin API and web console of the Corriere broker.
+//!
+//! An application usually enables the `admin` feature of `corriere` and sets `broker.admin`. Use
+//! [`AdminServer`] directly only for a broker that is started without an application. The [`model`] module has
+//! the request and response types for clients of the API.
+//!
+//! ```no_run
+//! use corriere_admin::{AdminOptions, AdminServer};
+//!
+//! async fn serve(broker: corriere_broker::Broker) -> Result<AdminServer, corriere_admin::StartError> {
+//!     let server = AdminServer::start(&"127.0.0.1:8161".parse()?, broker, AdminOptions::default()).await?;
+//!     println!("the console is at {}", server.url());
+//!     Ok(server)
+//! }
+//! ```
+
+mod address;
+mod api;
+mod application;
+mod audit;
+mod console;
+mod context;
+mod error;
+mod extract;
+mod guard;
+mod history;
+mod leases;
+pub mod model;
+mod server;
+
+pub use address::AdminAddress;
+pub use application::ManagedApplication;
+pub use error::StartError;
+pub use server::{AdminOptions, AdminServer};

@@ -12,10 +12,12 @@ use tokio::runtime::Handle;
 
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
 use crate::config::BrokerConfig;
+use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::vm::VmConnection;
 use crate::runtime::{BrokerRuntime, registry};
 use crate::stats::DestinationStats;
-use crate::store::{LifetimeStats, MessageStore, StoreError};
+use crate::status::{BrokerStatus, ConnectionStatus, ConsumerStatus};
+use crate::store::{LifetimeStats, MessageStore, Recipient, StoreError, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 
 /// A handle to a running broker, which is reachable in this process at `vm://<name>`.
@@ -61,6 +63,36 @@ impl Broker {
     #[must_use]
     pub fn name(&self) -> &str {
         self.0.name()
+    }
+
+    /// Returns a snapshot of the broker and its destinations. The cost does not depend on the number of pending
+    /// messages.
+    #[must_use]
+    pub fn status(&self) -> BrokerStatus {
+        let now = self.0.now();
+        self.0.query(|machine| machine.status(now))
+    }
+
+    /// Returns the open connections, oldest first.
+    #[must_use]
+    pub fn connections(&self) -> Vec<ConnectionStatus> {
+        self.0.query(crate::machine::Machine::connections)
+    }
+
+    /// Returns the open consumers, ordered by connection.
+    #[must_use]
+    pub fn consumers(&self) -> Vec<ConsumerStatus> {
+        self.0.query(crate::machine::Machine::consumers)
+    }
+
+    /// Closes the connection with the given [`number`](ConnectionStatus::number), as if the connection had been
+    /// lost. The broker rolls back its transactions and redelivers its unacknowledged messages. Returns `false`
+    /// if no such connection is open.
+    ///
+    /// # Errors
+    /// Fails if the broker or its store stops.
+    pub async fn close_connection(&self, number: u64) -> Result<bool, ProviderError> {
+        Ok(self.0.run_admin_request(AdminRequest::CloseConnection(ConnectionKey(number))).await?.done > 0)
     }
 
     /// Returns the statistics of a destination, or `None` if it does not exist.
@@ -113,7 +145,7 @@ impl Broker {
     /// delivery counts. Paged-out bodies are loaded from the store.
     #[must_use]
     pub fn browse(&self, queue: &Destination) -> QueueCursor {
-        QueueCursor::new(Arc::clone(&self.0), queue.clone())
+        QueueCursor::new(Arc::clone(&self.0), queue.clone().into())
     }
 
     /// Returns an admin handle for the queue with the given physical name.
@@ -125,7 +157,7 @@ impl Broker {
         let candidates = [Destination::queue(name), Destination::temporary(DestinationKind::Queue, name)];
         let exists = |queue: &Destination| self.counts(queue).is_some();
         if let Some(found) = candidates.into_iter().flatten().find(exists) {
-            return Ok(QueueHandle::new(Arc::clone(&self.0), found));
+            return Ok(QueueHandle::new(Arc::clone(&self.0), found.clone().into(), found));
         }
         let all = self.destinations();
         let names = all.iter().filter(|other| !other.is_topic()).map(Destination::name);
@@ -134,6 +166,35 @@ impl Broker {
             queue: name.to_owned(),
             nearest: nearest(name, names).map(str::to_owned),
         })
+    }
+
+    /// Returns an admin handle for the messages of a durable subscription.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::UnknownSubscription`] if the subscription does not exist.
+    pub fn subscription(&self, client_id: &str, name: &str) -> Result<QueueHandle, ProviderError> {
+        let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
+        let topic = self.0.query(|machine| machine.subscribed_topic(&name))?;
+        Ok(QueueHandle::new(Arc::clone(&self.0), Recipient::Subscription(name), topic))
+    }
+
+    /// Deletes a durable subscription and its messages. The deletion is durable when this method returns.
+    ///
+    /// # Errors
+    /// Fails if the subscription does not exist, or has a consumer or unacknowledged messages. Also fails if
+    /// the broker or its store stops.
+    pub async fn delete_subscription(&self, client_id: &str, name: &str) -> Result<(), ProviderError> {
+        let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
+        self.0.run_admin_request(AdminRequest::DeleteSubscription(name)).await.map(drop)
+    }
+
+    /// Creates a queue or topic if it does not exist. An unused destination does not survive a restart, and
+    /// [`BrokerConfig::idle_destination_timeout`] applies to it.
+    ///
+    /// # Errors
+    /// Fails if the destination is temporary or needs an unsupported feature, or if the broker has stopped.
+    pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
     }
 
     /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does nothing

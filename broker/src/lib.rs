@@ -17,14 +17,18 @@ mod producers;
 mod runtime;
 mod spill;
 mod stats;
+mod status;
 pub mod store;
 mod subscriptions;
 mod unsupported;
 
-pub use admin::{QueueCursor, QueueError, QueueHandle, all};
+pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
 pub use broker::{Broker, StartError};
 pub use config::BrokerConfig;
 pub use operation_counts::OperationCounts;
 pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
 pub use stats::DestinationStats;
+pub use status::{
+    BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, MessageState, WaitReason,
+};
 pub use subscriptions::DurableSubscription;

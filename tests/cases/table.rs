@@ -337,6 +337,9 @@ pub(crate) const CASES: &[Case] = &[
         "durability::failing_disk::send_fails_on_an_io_error_but_earlier_messages_survive_a_restart",
     ]),
     covered("C-53", "", &[
+        "admin::security::administrator_sees_dead_letters_that_their_sender_may_not_read",
+        "admin::security::each_operation_requires_its_permissions",
+        "admin::security::every_operation_except_the_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
         "openwire::security::permissions::most_specific_rule_decides_each_operation",
         "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",

@@ -8,6 +8,8 @@
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
 mod asyncapi;
+mod broker_metrics;
+mod console;
 mod failover;
 mod jackson;
 mod java;

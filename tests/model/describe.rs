@@ -1,6 +1,6 @@
 //! Formats the state machine's inputs and effects for the trace that is printed when a test fails.
 
-use corriere_broker::machine::{Batch, Effects, Input};
+use corriere_broker::machine::{AdminRequest, Batch, Effects, Input};
 use corriere_broker::store::StoreOperation;
 use corriere_core::provider::Command;
 use corriere_tests::model::id_of;
@@ -78,10 +78,10 @@ pub(crate) fn input(input: &Input) -> String {
             };
             format!("c{} t{} {command}", connection.0, request_id.0)
         }
-        Input::Admin { request_id, request } => {
+        Input::Admin { request_id, request: AdminRequest::Apply(request) } => {
             let messages: Vec<_> =
                 request.messages.iter().map(|(_, message)| id_of(message).to_string()).collect();
-            format!("t{} {:?} of {}: {messages:?}", request_id.0, request.action, request.queue)
+            format!("t{} {:?} of {:?}: {messages:?}", request_id.0, request.action, request.source)
         }
         other => format!("{other:?}"),
     }

@@ -238,7 +238,7 @@ impl Harness {
         let client_id = self.free_client_id();
         self.oracle.record_connect(connection, client_id);
         let client_id = client_id.map(Into::into);
-        self.input(Input::Connect { connection, identity, client_id })?;
+        self.input(Input::Connect { connection, identity, client_id, peer: None })?;
         self.connections.push(connection);
         Ok(connection)
     }

@@ -48,6 +48,9 @@ mod flow_control {}
 #[doc = include_str!("../../docs/guide/security.md")]
 mod security {}
 
+#[doc = include_str!("../../docs/guide/admin.md")]
+mod admin {}
+
 #[doc = include_str!("../../docs/guide/persistence.md")]
 mod persistence {}
 

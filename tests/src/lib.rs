@@ -1,5 +1,6 @@
 //! Fixtures and the reference model shared by the integration tests.
 
+pub mod admin_client;
 pub mod broker_helpers;
 pub mod certificates;
 pub mod client_helpers;

@@ -10,6 +10,7 @@ use crate::workspace::Workspace;
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
 const PACKAGES: &[(&str, &str)] = &[
+    ("chromium", "command -v chromium"),
     ("default-jdk-headless", "javac -version"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
     ("libspring-jms-java", "test -e /usr/share/java/spring3-jms.jar"),
@@ -17,6 +18,7 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
+    ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("npm", "npm --version"),
 ];

@@ -3,12 +3,13 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use corriere_core::{Destination, Message};
+use corriere_core::Message;
 use tokio::sync::oneshot;
 
-use crate::machine::{AdminAction, AdminRequest, BrowseCursor, BrowsedMessage, Location};
+use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, Location};
 use crate::runtime::BrokerRuntime;
-use crate::store::{StoreError, StoredId};
+use crate::status::MessageState;
+use crate::store::{Recipient, StoreError, StoredId};
 
 /// Maximum number of messages fetched per acquisition of the broker lock.
 const PAGE_SIZE: usize = 256;
@@ -24,19 +25,57 @@ const MAX_LOAD_BYTES: u64 = 1024 * 1024;
 #[derive(Debug)]
 pub struct QueueCursor {
     runtime: Arc<BrokerRuntime>,
-    queue: Destination,
+    source: Recipient,
     cursor: Option<BrowseCursor>,
     entries: VecDeque<BrowsedMessage>,
-    loaded: VecDeque<LocatedMessage>,
+    loaded: VecDeque<Result<PendingMessage, StoreError>>,
 }
 
-/// The result of loading a message: its location in the queue and the message itself, or a store error.
-pub(crate) type LocatedMessage = Result<(Location, Arc<Message>), StoreError>;
+/// A message in a queue, together with its delivery state.
+#[derive(Clone, Debug)]
+pub struct PendingMessage {
+    /// The message.
+    pub message: Arc<Message>,
+    /// The delivery state at the time the message was browsed.
+    pub state: MessageState,
+    /// The number of failed delivery attempts in this queue.
+    pub failed_deliveries: u32,
+    pub(super) location: Location,
+}
+
+impl PendingMessage {
+    fn new(entry: &BrowsedMessage, message: Arc<Message>) -> Self {
+        Self {
+            message,
+            state: entry.state,
+            failed_deliveries: entry.failed_deliveries,
+            location: entry.location,
+        }
+    }
+}
 
 impl QueueCursor {
-    pub(crate) fn new(runtime: Arc<BrokerRuntime>, queue: Destination) -> Self {
-        let cursor = runtime.query(|machine| machine.browse_cursor(&queue));
-        Self { runtime, queue, cursor, entries: VecDeque::new(), loaded: VecDeque::new() }
+    pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient) -> Self {
+        let cursor = runtime.query(|machine| machine.browse_cursor(&source));
+        Self::at(runtime, source, cursor)
+    }
+
+    pub(super) fn at(runtime: Arc<BrokerRuntime>, source: Recipient, cursor: Option<BrowseCursor>) -> Self {
+        Self { runtime, source, cursor, entries: VecDeque::new(), loaded: VecDeque::new() }
+    }
+
+    /// Returns a token with which [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) continues after
+    /// `message`, or `None` if the broker has stopped. A token is meaningful only until the broker restarts.
+    #[must_use]
+    pub fn token_after(&self, message: &PendingMessage) -> Option<String> {
+        self.cursor.map(|cursor| cursor.token_after(message.location))
+    }
+
+    /// Returns the number of messages that the cursor skips because the store could not read their index page.
+    /// Call this method at the end of the queue to find out whether the cursor covered all messages.
+    #[must_use]
+    pub fn unreachable(&self) -> u64 {
+        self.runtime.query(|machine| machine.unreachable(&self.source))
     }
 
     /// Returns the next message, or `None` at the end of the queue.
@@ -46,18 +85,20 @@ impl QueueCursor {
     ///
     /// This method is cancel safe.
     pub async fn next(&mut self) -> Option<Result<Arc<Message>, StoreError>> {
-        self.next_with_location().await.map(|outcome| outcome.map(|(_, message)| message))
+        self.next_with_state().await.map(|outcome| outcome.map(|pending| pending.message))
     }
 
-    /// Like [`Self::next`], but also returns the message's location.
-    pub(crate) async fn next_with_location(&mut self) -> Option<LocatedMessage> {
+    /// Like [`Self::next`], but also returns the message's delivery state.
+    pub async fn next_with_state(&mut self) -> Option<Result<PendingMessage, StoreError>> {
+        // A long backlog that is entirely in memory would otherwise occupy the worker thread.
+        tokio::task::coop::consume_budget().await;
         loop {
             if let Some(loaded) = self.loaded.pop_front() {
                 return Some(loaded);
             }
             match self.entries.front() {
-                Some(BrowsedMessage { location, body: Some(message), .. }) => {
-                    let found = Ok((*location, Arc::clone(message)));
+                Some(entry @ BrowsedMessage { body: Some(message), .. }) => {
+                    let found = Ok(PendingMessage::new(entry, Arc::clone(message)));
                     self.entries.pop_front();
                     return Some(found);
                 }
@@ -70,16 +111,12 @@ impl QueueCursor {
     /// Fetches the next page of entries. Returns `None` at the end of the queue.
     async fn fetch_page(&mut self) -> Option<()> {
         let cursor = self.cursor?;
-        let fetched = self.runtime.query(|machine| machine.browse(&self.queue, cursor, PAGE_SIZE));
+        let fetched = self.runtime.query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE));
         let (entries, next) = fetched?;
         self.entries = entries.into();
         self.cursor = Some(next);
         if self.entries.is_empty() {
-            let request = AdminRequest {
-                queue: self.queue.clone(),
-                action: AdminAction::LoadPage(next),
-                messages: Vec::new(),
-            };
+            let request = AdminRequest::LoadPage(self.source.clone(), next);
             if self.runtime.run_admin_request(request).await.is_err() {
                 self.cursor = None;
                 self.loaded.push_back(Err(StoreError::Closed));
@@ -103,10 +140,13 @@ impl QueueCursor {
         let (sender, receiver) = oneshot::channel();
         // The send only fails if the caller dropped the future.
         self.runtime.load(ids, Box::new(move |messages| drop(sender.send(messages))));
-        let messages = receiver.await.unwrap_or_default();
+        let messages = receiver.await.unwrap_or_else(|_| {
+            self.loaded.push_back(Err(StoreError::Closed));
+            Vec::new()
+        });
         // The store returns results in request order.
-        let results = self.entries.drain(..count).map(|entry| entry.location).zip(messages);
-        let results = results.map(|(location, (_, outcome))| Ok((location, outcome?)));
+        let results = self.entries.drain(..count).zip(messages);
+        let results = results.map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?)));
         self.loaded.extend(results.filter(|outcome| !matches!(outcome, Err(StoreError::NotFound { .. }))));
     }
 }

@@ -3,5 +3,5 @@
 mod browse;
 mod queue_handle;
 
-pub use browse::QueueCursor;
+pub use browse::{PendingMessage, QueueCursor};
 pub use queue_handle::{QueueError, QueueHandle, all};

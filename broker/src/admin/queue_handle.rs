@@ -1,23 +1,28 @@
 //! Admin operations on a queue of the embedded broker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message};
 
-use super::browse::QueueCursor;
-use crate::machine::{AdminAction, AdminRequest};
+use super::browse::{PendingMessage, QueueCursor};
+use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation};
 use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
 use crate::stats::DestinationStats;
-use crate::store::LifetimeStats;
+use crate::store::{LifetimeStats, Recipient};
 
 /// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in bytes, but
 /// always contains at least one message.
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
+/// An import that finds memory full waits for paging and spilling, in this number of steps of this length.
+const MAX_IMPORT_RETRIES: u32 = 250;
+const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
-/// An admin handle to a queue of an in-process broker. The handle keeps the broker alive.
+/// An admin handle to a queue or durable subscription of an in-process broker. The handle keeps the broker
+/// alive.
 ///
 /// Each operation covers only the messages that were in the queue when the operation started.
 /// [`QueueHandle::retry`] therefore terminates even if the retried messages are dead-lettered again. Messages
@@ -34,7 +39,9 @@ const MAX_BATCH_BYTES: usize = 1024 * 1024;
 #[derive(Clone, Debug)]
 pub struct QueueHandle {
     runtime: Arc<BrokerRuntime>,
-    queue: Destination,
+    source: Recipient,
+    destination: Destination,
+    limit: u64,
 }
 
 /// A filter that matches every message: `queue.purge(all)`.
@@ -44,33 +51,81 @@ pub fn all(_: &Message) -> bool {
 }
 
 impl QueueHandle {
-    pub(crate) fn new(runtime: Arc<BrokerRuntime>, queue: Destination) -> Self {
-        Self { runtime, queue }
+    pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
+        Self { runtime, source, destination, limit: u64::MAX }
     }
 
-    /// Returns the `Destination` that identifies this queue.
+    /// Returns a handle whose operations stop after `limit` messages have matched the filter.
+    #[must_use]
+    pub fn with_limit(self, limit: u64) -> Self {
+        Self { limit, ..self }
+    }
+
+    /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
     #[must_use]
     pub fn destination(&self) -> &Destination {
-        &self.queue
+        &self.destination
     }
 
     /// Returns the queue's statistics since broker startup.
     #[must_use]
     pub fn counts(&self) -> DestinationStats {
-        self.runtime.query(|machine| machine.stats(&self.queue)).unwrap_or_default()
+        self.runtime.query(|machine| machine.queue_stats(&self.source)).0
     }
 
     /// Returns the queue's lifetime statistics, which cover all persistent messages since the store was
     /// created.
     #[must_use]
     pub fn totals(&self) -> LifetimeStats {
-        self.runtime.query(|machine| machine.lifetime_stats(&self.queue)).unwrap_or_default()
+        self.runtime.query(|machine| machine.queue_stats(&self.source)).1
     }
 
     /// Returns a cursor that reads the pending messages without consuming them.
     #[must_use]
     pub fn browse(&self) -> QueueCursor {
-        QueueCursor::new(Arc::clone(&self.runtime), self.queue.clone())
+        QueueCursor::new(Arc::clone(&self.runtime), self.source.clone())
+    }
+
+    /// Returns a cursor that continues an earlier browse, or `None` if `token` is not a token from
+    /// [`QueueCursor::token_after`].
+    #[must_use]
+    pub fn browse_from(&self, token: &str) -> Option<QueueCursor> {
+        let cursor = BrowseCursor::from_token(token)?;
+        Some(QueueCursor::at(Arc::clone(&self.runtime), self.source.clone(), Some(cursor)))
+    }
+
+    /// Appends messages in order, keeping their ids, timestamps and properties. Use this method to restore a
+    /// backup. It bypasses duplicate detection, subscription selectors and blocking destination limits.
+    ///
+    /// Returns the number of imported messages. The import stops early if the store or memory stays full for
+    /// five seconds.
+    ///
+    /// # Errors
+    /// Fails without importing anything if a message has no id. See also [`QueueHandle::purge`].
+    pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
+        let prepare = |mut message: Message| {
+            message.headers_mut().destination = Some(self.destination.clone());
+            message.headers_mut().delivery_count = 0;
+            message.headers().message_id.is_some().then(|| Arc::new(message)).ok_or(QueueError::NoMessageId)
+        };
+        let messages = messages.into_iter().map(prepare).collect::<Result<Vec<_>, _>>()?;
+        let (mut imported, mut retries) = (0, 0);
+        while let Some(first) = messages.get(imported).filter(|_| retries < MAX_IMPORT_RETRIES) {
+            // A non-persistent message would overtake the persistent messages of its batch.
+            let mode = first.headers().delivery_mode;
+            let batch = messages[imported..].iter().take_while(|it| it.headers().delivery_mode == mode);
+            let request =
+                AdminRequest::Import(self.source.clone(), batch.take(MAX_BATCH_MESSAGES).cloned().collect());
+            let done = self.runtime.run_admin_request(request).await?.done as usize;
+            imported += done;
+            if done == 0 {
+                retries += 1;
+                tokio::time::sleep(IMPORT_RETRY_DELAY).await;
+            } else {
+                retries = 0;
+            }
+        }
+        Ok(imported)
     }
 
     /// Removes the messages that match `filter`.
@@ -129,9 +184,9 @@ impl QueueHandle {
     /// or its connection factory takes precedence.
     ///
     /// A value of 0 is treated as 1. Lowering the value does not recall prefetched messages. The setting is
-    /// not persisted.
+    /// not persisted, and it does not apply to durable subscriptions.
     pub fn set_prefetch(&self, prefetch: u32) {
-        self.runtime.set_prefetch(self.queue.clone(), prefetch);
+        self.runtime.set_prefetch(self.destination.clone(), prefetch);
     }
 
     async fn apply(
@@ -141,15 +196,16 @@ impl QueueHandle {
     ) -> Result<OperationCounts, QueueError> {
         let mut outcome = OperationCounts::default();
         let mut cursor = self.browse();
-        let mut exhausted = false;
+        let mut exhausted = self.limit == 0;
         while !exhausted {
             let (mut messages, mut bytes) = (Vec::new(), 0);
             while !exhausted && messages.len() < MAX_BATCH_MESSAGES && bytes < MAX_BATCH_BYTES {
-                match cursor.next_with_location().await {
-                    Some(Ok((location, message))) => {
+                match cursor.next_with_state().await {
+                    Some(Ok(PendingMessage { location, message, .. })) => {
                         if filter(&message) {
                             bytes += message.size();
                             messages.push((location, message));
+                            exhausted = outcome.matched + messages.len() as u64 == self.limit;
                         }
                     }
                     Some(Err(_)) => outcome.unreadable += 1,
@@ -157,10 +213,12 @@ impl QueueHandle {
                 }
             }
             if !messages.is_empty() {
-                let request = AdminRequest { queue: self.queue.clone(), action: action.clone(), messages };
-                outcome.add(&self.runtime.run_admin_request(request).await?);
+                let operation =
+                    MessageOperation { source: self.source.clone(), action: action.clone(), messages };
+                outcome.add(&self.runtime.run_admin_request(AdminRequest::Apply(operation)).await?);
             }
         }
+        outcome.unreadable += cursor.unreachable();
         Ok(outcome)
     }
 }
@@ -179,6 +237,9 @@ pub enum QueueError {
         /// The most similar existing queue name, if any.
         nearest: Option<String>,
     },
+    /// A message to import has no `JMSMessageID`.
+    #[error("cannot import a message that has no id")]
+    NoMessageId,
     /// The broker or its store stopped during the operation.
     #[error(transparent)]
     Broker(#[from] ProviderError),

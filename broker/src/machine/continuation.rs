@@ -18,6 +18,8 @@ pub(crate) enum OnStored {
     /// Enqueue a message that an admin request moved or copied. For a move, `source` is the entry removed
     /// from the original queue. For a copy, it is `None`.
     AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
+    /// Enqueue a message that an admin request imported.
+    Import { request: RequestId, routed: RoutedMessage },
     /// Mark a transacted message as stored, so that its body can be paged out.
     TransactedSend { transaction: TransactionKey, stored: StoredId },
     /// Mark the transaction rollback-only if its acknowledgements could not be written.
@@ -34,6 +36,12 @@ impl Continuation for OnStored {
     }
 
     fn is_append(&self) -> bool {
-        matches!(self, Self::Send { .. } | Self::TransactedSend { .. } | Self::AdminTransfer { .. })
+        matches!(
+            self,
+            Self::Send { .. }
+                | Self::TransactedSend { .. }
+                | Self::AdminTransfer { .. }
+                | Self::Import { .. }
+        )
     }
 }

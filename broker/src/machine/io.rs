@@ -3,14 +3,16 @@
 use std::sync::Arc;
 
 use corriere_core::id::ConnectionId;
-use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
+use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
 use corriere_core::{Destination, Message, Timestamp};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
 use crate::operation_counts::OperationCounts;
+use crate::status::MessageState;
 use crate::store::{
-    Attempt, AttemptSlot, DispatchMark, RecoveredMessage, ScanRange, StoreError, StoreOperation, StoredId,
+    Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
+    StoredId, SubscriptionName,
 };
 
 /// An event for the machine to process.
@@ -24,6 +26,8 @@ pub enum Input {
         identity: ConnectionId,
         /// The JMS client id. The caller must ensure that it is unique among open connections.
         client_id: Option<Arc<str>>,
+        /// The remote client, or `None` for an in-process connection.
+        peer: Option<Box<RemotePeer>>,
     },
     /// A client submitted a command.
     Command {
@@ -75,7 +79,7 @@ pub enum Input {
     },
     /// The store has free space again.
     StoreSpaceAvailable,
-    /// An administrator requested an operation on queued messages.
+    /// An administrator requested an operation.
     Admin {
         /// Correlates the request with its result in `Effects::admin_results`.
         request_id: RequestId,
@@ -200,11 +204,29 @@ pub struct QuarantinedMessage {
     pub error: StoreError,
 }
 
+/// An operation that an administrator requested.
+#[derive(Debug)]
+pub enum AdminRequest {
+    /// Purges, retries, moves or copies messages.
+    Apply(MessageOperation),
+    /// Loads the index page that follows the cursor, so that browsing can continue.
+    LoadPage(Recipient, BrowseCursor),
+    /// Appends messages unchanged and without duplicate detection. The request stops at the first message
+    /// that does not fit in memory or in the store.
+    Import(Recipient, Vec<Arc<Message>>),
+    /// Creates a queue or topic if it does not exist.
+    CreateDestination(Destination),
+    /// Deletes an inactive durable subscription and its messages.
+    DeleteSubscription(SubscriptionName),
+    /// Closes a connection as if it had been lost, and notifies its client.
+    CloseConnection(ConnectionKey),
+}
+
 /// A request to purge, retry, move or copy messages of one queue.
 #[derive(Debug)]
-pub struct AdminRequest {
-    /// The source queue.
-    pub queue: Destination,
+pub struct MessageOperation {
+    /// The queue or durable subscription that holds the messages.
+    pub source: Recipient,
     /// The action to apply to each message.
     pub action: AdminAction,
     /// The messages to which the action applies. The caller must first load any paged-out messages from the
@@ -223,9 +245,6 @@ pub enum AdminAction {
     Move(Destination),
     /// Copy the message to the given destination.
     Copy(Destination),
-    /// Load the index page that follows the given cursor, so that browsing can continue. This action ignores
-    /// [`AdminRequest::messages`].
-    LoadPage(BrowseCursor),
 }
 
 /// A queued message returned by a browse query.
@@ -237,4 +256,8 @@ pub struct BrowsedMessage {
     pub body: Option<Arc<Message>>,
     /// The message size in bytes.
     pub size: u64,
+    /// The delivery state.
+    pub state: MessageState,
+    /// The number of failed delivery attempts.
+    pub failed_deliveries: u32,
 }

@@ -30,8 +30,8 @@ mod warnings;
 
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
-    AdminAction, AdminRequest, Batch, BrowsedMessage, Effects, FlowWarning, Input, QuarantinedMessage,
-    SlotUpdate,
+    AdminAction, AdminRequest, Batch, BrowsedMessage, Effects, FlowWarning, Input, MessageOperation,
+    QuarantinedMessage, SlotUpdate,
 };
 pub use queue::BrowseCursor;
 pub use state::Machine;

@@ -1,5 +1,6 @@
 //! The [`Machine`] type and its read-only queries.
 
+use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp};
 
 use super::admission::{Admission, DuplicateDetector};
@@ -21,7 +22,7 @@ use super::transfers::Transfers;
 use super::warnings::Warnings;
 use crate::config::BrokerConfig;
 use crate::stats::DestinationStats;
-use crate::store::LifetimeStats;
+use crate::store::{LifetimeStats, Recipient, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 
 /// The state machine that implements a broker's delivery logic.
@@ -145,23 +146,48 @@ impl Machine {
         self.cache.used()
     }
 
+    /// Returns the queue that holds the messages of a queue destination or durable subscription.
+    pub(super) fn queue_of(&self, recipient: &Recipient) -> Option<&Queue> {
+        match recipient {
+            Recipient::Queue(destination) => self.destinations.find_queue(destination),
+            Recipient::Subscription(name) => self.destinations.queue(self.durables.get(name)?.queue),
+        }
+    }
+
+    /// Returns the statistics of a queue or durable subscription, since startup and across restarts.
+    pub(crate) fn queue_stats(&self, recipient: &Recipient) -> (DestinationStats, LifetimeStats) {
+        self.queue_of(recipient).map(|queue| (queue.stats(), queue.lifetime_stats())).unwrap_or_default()
+    }
+
+    /// Returns the number of messages that browsing skips because their index page could not be read.
+    #[must_use]
+    pub fn unreachable(&self, source: &Recipient) -> u64 {
+        self.queue_of(source).map_or(0, |queue| queue.backlog().pages().quarantined())
+    }
+
+    /// Returns the topic of a durable subscription.
+    pub(crate) fn subscribed_topic(&self, name: &SubscriptionName) -> Result<Destination, ProviderError> {
+        let queue = self.queue_of(&Recipient::Subscription(name.clone()));
+        queue.map(|queue| queue.destination().clone()).ok_or_else(|| self.durables.not_found(name))
+    }
+
     /// Returns a cursor at the start of a queue, or `None` if the queue does not exist.
     #[must_use]
-    pub fn browse_cursor(&self, destination: &Destination) -> Option<BrowseCursor> {
-        self.destinations.find_queue(destination).map(|queue| queue.backlog().cursor())
+    pub fn browse_cursor(&self, source: &Recipient) -> Option<BrowseCursor> {
+        self.queue_of(source).map(|queue| queue.backlog().cursor())
     }
 
     /// Returns up to `count` messages and the advanced cursor, or `None` at the end of the queue.
     ///
-    /// An empty list means that the next entries are not in memory. Request `AdminAction::LoadPage` and try again.
+    /// An empty list means that the next entries are not in memory. Request `AdminRequest::LoadPage` and try again.
     #[must_use]
     pub fn browse(
         &self,
-        queue: &Destination,
+        source: &Recipient,
         mut cursor: BrowseCursor,
         count: usize,
     ) -> Option<(Vec<BrowsedMessage>, BrowseCursor)> {
-        let queue = self.destinations.find_queue(queue)?;
+        let queue = self.queue_of(source)?;
         queue.backlog().advance(&mut { cursor })?;
         let messages = std::iter::from_fn(|| queue.backlog().advance(&mut cursor))
             .take(count)
@@ -174,6 +200,8 @@ impl Machine {
                 },
                 body: entry.body().cloned(),
                 size: entry.message().size(),
+                state: entry.public_state(),
+                failed_deliveries: entry.failed_deliveries(),
             })
             .collect();
         Some((messages, cursor))

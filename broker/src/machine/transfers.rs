@@ -77,8 +77,8 @@ impl Transfers {
         std::mem::take(&mut self.deferred)
     }
 
-    pub(crate) fn begin_request(&mut self, request: RequestId, matched: u64) {
-        self.requests.insert(request, OperationCounts { matched, ..OperationCounts::default() });
+    pub(crate) fn begin_request(&mut self, request: RequestId) {
+        self.requests.insert(request, OperationCounts::default());
     }
 
     /// Applies `update` to the message counters of an admin request in progress.

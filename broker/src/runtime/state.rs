@@ -143,7 +143,7 @@ impl State {
         if let Some(error) = &self.stopped {
             return Err(error.clone());
         }
-        let ConnectOptions { connection: identity, client_id, .. } = options;
+        let ConnectOptions { connection: identity, client_id, peer, .. } = options;
         if let Some(client_id) = &client_id
             && self.connections.values().any(|entry| entry.client_id.as_ref() == Some(client_id))
         {
@@ -155,7 +155,7 @@ impl State {
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);
         self.connections.insert(connection, ConnectionEntry { sink, client_id: client_id.clone() });
-        Ok((connection, Input::Connect { connection, identity, client_id }))
+        Ok((connection, Input::Connect { connection, identity, client_id, peer: peer.map(Box::new) }))
     }
 
     /// Returns whether all effects have been executed.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{AdminAction, Input};
+use corriere_broker::machine::{AdminAction, AdminRequest, Input, MessageOperation};
 use corriere_broker::store::{EnqueueReason, StoreError, StoreOperation};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
 use corriere_core::provider::{AckKind, Cause, Command};
@@ -155,13 +155,16 @@ fn dlq_retry_skips_messages_that_return_to_the_dlq_during_the_operation() {
     let mut harness = Harness::new();
     let (orders, dlq) = (queue("orders"), queue("DLQ.orders"));
     create_dead_letters(&mut harness, &orders, 3);
-    let cursor = harness.machine.browse_cursor(&dlq).unwrap();
+    let cursor = harness.machine.browse_cursor(&dlq.clone().into()).unwrap();
     assert_eq!(harness.run_admin(&dlq, AdminAction::Retry, |_| true), done(3));
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &orders, window(5));
     harness.ack(consumer, 1, 3, poison());
     assert_eq!(harness.stats(&dlq).pending, 3);
-    assert!(harness.machine.browse(&dlq, cursor, 10).is_none(), "the cursor should exclude new dead letters");
+    assert!(
+        harness.machine.browse(&dlq.clone().into(), cursor, 10).is_none(),
+        "the cursor should exclude new dead letters"
+    );
 }
 
 #[test]
@@ -434,15 +437,15 @@ fn admin_request_skips_messages_that_have_already_left_the_queue() {
     let orders = filled_queue(&mut harness, "orders", 2);
     harness.store_paused = true;
     harness.submit_admin(&orders, AdminAction::Move(queue("away")), |sequence| sequence == 1);
-    let cursor = harness.machine.browse_cursor(&orders).unwrap();
-    let (browsed, _) = harness.machine.browse(&orders, cursor, 10).unwrap();
+    let cursor = harness.machine.browse_cursor(&orders.clone().into()).unwrap();
+    let (browsed, _) = harness.machine.browse(&orders.clone().into(), cursor, 10).unwrap();
     assert_eq!(browsed.len(), 1, "the other message is being moved");
     harness.store_paused = false;
     let messages =
         browsed.into_iter().map(|browsed| (browsed.location, browsed.body.unwrap())).collect::<Vec<_>>();
     assert_eq!(harness.run_admin(&orders, AdminAction::Purge, |_| true), done(1));
     let request =
-        corriere_broker::machine::AdminRequest { queue: orders, action: AdminAction::Purge, messages };
+        AdminRequest::Apply(MessageOperation { source: orders.into(), action: AdminAction::Purge, messages });
     harness.step(Input::Admin { request_id: corriere_broker::machine::RequestId(999), request });
     let expected = OperationCounts { matched: 1, skipped: 1, ..OperationCounts::default() };
     assert_eq!(harness.admin_results.pop().unwrap().1, Ok(expected));

@@ -45,9 +45,10 @@ impl Fixture {
             last_request_id: 0,
         };
         let identity = ConnectionId::unique();
-        fixture
-            .machine
-            .step(Timestamp(1), Input::Connect { connection: CONNECTION, identity, client_id: None });
+        fixture.machine.step(
+            Timestamp(1),
+            Input::Connect { connection: CONNECTION, identity, client_id: None, peer: None },
+        );
         fixture.command(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client });
         fixture
     }

@@ -174,6 +174,7 @@ fn backlog_page_is_quarantined_if_a_store_scan_returns_the_wrong_messages() {
     harness.complete_loads();
     assert_eq!(sequences(&harness.received(consumer)), [99]);
     assert_eq!((harness.quarantined_pages, harness.stats(&queue("q")).pending), (1, 100));
+    assert_ne!(harness.machine.unreachable(&queue("q").into()), 0);
 }
 
 /// A consumer in the [`Model`].

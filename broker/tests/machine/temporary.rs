@@ -357,7 +357,7 @@ fn ten_thousand_temporary_reply_destinations_leak_no_memory() {
     for key in 1..=CONNECTIONS {
         let connection = ConnectionKey(key);
         let identity = ConnectionId::from_peer(&format!("ID:connection-{key}"));
-        machine.step(NOW, Input::Connect { connection, identity, client_id: None });
+        machine.step(NOW, Input::Connect { connection, identity, client_id: None, peer: None });
         let (session, producer) = (SessionId(1), ProducerId(1));
         call(&mut machine, connection, Command::OpenSession { session, mode: AcknowledgeMode::Auto });
         let identity = format!("ID:p-{key}").into();

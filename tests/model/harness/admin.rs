@@ -1,6 +1,8 @@
 //! Harness methods that send admin requests to the broker.
 
-use corriere_broker::machine::{AdminAction, AdminRequest, BrowsedMessage, Input, RequestId};
+use corriere_broker::machine::{
+    AdminAction, AdminRequest, BrowsedMessage, Input, MessageOperation, RequestId,
+};
 use corriere_core::Destination;
 use corriere_tests::model::{CheckResult, id_of};
 
@@ -9,9 +11,12 @@ use super::Harness;
 impl Harness {
     /// Applies `action` to the messages whose sequence number is a multiple of `every`.
     pub(crate) fn run_admin(&mut self, queue: &Destination, action: AdminAction, every: u64) -> CheckResult {
-        let Some(cursor) = self.machine.browse_cursor(queue) else { return Ok(()) };
-        let browsed =
-            self.machine.browse(queue, cursor, usize::MAX).map(|(browsed, _)| browsed).unwrap_or_default();
+        let Some(cursor) = self.machine.browse_cursor(&queue.clone().into()) else { return Ok(()) };
+        let browsed = self
+            .machine
+            .browse(&queue.clone().into(), cursor, usize::MAX)
+            .map(|(browsed, _)| browsed)
+            .unwrap_or_default();
         let mut messages = Vec::new();
         for BrowsedMessage { location, body, .. } in browsed {
             let message = body.or_else(|| self.model.store().message(location.stored()).cloned());
@@ -26,7 +31,10 @@ impl Harness {
         }
         self.oracle.record_admin(messages.iter().map(|(_, message)| id_of(message)));
         let (request_id, queue) = (RequestId(self.next_id()), queue.clone());
-        self.input(Input::Admin { request_id, request: AdminRequest { queue, action, messages } })
+        self.input(Input::Admin {
+            request_id,
+            request: AdminRequest::Apply(MessageOperation { source: queue.into(), action, messages }),
+        })
     }
 
     /// Overrides the default prefetch of `queue`. Does nothing if the queue does not exist.

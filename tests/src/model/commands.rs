@@ -25,7 +25,7 @@ impl Model {
             self.admit_blocked();
         }
         match input {
-            Input::Connect { connection, identity, client_id } => self.connections.push(Connection {
+            Input::Connect { connection, identity, client_id, .. } => self.connections.push(Connection {
                 key: *connection,
                 identity: identity.clone(),
                 client_id: client_id.clone(),

@@ -3,8 +3,10 @@
 use std::sync::Arc;
 
 use corriere_broker::OperationCounts;
-use corriere_broker::machine::{AdminAction, AdminRequest, ConnectionKey, Effects, Location, RequestId};
-use corriere_broker::store::{EnqueueReason, StoreOperation, StoredId};
+use corriere_broker::machine::{
+    AdminAction, AdminRequest, ConnectionKey, Effects, Location, MessageOperation, RequestId,
+};
+use corriere_broker::store::{EnqueueReason, Recipient, StoreOperation, StoredId};
 use corriere_core::provider::Confirmation;
 use corriere_core::{Destination, DestinationKind, Message, Value};
 
@@ -51,6 +53,10 @@ impl Model {
     }
 
     pub(super) fn apply_admin_request(&mut self, request_id: RequestId, request: &AdminRequest) {
+        let AdminRequest::Apply(request @ MessageOperation { source: Recipient::Queue(queue), .. }) = request
+        else {
+            unreachable!("the histories contain only operations on the messages of a queue");
+        };
         let matched = request.messages.len() as u64;
         self.admin_requests.push((request_id, OperationCounts { matched, ..OperationCounts::default() }));
         self.requests.expect_eventually(NO_CONNECTION, request_id);
@@ -58,7 +64,7 @@ impl Model {
         self.current_ack = Some(request_id);
         let mut seen = Vec::new();
         for (location, message) in &request.messages {
-            let found = self.find_browsed(&request.queue, *location, message, &seen);
+            let found = self.find_browsed(queue, *location, message, &seen);
             seen.extend(found.map(|index| self.entries[index].position));
             let Some(index) = found.filter(|index| is_applicable(&request.action, &self.entries[*index]))
             else {
@@ -92,7 +98,6 @@ impl Model {
 
     fn apply_action(&mut self, request_id: RequestId, action: &AdminAction, index: usize, message: &Message) {
         let (counter, to) = match action {
-            AdminAction::LoadPage(_) => unreachable!("applies to no message"),
             AdminAction::Purge => {
                 let entry = self.entries.remove(index);
                 self.stats_mut(entry.queue_key.destination()).purged += 1;
@@ -281,7 +286,6 @@ impl Model {
 fn is_applicable(action: &AdminAction, entry: &Entry) -> bool {
     match action {
         AdminAction::Copy(_) => true,
-        AdminAction::LoadPage(_) => false,
         AdminAction::Purge => entry.holder.is_none(),
         AdminAction::Retry | AdminAction::Move(_) => entry.is_queued(),
     }

@@ -99,7 +99,12 @@ impl Harness {
         let identity = ConnectionId::from_peer(&format!("ID:crash-{}", key.0));
         let client_id = self.clients.free_client_id();
         self.clients.connections.push(Connection { key, identity: identity.clone(), client_id });
-        self.input(Input::Connect { connection: key, identity, client_id: client_id.map(Into::into) })?;
+        self.input(Input::Connect {
+            connection: key,
+            identity,
+            client_id: client_id.map(Into::into),
+            peer: None,
+        })?;
         Ok(key)
     }
 

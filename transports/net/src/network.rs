@@ -163,8 +163,11 @@ impl Network {
         result.map_err(io_error)
     }
 
-    /// Returns an error if binding one of `candidates` would expose an unprotected broker by accident.
-    pub(crate) fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
+    /// Checks that binding one of `candidates` would not expose an unprotected broker by accident.
+    ///
+    /// # Errors
+    /// Returns [`BindError::NotLoopback`], which names `url`.
+    pub fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
         match candidates.iter().find(|candidate| !candidate.ip().is_loopback()) {
             Some(&address) if !self.has_users() && !self.0.options.allow_anonymous => {
                 Err(BindError::NotLoopback { url: url.to_owned(), address })

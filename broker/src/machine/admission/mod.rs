@@ -115,6 +115,10 @@ impl Admission {
         ready.map(|(number, _)| number).min()
     }
 
+    pub(crate) fn blocked_sends(&self) -> impl Iterator<Item = &BlockedSend> {
+        self.for_memory.iter().chain(self.for_store.iter())
+    }
+
     pub(crate) fn memory_waiters(&self) -> &BlockedSends {
         &self.for_memory
     }

@@ -11,7 +11,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Ack, AckKind, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
-use corriere_core::{RedeliveryPolicy, SessionId, Timestamp, TransactionId};
+use corriere_core::{RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
 use crate::machine::dispatch_marks::DispatchMarks;
@@ -19,6 +19,7 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Queue, SCAN_BUDGET};
 use crate::machine::usage::UsageToken;
+use crate::status::ConsumerStatus;
 use crate::store::StoredId;
 
 /// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.
@@ -28,6 +29,8 @@ pub(crate) struct Consumer {
     pub(super) session: SessionId,
     queue: QueueKey,
     policy: Arc<RedeliveryPolicy>,
+    /// The selector, for monitoring. The dispatcher or the topic applies it.
+    selector: Option<Selector>,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.
     uses_default_prefetch: bool,
@@ -103,6 +106,7 @@ impl Consumer {
             session: subscribe.session,
             queue: queue.key(),
             policy: overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy))),
+            selector: subscribe.selector.clone(),
             flow: match subscribe.credit {
                 Credit::Window { prefetch, extension } => Flow::window(prefetch, extension),
                 Credit::Explicit => Flow::Explicit(ExplicitCredit::default()),
@@ -134,6 +138,20 @@ impl Consumer {
 
     pub(crate) fn policy(&self) -> &Arc<RedeliveryPolicy> {
         &self.policy
+    }
+
+    pub(crate) fn status(&self, queue: &Queue) -> ConsumerStatus {
+        ConsumerStatus {
+            connection: self.key.0.0,
+            id: self.key.1.0,
+            destination: queue.destination().clone(),
+            durable_name: queue.durable_name().map(|it| Arc::clone(&it.name)),
+            selector: self.selector.clone(),
+            prefetch: if let Flow::Window { prefetch, .. } = self.flow { Some(prefetch) } else { None },
+            credit: self.credit(),
+            unacknowledged: self.unacked.len() as u64,
+            dispatched: self.last_number,
+        }
     }
 
     pub(crate) fn is_closed(&self) -> bool {

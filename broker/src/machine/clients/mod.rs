@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 use std::sync::Arc;
 
-use corriere_core::provider::{Dispatch, ProviderError};
+use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -19,6 +19,7 @@ use credit::ExplicitCredit;
 use super::errors::{Expected, already_exists, not_found};
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
+use crate::status::ConnectionStatus;
 use crate::store::SubscriptionName;
 
 #[derive(Debug, Default)]
@@ -40,6 +41,8 @@ pub(crate) struct Clients {
 struct Connection {
     id: ConnectionId,
     client_id: Option<Arc<str>>,
+    peer: Option<Box<RemotePeer>>,
+    connected_at: Timestamp,
     deliveries: Vec<Dispatch>,
 }
 
@@ -51,8 +54,21 @@ struct Session {
 }
 
 impl Clients {
-    pub(crate) fn connect(&mut self, key: ConnectionKey, id: ConnectionId, client_id: Option<Arc<str>>) {
-        self.connections.entry(key).or_insert(Connection { id, client_id, deliveries: Vec::new() });
+    pub(crate) fn connect(
+        &mut self,
+        key: ConnectionKey,
+        id: ConnectionId,
+        client_id: Option<Arc<str>>,
+        peer: Option<Box<RemotePeer>>,
+        connected_at: Timestamp,
+    ) {
+        self.connections.entry(key).or_insert(Connection {
+            id,
+            client_id,
+            peer,
+            connected_at,
+            deliveries: Vec::new(),
+        });
     }
 
     /// Removes a connection and drops its unsent deliveries. Its sessions must be closed first.
@@ -63,6 +79,31 @@ impl Clients {
     /// Returns the id of a connection, or an error if it is closed.
     pub(crate) fn connection_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
         self.connections.get(&key).map(|connection| &connection.id).ok_or(ProviderError::ConnectionLost)
+    }
+
+    pub(crate) fn connection_count(&self) -> usize {
+        self.connections.len()
+    }
+
+    pub(crate) fn connection_statuses(&self) -> Vec<ConnectionStatus> {
+        let status = |(&key, connection): (&ConnectionKey, &Connection)| {
+            let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
+            ConnectionStatus {
+                number: key.0,
+                id: connection.id.clone(),
+                client_id: connection.client_id.clone(),
+                peer: connection.peer.as_deref().cloned(),
+                connected_at: connection.connected_at,
+                sessions: sessions.clone().count(),
+                producers: sessions.map(|(_, session)| session.producers.len()).sum(),
+                consumers: self.open_consumers(key).count(),
+            }
+        };
+        self.connections.iter().map(status).collect()
+    }
+
+    pub(crate) fn all_open_consumers(&self) -> impl Iterator<Item = &Consumer> {
+        self.consumers.values().filter(|consumer| !consumer.is_closed())
     }
 
     /// Describes a connection for an error message.

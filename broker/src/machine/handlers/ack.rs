@@ -129,7 +129,12 @@ impl Machine {
 
     /// Calls `update` on each in-flight message in `range`. If `update` returns `true`, the change is
     /// persisted.
-    fn update_each(&mut self, key: ConsumerKey, range: RangeInclusive<u64>, update: fn(&mut Entry) -> bool) {
+    pub(super) fn update_each(
+        &mut self,
+        key: ConsumerKey,
+        range: RangeInclusive<u64>,
+        update: fn(&mut Entry) -> bool,
+    ) {
         let handle = |machine: &mut Self, _, at| {
             if machine.destinations.entry_mut(at).is_some_and(update) {
                 machine.store_delivery_state(at);

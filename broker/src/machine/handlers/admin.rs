@@ -1,4 +1,4 @@
-//! Admin requests that purge, retry, move or copy queued messages.
+//! Admin requests. These rules apply to the requests that purge, retry, move or copy queued messages:
 //!
 //! - A message that is no longer in the queue is skipped.
 //! - An in-flight message can be copied, but cannot be purged, retried or moved.
@@ -8,36 +8,129 @@
 
 use std::sync::Arc;
 
-use corriere_core::Message;
+use corriere_core::provider::{Cause, Event, ProviderError};
+use corriere_core::{Destination, Message};
 
 use crate::machine::cache::RoutedMessage;
+use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
-use crate::machine::ids::{EntryKey, Location, NO_CONNECTION, RequestId};
-use crate::machine::io::{AdminAction, AdminRequest};
+use crate::machine::errors::invalid_destination;
+use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
+use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::{Entry, EntryState, Queue};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::{RemovedEntry, remove_dead_letter_properties};
-use crate::store::{DeliveryState, EnqueueReason, RecoveredMessage, RemoveReason, group_key};
+use crate::store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
+use crate::unsupported;
 
 impl Machine {
     /// Applies an admin request. The response is sent once all of its changes are stored.
-    pub(super) fn handle_admin_request(
+    pub(super) fn handle_admin_request(&mut self, id: RequestId, request: AdminRequest) {
+        let mark = self.writes.mark();
+        self.transfers.begin_request(id);
+        let result = match request {
+            AdminRequest::Apply(operation) => self.apply_operation(id, operation),
+            AdminRequest::LoadPage(source, mut cursor) => {
+                if let Some(queue) = self.queue_of(&source)
+                    && let Some((position, None)) = queue.backlog().advance(&mut cursor)
+                {
+                    return self.scan_page(queue.key().at(position), Some(ScanWaiter::Admin(id)));
+                }
+                Ok(())
+            }
+            AdminRequest::Import(recipient, messages) => self.import(id, &recipient, messages),
+            AdminRequest::CreateDestination(destination) => self.create_destination(&destination).map(drop),
+            AdminRequest::DeleteSubscription(name) => self.unsubscribe(name),
+            AdminRequest::CloseConnection(connection) => {
+                self.close_by_operator(id, connection);
+                Ok(())
+            }
+        };
+        match result {
+            Ok(()) => self.confirm_when_stored(id, mark),
+            Err(error) => self.confirm(id, Err(error)),
+        }
+    }
+
+    fn create_destination(&mut self, destination: &Destination) -> Result<Target, ProviderError> {
+        unsupported::check_destination(destination)?;
+        let target = self.destinations.find_or_create(destination);
+        target.ok_or_else(|| invalid_destination(destination, "the temporary destination does not exist"))
+    }
+
+    fn close_by_operator(&mut self, request: RequestId, connection: ConnectionKey) {
+        if self.clients.connection_id(connection).is_ok() {
+            // The client can no longer report which of its prefetched messages reached the application.
+            let consumers: Vec<_> = self.clients.open_consumers(connection).map(Consumer::key).collect();
+            for consumer in consumers {
+                self.update_each(consumer, 0..=u64::MAX, Entry::flag_redelivered);
+            }
+            self.close_connection(
+                connection,
+                &Cause::failure("an operator closed the consumer's connection"),
+            );
+            let event = Event::ConnectionLost { error: ProviderError::ConnectionLost };
+            self.context.effects().notifications.push((connection, event));
+            self.transfers.count(request, |counts| counts.done += 1);
+        }
+    }
+
+    fn import(
         &mut self,
         request: RequestId,
-        AdminRequest { queue, action, messages }: AdminRequest,
-    ) {
-        let mark = self.writes.mark();
-        self.transfers.begin_request(request, messages.len() as u64);
-        let queue = self.destinations.find_queue(&queue).map(Queue::key);
-        if let AdminAction::LoadPage(mut cursor) = action
-            && let Some(key) = queue
-            && let Some((position, None)) =
-                self.destinations.backlog(key).and_then(|it| it.advance(&mut cursor))
-        {
-            return self.scan_page(key.at(position), Some(ScanWaiter::Admin(request)));
+        recipient: &Recipient,
+        messages: Vec<Arc<Message>>,
+    ) -> Result<(), ProviderError> {
+        let (target, subscription) = match recipient {
+            Recipient::Queue(queue) => (self.create_destination(queue)?, None),
+            Recipient::Subscription(name) => {
+                let queue = self.queue_of(recipient).ok_or_else(|| self.durables.not_found(name))?;
+                (queue.target(), Some(queue.key()))
+            }
+        };
+        for message in messages {
+            if !self.has_space_for_copy(&message) {
+                // Free memory for the caller's next attempt.
+                self.spill_excess(Some(message.size() as u64));
+                break;
+            }
+            let message = self.cache.insert(message, target);
+            let copies = subscription.map(|queue| (queue, self.cache.share(&message))).into_iter().collect();
+            let routed =
+                RoutedMessage { target, message, copies, _usage: self.destinations.add_incoming(target) };
+            match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {
+                Some(append) => {
+                    self.writes.record_transfer(vec![append], OnStored::Import { request, routed })
+                }
+                None => self.complete_import(request, routed),
+            }
         }
+        Ok(())
+    }
+
+    /// Enqueues an imported message. The other subscribers of a subscription's topic do not receive it.
+    pub(super) fn complete_import(&mut self, request: RequestId, mut routed: RoutedMessage) {
+        let Some((subscription, copy)) = routed.copies.pop() else {
+            return self.complete_admin_transfer(request, routed, None);
+        };
+        self.enqueue(subscription, copy, EnqueueReason::MovedIn);
+        self.cache.release_routed(routed);
+        self.transfers.count(request, |counts| counts.done += 1);
+    }
+
+    fn apply_operation(
+        &mut self,
+        request: RequestId,
+        operation: MessageOperation,
+    ) -> Result<(), ProviderError> {
+        let MessageOperation { source, action, messages } = operation;
+        if let AdminAction::Move(to) | AdminAction::Copy(to) = &action {
+            unsupported::check_destination(to)?;
+        }
+        self.transfers.count(request, |counts| counts.matched = messages.len() as u64);
+        let queue = self.queue_of(&source).map(Queue::key);
         for (location @ Location { at, stored, .. }, message) in messages {
             self.restore_browsed(location, &message);
             match queue.and_then(|key| self.destinations.backlog(key)?.find(at.position, stored)) {
@@ -47,7 +140,7 @@ impl Machine {
                 _ => self.transfers.count(request, |counts| counts.skipped += 1),
             }
         }
-        self.confirm_when_stored(request, mark);
+        Ok(())
     }
 
     /// Restores a message's queue entry if the entry has been evicted from memory. Admin requests find their
@@ -80,7 +173,6 @@ impl Machine {
                 message.headers().destination.clone().filter(|_| is_parked)
             }),
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
-            AdminAction::LoadPage(_) => None,
         };
         let target = destination.as_ref().and_then(|to| self.destinations.find_or_create(to));
         let mut message = message.clone();
@@ -159,7 +251,6 @@ impl Machine {
 fn is_allowed(action: &AdminAction, entry: &Entry) -> bool {
     match action {
         AdminAction::Copy(_) => true,
-        AdminAction::LoadPage(_) => false,
         AdminAction::Purge => entry.state() != EntryState::InFlight,
         AdminAction::Retry | AdminAction::Move(_) => entry.is_waiting(),
     }

@@ -26,7 +26,7 @@ const MAX_CHANGES: usize = 256;
 impl Machine {
     pub(super) fn handle_admin_deletion(&mut self, request: RequestId, destination: &Destination) {
         let mark = self.writes.mark();
-        self.transfers.begin_request(request, 0);
+        self.transfers.begin_request(request);
         match self.delete_destination(destination) {
             Ok(()) => self.confirm_when_stored(request, mark),
             Err(error) => self.confirm(request, Err(error)),

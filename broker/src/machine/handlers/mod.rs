@@ -24,6 +24,7 @@ mod recovery;
 mod requeue;
 mod send;
 mod spill;
+mod status;
 mod step;
 mod subscribe;
 mod temporary;

@@ -217,7 +217,7 @@ impl Machine {
 
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
     /// message was routed, discards the message.
-    fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
+    pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
         let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release(message) };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());

@@ -92,8 +92,8 @@ impl Machine {
             self.admission.recheck();
         }
         match input {
-            Input::Connect { connection, identity, client_id } => {
-                self.clients.connect(connection, identity, client_id);
+            Input::Connect { connection, identity, client_id, peer } => {
+                self.clients.connect(connection, identity, client_id, peer, self.context.now());
             }
             Input::Command { connection, request_id: request, command } => {
                 let mark = self.writes.mark();
@@ -113,9 +113,7 @@ impl Machine {
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
-            Input::Admin { request_id: admin_request_id, request: order } => {
-                self.handle_admin_request(admin_request_id, order);
-            }
+            Input::Admin { request_id, request } => self.handle_admin_request(request_id, request),
             Input::SetPrefetch { queue, prefetch } => self.set_default_prefetch(&queue, prefetch),
             Input::DeleteDestination { request_id, destination } => {
                 self.handle_admin_deletion(request_id, &destination);
@@ -207,7 +205,9 @@ impl Machine {
                 self.attempts.mark_dirty(key);
                 self.abort_consumer(key, &cause);
             }
-            Command::Unsubscribe { name } => self.unsubscribe(connection, &name)?,
+            Command::Unsubscribe { name } => {
+                self.unsubscribe(self.clients.durable_name(connection, &name)?)?
+            }
             Command::Browse { subscription, session, destination, selector } => {
                 self.open_browser((connection, subscription), session, &destination, selector)?;
             }
@@ -241,7 +241,7 @@ impl Machine {
         let is_tolerated = matches!(outcome, Err(StoreError::Full { .. }))
             && matches!(
                 waiters.continuations[..],
-                [OnStored::DeadLetter { .. } | OnStored::AdminTransfer { .. }]
+                [OnStored::DeadLetter { .. } | OnStored::AdminTransfer { .. } | OnStored::Import { .. }]
             );
         for continuation in waiters.continuations {
             match continuation {
@@ -253,6 +253,10 @@ impl Machine {
                 OnStored::AdminTransfer { request, routed, source } => match outcome {
                     Ok(()) => self.complete_admin_transfer(request, routed, source),
                     Err(_) => self.revert_admin_transfer(request, routed, source),
+                },
+                OnStored::Import { request, routed } => match outcome {
+                    Ok(()) => self.complete_import(request, routed),
+                    Err(_) => self.revert_admin_transfer(request, routed, None),
                 },
                 OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
                     if self.pager.is_enabled() {

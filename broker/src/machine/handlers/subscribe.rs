@@ -157,12 +157,7 @@ impl Machine {
     }
 
     /// Deletes a durable subscription and its messages.
-    pub(super) fn unsubscribe(
-        &mut self,
-        connection: ConnectionKey,
-        name: &Arc<str>,
-    ) -> Result<(), ProviderError> {
-        let name = self.clients.durable_name(connection, name)?;
+    pub(super) fn unsubscribe(&mut self, name: SubscriptionName) -> Result<(), ProviderError> {
         self.durables.get(&name).ok_or_else(|| self.durables.not_found(&name))?;
         self.check_inactive(&name)?;
         self.check_settled(&name)?;

@@ -18,8 +18,8 @@ use super::groups::Groups;
 use super::pages::Pages;
 use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, Position};
-use crate::store::{PageSummary, Recipient, ScanRange, StoredId, group_key};
+use crate::machine::ids::{ConsumerKey, Location, Position};
+use crate::store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 /// The maximum number of messages that a queue reads ahead at a time.
 pub(super) const MAX_LOADS: usize = 64;
@@ -31,6 +31,23 @@ pub struct BrowseCursor {
     after: Option<Position>,
     /// The exclusive upper bound on sequence numbers.
     end: u64,
+}
+
+impl BrowseCursor {
+    /// Returns a token from which [`Self::from_token`] creates a cursor that continues after `location`.
+    pub(crate) fn token_after(self, location: Location) -> String {
+        let position = location.at.position;
+        format!("{}-{}-{}", position.priority().unwrap_or_default().level(), position.sequence(), self.end)
+    }
+
+    /// Parses an untrusted token. Returns `None` if the token is invalid.
+    pub(crate) fn from_token(token: &str) -> Option<Self> {
+        let mut parts = token.splitn(3, '-');
+        let priority = Priority::new(parts.next()?.parse().ok()?).ok()?;
+        let (sequence, end) = (parts.next()?.parse().ok()?, parts.next()?.parse().ok()?);
+        let after = Position::new(priority, sequence);
+        (after.sequence() == sequence).then_some(Self { after: Some(after), end })
+    }
 }
 
 #[derive(Debug, Default)]
@@ -101,6 +118,13 @@ impl Backlog {
     pub(crate) fn delayed(&self, now: Timestamp) -> u64 {
         let after = now.saturating_add(Duration::from_millis(1));
         self.scheduled.range((after, Position::MIN)..).count() as u64
+    }
+
+    /// Returns the earliest end of a redelivery delay after `now`. Parked messages are ignored.
+    pub(crate) fn next_redelivery(&self, now: Timestamp) -> Option<Timestamp> {
+        let after = now.saturating_add(Duration::from_millis(1));
+        let (time, _) = self.scheduled.range((after, Position::MIN)..).next()?;
+        (*time != DeliveryState::PARKED).then_some(*time)
     }
 
     pub(crate) fn awaiting_dead_letter(&self) -> u64 {

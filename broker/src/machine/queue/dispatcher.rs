@@ -351,6 +351,13 @@ impl Dispatcher {
         self.unfinished_lane(key, backlog).map(|lane| lane.skipped_in_scan)
     }
 
+    /// Returns whether every consumer that may receive messages has a selector and has skipped a message.
+    pub(crate) fn is_unmatched(&self, position: Position) -> bool {
+        let members = self.members.iter().filter(|(key, _)| !self.is_locked_out(**key));
+        let mut lanes = members.filter_map(|(_, member)| self.lanes.get(&member.lane));
+        lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
+    }
+
     /// Returns whether a consumer's lane has ready messages but no consumer with credit to receive them.
     pub(crate) fn lacks_credit(&self, key: ConsumerKey, backlog: &Backlog) -> bool {
         self.unfinished_lane(key, backlog).is_some_and(|lane| lane.eligible.is_empty())

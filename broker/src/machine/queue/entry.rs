@@ -10,6 +10,7 @@ use super::groups::{GroupKey, Hold};
 use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::ids::{EntryKey, Target};
 use crate::machine::timers::{Timer, Timers};
+use crate::status::MessageState;
 use crate::store::{Attempt, DeliveryState, RecoveredMessage, StoreOperation};
 
 /// The minimum delay before an undeliverable message is dispatched again.
@@ -118,6 +119,17 @@ impl Entry {
 
     pub(crate) fn state(&self) -> EntryState {
         self.state
+    }
+
+    /// Returns the state as it is reported to operators.
+    pub(crate) fn public_state(&self) -> MessageState {
+        match self.state {
+            EntryState::Ready => MessageState::Ready,
+            EntryState::InFlight => MessageState::InFlight,
+            EntryState::Quarantined => MessageState::Parked,
+            _ if self.is_parked() => MessageState::Parked,
+            _ => MessageState::Delayed,
+        }
     }
 
     /// Returns whether `body` matches the selector. `JMSXDeliveryCount` is evaluated with the value that the

@@ -111,7 +111,7 @@ pub(crate) struct Pages {
 }
 
 impl Pages {
-    pub(super) fn quarantined(&self) -> u64 {
+    pub(crate) fn quarantined(&self) -> u64 {
         self.quarantined
     }
 

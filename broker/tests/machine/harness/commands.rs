@@ -3,7 +3,9 @@
 use std::sync::Arc;
 
 use corriere_broker::OperationCounts as Managed;
-use corriere_broker::machine::{AdminAction, AdminRequest, ConnectionKey, Input, RequestId};
+use corriere_broker::machine::{
+    AdminAction, AdminRequest, ConnectionKey, Input, MessageOperation, RequestId,
+};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Dispatch, SendMessage, Subscribe,
 };
@@ -36,15 +38,22 @@ impl Harness {
         action: AdminAction,
         filter: impl Fn(u64) -> bool,
     ) -> RequestId {
-        let cursor = self.machine.browse_cursor(queue).expect("queue exists");
-        let browsed =
-            self.machine.browse(queue, cursor, usize::MAX).map(|(browsed, _)| browsed).unwrap_or_default();
+        let cursor = self.machine.browse_cursor(&queue.clone().into()).expect("queue exists");
+        let browsed = self
+            .machine
+            .browse(&queue.clone().into(), cursor, usize::MAX)
+            .map(|(browsed, _)| browsed)
+            .unwrap_or_default();
         let messages = browsed.into_iter().filter_map(|browsed| {
             let message = browsed.body.or_else(|| self.stored_message(browsed.location.stored()))?;
             let sequence = message.headers().message_id.as_ref()?.sequence;
             filter(sequence).then_some((browsed.location, message))
         });
-        let request = AdminRequest { queue: queue.clone(), action, messages: messages.collect() };
+        let request = AdminRequest::Apply(MessageOperation {
+            source: queue.clone().into(),
+            action,
+            messages: messages.collect(),
+        });
         self.last_request_id += 1;
         let request_id = RequestId(self.last_request_id);
         self.step(Input::Admin { request_id, request });
@@ -89,7 +98,7 @@ impl Harness {
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);
         let identity = ConnectionId::from_peer(&format!("ID:connection-{}", self.last_connection));
-        self.step(Input::Connect { connection, identity, client_id: client_id.map(Into::into) });
+        self.step(Input::Connect { connection, identity, client_id: client_id.map(Into::into), peer: None });
         self.call_ok(
             connection,
             Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Client },

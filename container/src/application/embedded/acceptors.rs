@@ -29,6 +29,10 @@ impl Acceptors {
             Ok(network) => network,
             Err(error) => return problems.push(error),
         };
+        #[cfg(feature = "admin")]
+        if let Some(Err(error)) = table.admin.as_ref().map(|it| super::admin::Admin::check(it, &network)) {
+            problems.push(error);
+        }
         let Some(listen) = &table.listen else { return };
         for address in &listen.value {
             for error in Acceptor::validate_url(address, &network) {

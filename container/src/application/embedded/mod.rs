@@ -2,6 +2,8 @@
 
 #[cfg_attr(not(feature = "openwire"), path = "no_acceptors.rs")]
 mod acceptors;
+#[cfg(feature = "admin")]
+mod admin;
 #[cfg(feature = "openwire")]
 mod network;
 #[cfg(feature = "openwire")]
@@ -37,18 +39,30 @@ pub(super) struct EmbeddedBroker {
     /// The acceptors for remote clients, or `None` if they are not running. They are stopped before the
     /// broker.
     acceptors: Option<Acceptors>,
+    #[cfg(feature = "admin")]
+    pub(super) admin: Option<admin::Admin>,
     pub(super) broker: Broker,
 }
 
 impl EmbeddedBroker {
     /// Wraps a broker that does not listen for network connections.
     pub(super) fn new(broker: Broker) -> Self {
-        Self { acceptors: None, broker }
+        Self {
+            acceptors: None,
+            #[cfg(feature = "admin")]
+            admin: None,
+            broker,
+        }
     }
 
     /// Reports the configuration errors that can be detected before startup.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         table.network.check_features(problems);
+        #[cfg(not(feature = "admin"))]
+        if let Some(setting) = &table.admin {
+            let reason = "requires the `admin` feature, which is not enabled in this build".to_owned();
+            problems.push(crate::config::ConfigError::Admin { location: setting.location.clone(), reason });
+        }
         Acceptors::check(table, problems);
     }
 
@@ -76,6 +90,12 @@ impl EmbeddedBroker {
         // Wrap the broker first, so that it is stopped on drop if binding fails.
         let mut embedded = Self::new(broker);
         embedded.acceptors = Some(Acceptors::start(table, &embedded.broker).await?);
+        #[cfg(feature = "admin")]
+        if let (Some(setting), Some(acceptors)) = (&table.admin, &embedded.acceptors) {
+            embedded.admin = Some(
+                admin::Admin::start(setting, &embedded.broker, acceptors.network(), acceptors.urls()).await?,
+            );
+        }
         Ok(embedded)
     }
 
@@ -85,6 +105,10 @@ impl EmbeddedBroker {
 
     /// Disconnects remote clients, then stops the broker and flushes its store.
     pub(super) async fn stop(mut self) {
+        #[cfg(feature = "admin")]
+        if let Some(admin) = self.admin.take() {
+            admin.server.stop().await;
+        }
         if let Some(acceptors) = self.acceptors.take() {
             acceptors.stop().await;
         }

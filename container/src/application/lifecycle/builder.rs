@@ -309,6 +309,10 @@ impl ApplicationBuilder {
             #[cfg(feature = "embedded")]
             broker: app.broker().ok().cloned(),
         });
+        #[cfg(feature = "admin")]
+        if let Some(admin) = app.broker.as_ref().and_then(|broker| broker.admin.as_ref()) {
+            admin.attach(app.listener_registry());
+        }
         Ok(app)
     }
 

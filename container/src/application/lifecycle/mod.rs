@@ -187,6 +187,14 @@ impl Application {
         self.broker.as_ref().map(EmbeddedBroker::listen_urls).unwrap_or_default()
     }
 
+    /// Returns the URL of the web console and admin API, or `None` if `broker.admin` is unset or `"off"`. A
+    /// configured port of 0 is replaced by the actual port.
+    #[cfg(feature = "admin")]
+    #[must_use]
+    pub fn admin_url(&self) -> Option<String> {
+        Some(self.broker.as_ref()?.admin.as_ref()?.server.url().to_owned())
+    }
+
     /// Returns all listener containers.
     #[must_use]
     pub fn containers(&self) -> Vec<ListenerContainer> {

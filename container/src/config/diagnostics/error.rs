@@ -253,6 +253,14 @@ pub enum ConfigError {
         /// secret from an environment variable.
         error: Box<corriere_net::BindError>,
     },
+    /// The admin server cannot use the value of `broker.admin`.
+    #[error("{location}: {reason}")]
+    Admin {
+        /// Where the setting appears in the configuration.
+        location: Location,
+        /// A description of the problem.
+        reason: String,
+    },
     /// The broker's users, permissions or certificates are unusable.
     #[error("{location}: {reason}")]
     Security {

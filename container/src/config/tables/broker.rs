@@ -36,6 +36,14 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .default("[]")
         .equivalent("`transportConnector`"),
+        KeySchema::new(
+            "admin",
+            Kind::Text("an address such as \"127.0.0.1:8161\", or \"off\""),
+            "Address of the web console, the admin API and their health and metrics endpoints. An \
+             `https://` address uses the certificate of `broker.tls`. Requires the `admin` feature.",
+        )
+        .default("\"off\"")
+        .equivalent("`jetty.xml`"),
         network::MAX_CONNECTIONS,
         network::ALLOW_ANONYMOUS,
         network::USERS_FILE,
@@ -155,6 +163,8 @@ pub struct EmbeddedBrokerConfig {
     pub name: String,
     /// Addresses on which to accept remote clients.
     pub listen: Option<Setting<Vec<String>>>,
+    /// The address of the web console and admin API, or `None` if they are disabled.
+    pub admin: Option<Setting<String>>,
     /// The connection limit, users, permissions and certificates.
     pub network: NetworkConfig,
     /// The preset that supplies defaults for unset keys.
@@ -200,6 +210,7 @@ impl Default for EmbeddedBrokerConfig {
         Self {
             name: Self::DEFAULT_NAME.to_owned(),
             listen: None,
+            admin: None,
             network: NetworkConfig::default(),
             preset: None,
             memory_limit: None,
@@ -228,6 +239,7 @@ impl EmbeddedBrokerConfig {
                 .value("name", |value| value::string(value).filter(|name| is_valid_name(name)))
                 .unwrap_or_else(|| Self::DEFAULT_NAME.to_owned()),
             listen: table.setting("listen", value::strings),
+            admin: table.setting("admin", value::string).filter(|address| address.value != "off"),
             network: NetworkConfig::read(&table),
             preset: preset::read(&table),
             memory_limit: table.value("memory_limit", |value| value::size(value).filter(|size| *size > 0)),

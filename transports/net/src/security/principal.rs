@@ -12,6 +12,8 @@ use thiserror::Error;
 pub(super) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
 const ADMINS: &str = "admins";
+/// The group whose members may see the statistics of every destination.
+const MONITORS: &str = "monitors";
 /// The group that contains every authenticated user.
 const ALL_USERS: &str = "*";
 
@@ -100,6 +102,13 @@ impl Principal {
     #[must_use]
     pub fn is_admin(&self) -> bool {
         !self.is_revoked() && self.groups.iter().any(|group| group == ADMINS)
+    }
+
+    /// Returns whether the user may see all statistics in the admin API. This is the case for the groups
+    /// `monitors` and `admins`. The group `monitors` grants no access to messages.
+    #[must_use]
+    pub fn is_monitor(&self) -> bool {
+        self.is_admin() || (!self.is_revoked() && self.groups.iter().any(|group| group == MONITORS))
     }
 
     /// Returns whether the principal has `permission` on `destination`. Every principal may send to a

@@ -1,0 +1,113 @@
+// The message browser. It reads messages only on request, never on the refresh timer.
+
+import { move, purge, retry } from "./actions.js";
+import { get } from "./api.js";
+import { h } from "./dom.js";
+import { bytes, dateTime, decodeBody, hexDump, highlight, plural, typedValue } from "./format.js";
+import { column, numberColumn, pager, table } from "./table.js";
+import { badge, button, card, closeDialogs, code, empty, facts, notice, openDialog } from "./widgets.js";
+
+const PAGE_MESSAGES = 20;
+const STATES = {
+  ready: ["Ready", "neutral"],
+  in_flight: ["In flight", "success"],
+  delayed: ["Delayed", "warning"],
+  parked: ["Parked", "danger"],
+};
+
+const isQueue = (source) => source.startsWith("queues/");
+
+function showMessage(source, name, { message, state, size, failed_deliveries }) {
+  const filter = { ids: [message.id] };
+  const { type, text, binary } = decodeBody(message.body);
+  const cause = message.properties.dlqDeliveryFailureCause;
+  const properties = Object.entries(message.properties).map(([key, value]) => {
+    const [valueType, valueText] = typedValue(value);
+    return [key, [valueText, " ", badge(valueType)]];
+  });
+  const actions = [
+    isQueue(source) && (cause != null || state === "parked") && button("Retry", () => retry(source, filter), "primary"),
+    isQueue(source) && button("Move", () => move(source, name, filter)),
+    button("Delete", () => purge(source, name, filter), "caution"),
+    h("button", { onclick: closeDialogs, autofocus: true }, "Close"),
+  ];
+  openDialog(
+    "drawer",
+    "Message",
+    h("header.heading", h("h2", "Message ", badge(...STATES[state])), h("div.actions", actions)),
+    cause != null && notice("danger", "Failure cause", typedValue(cause)[1]),
+    h("h3", `Body (${type}, ${bytes(size)})`),
+    h("pre", binary ? hexDump(binary) : highlight(text)),
+    h("h3", "Headers"),
+    facts([
+      ["Message ID", code(message.id)],
+      ["Destination", message.destination],
+      ["Sent", dateTime(message.timestamp)],
+      ["Expires", dateTime(message.expiration)],
+      ["Delivery mode", message.persistent ? "Persistent" : "Non-persistent"],
+      ["Priority", message.priority],
+      ["Correlation ID", message.correlation_id],
+      ["Reply to", message.reply_to],
+      ["Type", message.type],
+      ["Failed deliveries", failed_deliveries || null],
+    ]),
+    properties.length > 0 && [h("h3", "Properties"), facts(properties)],
+  );
+}
+
+/** Creates the browser for the queue or subscription at the API path `source`. `cause` selects a dead-letter group. */
+export function messageBrowser(source, name, cause) {
+  const content = h("div", empty("Loading…"));
+  const input = h("input.selector", {
+    "aria-label": "Selector",
+    placeholder: "Selector, such as region = 'eu' AND JMSPriority > 4",
+    spellcheck: "false",
+  });
+  const filter = () => ({ selector: input.value.trim() || undefined, cause });
+  const preview = ({ message }) => decodeBody(message.body).text?.slice(0, 200) ?? "(binary)";
+  const columns = [
+    column("Body", (it) => button(preview(it).trim() || "(empty)", () => showMessage(source, name, it), "preview")),
+    column("State", (it) => badge(...STATES[it.state])),
+    column("Sent", (it) => h("time", dateTime(it.message.timestamp))),
+    numberColumn("Priority", (it) => it.message.priority),
+    numberColumn("Size", (it) => it.size, bytes),
+  ];
+  let latestLoad = 0;
+
+  /** Displays a page. `cursors` holds the cursor of each page after the first, up to the requested page. */
+  async function load(cursors, query = filter()) {
+    const current = ++latestLoad;
+    const result = await get(`${source}/messages`, { ...query, limit: PAGE_MESSAGES, cursor: cursors.at(-1) }).then(
+      (page) => render(page, cursors, query),
+      (error) => notice("danger", null, error.message),
+    );
+    if (current === latestLoad) content.replaceChildren(result);
+  }
+
+  function render({ messages, next, unreadable }, cursors, query) {
+    const emptyText = next ? "No match in this part of the queue. Select Next to continue the search." : "No messages.";
+    const back = cursors.length > 0 && (() => load(cursors.slice(0, -1), query));
+    const forward = next != null && (() => load([...cursors, next], query));
+    return h(
+      "div",
+      unreadable > 0 && notice("danger", null, `The store could not read ${plural(unreadable, "message")}.`),
+      messages.length > 0 ? table(columns, messages) : empty(emptyText),
+      (back || forward) && pager(`Page ${cursors.length + 1}`, back, forward),
+    );
+  }
+
+  function onsubmit(event) {
+    event.preventDefault();
+    load([]);
+  }
+
+  const tools = h(
+    "form.actions.grow",
+    { onsubmit },
+    input,
+    h("button", "Browse"),
+    isQueue(source) && button("Move", () => move(source, name, filter())),
+    button("Purge", () => purge(source, name, filter()), "caution"),
+  );
+  return { element: card("Messages", tools, content), reload: () => load([]) };
+}

@@ -1,0 +1,90 @@
+// The pages for connections, consumers and the application's listeners.
+
+import { get, path, request } from "../api.js";
+import { h, patch } from "../dom.js";
+import { dateTime, number } from "../format.js";
+import { actionColumn, column, liveTable, numberColumn, table } from "../table.js";
+import { announceChange, ask, badge, button, card, code, destinationLink, empty, heading, link, toast } from "../widgets.js";
+
+const connectionLink = (id) => link(`#${id}`, "connections", id);
+
+const CONSUMER_COLUMNS = [
+  column("Destination", (it) => it.destination, (it) => [destinationLink(it.destination), " ", it.subscription && badge(it.subscription)]),
+  column("Connection", (it) => it.connection, (it) => connectionLink(it.connection)),
+  column("Selector", (it) => it.selector, (it) => code(it.selector)),
+  numberColumn("Prefetch", (it) => it.prefetch ?? 0, (size) => (size > 0 ? number(size) : "pull")),
+  numberColumn("Unacknowledged", (it) => it.unacknowledged),
+  numberColumn("Credit", (it) => it.credit),
+  numberColumn("Dispatched", (it) => it.dispatched),
+];
+
+const CONNECTION_COLUMNS = [
+  column("ID", (it) => it.id, (it) => connectionLink(it.id)),
+  column("Address", (it) => it.remote_address ?? "In process"),
+  column("Protocol", (it) => it.protocol, (it) => [it.protocol, " ", it.tls && badge("TLS", "success")]),
+  column("User", (it) => it.user),
+  column("Client ID", (it) => it.client_id),
+  column("Connected", (it) => dateTime(it.connected_at), (it) => h("time", dateTime(it.connected_at))),
+  numberColumn("Sessions", (it) => it.sessions),
+  numberColumn("Producers", (it) => it.producers),
+  numberColumn("Consumers", (it) => it.consumers),
+  actionColumn((it) => button("Close", () => closeConnection(it.id), "caution")),
+];
+
+const LISTENER_COLUMNS = [
+  column("Listener", (it) => it.id),
+  column("Destination", (it) => it.destination, (it) => destinationLink(it.destination)),
+  column("State", (it) => it.state, (it) => badge(it.state, `capitalized.${it.state === "running" ? "success" : "warning"}`)),
+  column("Problem", (it) => it.problem),
+  numberColumn("Workers", (it) => it.workers),
+  numberColumn("Busy", (it) => it.busy),
+  numberColumn("Handled", (it) => it.handled),
+  numberColumn("Failed", (it) => it.failed),
+  actionColumn(listenerButton),
+];
+
+function closeConnection(id) {
+  ask({
+    title: `Close connection #${id}`,
+    content: h("p", "The broker rolls back its transactions and redelivers its unacknowledged messages. The client may reconnect."),
+    confirm: "Close connection",
+    style: "destructive",
+    submit: () => request("DELETE", path("connections", id)).then(() => toast(`Closed connection #${id}.`)),
+  });
+}
+
+function listenerButton({ id, state }) {
+  const post = (action) => () => request("POST", path("listeners", id, action)).then(announceChange);
+  if (state === "stopped" || state === "stopping") return null;
+  return state === "paused" ? button("Resume", post("resume"), "primary") : button("Pause", post("pause"));
+}
+
+export const consumerTable = (title) => liveTable(title, CONSUMER_COLUMNS, "No consumers.");
+
+function listPage(title, subtitle, columns) {
+  const resource = title.toLowerCase();
+  const list = liveTable(`All ${resource}`, columns, `No ${resource}.`);
+  return { content: [heading(title, subtitle), list.element], refresh: async () => list.update(await get(resource)) };
+}
+
+export const consumerListPage = () =>
+  listPage("Consumers", "Credit is the number of further messages that the broker may dispatch to a consumer.", CONSUMER_COLUMNS);
+
+export const connectionListPage = () =>
+  listPage("Connections", "The remote and in-process clients of the broker.", CONNECTION_COLUMNS);
+
+export const listenerListPage = () =>
+  listPage("Listeners", "A paused listener finishes its current messages and receives no new messages.", LISTENER_COLUMNS);
+
+export function connectionPage({ names: [id] }) {
+  const [summary, consumers] = [h("div"), consumerTable("Consumers")];
+  return {
+    content: [heading(`Connection #${id}`, link("← All connections", "connections")), summary, consumers.element],
+    async refresh() {
+      const connection = (await get("connections")).find((it) => it.id === Number(id));
+      const details = connection ? table(CONNECTION_COLUMNS.slice(1), [connection]) : empty("The connection is closed.");
+      patch(summary, card("Client", code(connection?.connection_id), details));
+      consumers.update((await get("consumers")).filter((it) => it.connection === Number(id)));
+    },
+  };
+}

@@ -1,0 +1,96 @@
+// The list and detail pages of queues and topics. `kind` is "queue" or "topic".
+
+import { remove, send } from "../actions.js";
+import { get, path, request } from "../api.js";
+import { historyCharts } from "../charts.js";
+import { h, patch } from "../dom.js";
+import { bytes, number, plural, rate } from "../format.js";
+import { messageBrowser } from "../messages.js";
+import { column, liveTable, numberColumn } from "../table.js";
+import { STALL_LABELS, ask, badge, button, field, heading, link, notice, stateBadges, tile } from "../widgets.js";
+import { consumerTable } from "./clients.js";
+import { subscriptionTable } from "./subscriptions.js";
+
+const TEXTS = {
+  queue: {
+    title: "Queues",
+    subtitle: "A queue delivers each message to one consumer.",
+    deletion: "The broker permanently deletes the queue and all of its messages.",
+  },
+  topic: {
+    title: "Topics",
+    subtitle: "A topic delivers each message to every subscription. The counts are summed over the subscriptions.",
+    deletion: "The broker permanently deletes the topic, its durable subscriptions and their messages.",
+  },
+};
+
+function create(kind) {
+  ask({
+    title: `New ${kind}`,
+    content: field("Name", "name", { required: true }),
+    confirm: "Create",
+    async submit({ name }) {
+      await request("PUT", path(`${kind}s`, name));
+      location.hash = `#/${path(`${kind}s`, name)}`;
+    },
+  });
+}
+
+export function destinationListPage(kind) {
+  const columns = [
+    column("Name", (it) => it.name, (it) => [link(it.name, `${kind}s`, it.name), " ", it.temporary && badge("Temporary")]),
+    column("State", (it) => h("span", stateBadges(it)).textContent, stateBadges),
+    numberColumn("Pending", (it) => it.counts.pending),
+    numberColumn("In flight", (it) => it.counts.in_flight),
+    numberColumn("Consumers", (it) => it.consumers),
+    numberColumn("In", (it) => it.rates.enqueued, rate),
+    numberColumn("Out", (it) => it.rates.acknowledged, rate),
+    numberColumn("Enqueued", (it) => it.counts.enqueued),
+    numberColumn("Memory", (it) => it.memory_used, bytes),
+  ];
+  const list = liveTable(`All ${kind}s`, columns, `No ${kind}s. The broker creates a ${kind} when a client first uses it.`);
+  const { title, subtitle } = TEXTS[kind];
+  return {
+    content: [heading(title, subtitle, button(`New ${kind}`, () => create(kind), "primary")), list.element],
+    refresh: async () => list.update(await get(`${kind}s`)),
+  };
+}
+
+function summary({ counts, rates, memory_used, blocked_sends }) {
+  return [
+    tile("Pending", number(counts.pending), `${number(counts.in_flight)} in flight`),
+    tile("Enqueued", number(counts.enqueued), rate(rates.enqueued)),
+    tile("Acknowledged", number(counts.acknowledged), rate(rates.acknowledged)),
+    tile("Dead-lettered", number(counts.dead_lettered), `${number(counts.redelivered)} redelivered`),
+    tile("Expired", number(counts.expired), `${number(counts.dropped)} dropped`),
+    tile("Memory", bytes(memory_used), plural(blocked_sends, "blocked send")),
+  ];
+}
+
+export function destinationPage(kind, { names: [name], signal }) {
+  const source = path(`${kind}s`, name);
+  const [state, stalls, tiles] = [h("span"), h("div"), h("div.tiles")];
+  const [charts, consumers] = [historyCharts(signal), consumerTable("Consumers")];
+  const browser = kind === "queue" ? messageBrowser(source, name) : null;
+  const subscriptions = kind === "topic" ? subscriptionTable("Durable subscriptions") : null;
+  const header = heading(
+    [name, " ", state],
+    link(`← All ${kind}s`, `${kind}s`),
+    button("Send message", () => send(source, name), "primary"),
+    browser && button("Browse messages", () => browser.reload().then(() => browser.element.scrollIntoView())),
+    button(`Delete ${kind}`, () => remove(source, name, TEXTS[kind].deletion), "caution"),
+  );
+  return {
+    content: [header, stalls, tiles, charts.element, subscriptions?.element, consumers.element, browser?.element],
+    reload: browser?.reload,
+    async refresh() {
+      const info = await get(source);
+      const destination = `${info.temporary ? "temp-" : ""}${kind}://${name}`;
+      patch(state, stateBadges(info));
+      patch(stalls, info.stalls.map(({ reason, detail }) => notice("warning", `Stalled: ${STALL_LABELS[reason]}`, detail)));
+      patch(tiles, summary(info));
+      await Promise.all([charts.refresh(destination), get("consumers", { destination }).then(consumers.update)]);
+      subscriptions?.update((await get("subscriptions")).filter((it) => it.topic === name));
+    },
+  };
+}

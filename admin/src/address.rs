@@ -1,0 +1,79 @@
+//! The address of the admin server.
+
+use std::net::IpAddr;
+use std::str::FromStr;
+
+use axum::http::Uri;
+use axum::http::uri::Authority;
+use corriere_core::user_info::redact_user_info;
+
+use crate::error::StartError;
+
+/// The address of the admin server: `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`.
+///
+/// A broker without users answers only requests that address it by IP address, as `localhost` or as `HOST`.
+/// This prevents DNS rebinding. Append `?allowed_hosts=NAME,NAME` to accept further host names.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct AdminAddress {
+    pub(crate) authority: Authority,
+    is_tls: bool,
+    allowed_hosts: Vec<String>,
+}
+
+impl AdminAddress {
+    /// Returns whether the scheme is `https`.
+    #[must_use]
+    pub fn is_tls(&self) -> bool {
+        self.is_tls
+    }
+
+    /// Returns `HOST:PORT`.
+    #[must_use]
+    pub fn host_and_port(&self) -> &str {
+        self.authority.as_str()
+    }
+
+    /// Returns whether a `Host` header names this server in a way that an attacker's DNS server cannot.
+    pub(crate) fn is_trusted_host(&self, header: &str) -> bool {
+        let Ok(authority) = header.parse::<Authority>() else { return false };
+        let host = authority.host();
+        let mut names =
+            self.allowed_hosts.iter().map(String::as_str).chain(["localhost", self.authority.host()]);
+        host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+            || names.any(|it| it.eq_ignore_ascii_case(host))
+    }
+}
+
+impl FromStr for AdminAddress {
+    type Err = StartError;
+
+    fn from_str(text: &str) -> Result<Self, StartError> {
+        const FORM: &str = "expected `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`";
+        let url = if text.contains("://") { text.to_owned() } else { format!("http://{text}") };
+        let invalid = |reason| StartError::Address {
+            address: redact_user_info(&url).unwrap_or_else(|| text.to_owned()),
+            reason,
+        };
+        let uri: Uri = url.parse().map_err(|_| invalid(FORM))?;
+        let authority = uri
+            .authority()
+            .filter(|it| it.port_u16().is_some() && !it.host().is_empty() && !it.as_str().contains('@'));
+        let (Some(scheme @ ("http" | "https")), Some(authority), "/") =
+            (uri.scheme_str(), authority, uri.path())
+        else {
+            return Err(invalid(FORM));
+        };
+        let allowed_hosts = match uri.query().map(|query| query.strip_prefix("allowed_hosts=")) {
+            None => Vec::new(),
+            Some(Some(names)) if !names.contains(['&', ':', '*']) => {
+                names.split(',').map(str::to_owned).collect()
+            }
+            Some(_) => {
+                return Err(invalid(
+                    "the only option is `allowed_hosts`, a list of host names without ports",
+                ));
+            }
+        };
+        Ok(Self { authority: authority.clone(), is_tls: scheme == "https", allowed_hosts })
+    }
+}

@@ -1,0 +1,108 @@
+//! Connections, consumers and the application's listeners.
+
+use axum::http::StatusCode;
+use corriere_core::Destination;
+
+use crate::context::Caller;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Json, Path, Query};
+use crate::model::{ConnectionInfo, ConsumerInfo, DestinationQuery, ListenerInfo};
+
+/// Lists the open connections.
+#[utoipa::path(
+    get, path = "/connections", tag = "clients",
+    responses((status = 200, body = Vec<ConnectionInfo>)),
+)]
+pub(super) async fn list_connections(caller: Caller) -> ApiResult<Json<Vec<ConnectionInfo>>> {
+    caller.require_monitor()?;
+    let connections = caller.broker().connections().into_iter().map(|it| {
+        let peer = it.peer.as_ref();
+        ConnectionInfo {
+            id: it.number,
+            connection_id: it.id.to_string(),
+            client_id: it.client_id.as_deref().map(str::to_owned),
+            user: peer.and_then(|peer| peer.verified_user.as_deref()).map(str::to_owned),
+            remote_address: peer.map(|peer| peer.address.to_string()),
+            protocol: peer.map_or("vm", |peer| peer.protocol).to_owned(),
+            tls: peer.is_some_and(|peer| peer.is_tls),
+            connected_at: it.connected_at.0,
+            sessions: it.sessions,
+            producers: it.producers,
+            consumers: it.consumers,
+        }
+    });
+    Ok(Json(connections.collect()))
+}
+
+/// Closes a connection.
+///
+/// The broker rolls back the connection's transactions and redelivers its unacknowledged messages.
+#[utoipa::path(delete, path = "/connections/{id}", tag = "clients", responses((status = 204)))]
+pub(super) async fn close_connection(caller: Caller, Path(id): Path<u64>) -> ApiResult<StatusCode> {
+    caller.require_admin()?;
+    if !caller.broker().close_connection(id).await? {
+        return Err(ApiError::not_found(format!("connection {id} is not open")));
+    }
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Lists the open consumers.
+#[utoipa::path(
+    get, path = "/consumers", tag = "clients",
+    params(DestinationQuery),
+    responses((status = 200, body = Vec<ConsumerInfo>)),
+)]
+pub(super) async fn list_consumers(
+    caller: Caller,
+    Query(query): Query<DestinationQuery>,
+) -> ApiResult<Json<Vec<ConsumerInfo>>> {
+    let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
+    let mut consumers = caller.broker().consumers();
+    consumers.retain(|it| {
+        only.as_ref().is_none_or(|only| *only == it.destination) && caller.may_see(&it.destination)
+    });
+    let consumers = consumers.into_iter().map(|it| ConsumerInfo {
+        connection: it.connection,
+        id: it.id,
+        destination: it.destination.to_string(),
+        subscription: it.durable_name.as_deref().map(str::to_owned),
+        selector: it.selector.map(|selector| selector.as_str().to_owned()),
+        prefetch: it.prefetch,
+        credit: it.credit,
+        unacknowledged: it.unacknowledged,
+        dispatched: it.dispatched,
+    });
+    Ok(Json(consumers.collect()))
+}
+
+/// Lists the listeners of the application that embeds the broker.
+#[utoipa::path(
+    get, path = "/listeners", tag = "listeners",
+    responses((status = 200, body = Vec<ListenerInfo>)),
+)]
+pub(super) async fn list_listeners(caller: Caller) -> ApiResult<Json<Vec<ListenerInfo>>> {
+    caller.require_monitor()?;
+    Ok(Json(caller.listeners()))
+}
+
+/// Pauses a listener. Handler calls that are in progress run to completion.
+#[utoipa::path(post, path = "/listeners/{id}/pause", tag = "listeners", responses((status = 204)))]
+pub(super) async fn pause_listener(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    set_paused(&caller, &id, true)
+}
+
+/// Resumes a paused listener.
+#[utoipa::path(post, path = "/listeners/{id}/resume", tag = "listeners", responses((status = 204)))]
+pub(super) async fn resume_listener(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    set_paused(&caller, &id, false)
+}
+
+fn set_paused(caller: &Caller, id: &str, is_paused: bool) -> ApiResult<StatusCode> {
+    caller.require_admin()?;
+    let application =
+        caller.context.application.as_ref().filter(|_| caller.listeners().iter().any(|it| it.id == id));
+    let application =
+        application.ok_or_else(|| ApiError::not_found(format!("listener `{id}` does not exist")))?;
+    application.set_paused(id, is_paused).map_err(|reason| ApiError::new(StatusCode::CONFLICT, reason))?;
+    Ok(StatusCode::NO_CONTENT)
+}

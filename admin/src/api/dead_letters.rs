@@ -1,0 +1,99 @@
+//! Grouping dead letters by their failure cause.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use corriere_core::{Message, Value};
+use corriere_net::security::Permission;
+
+use crate::context::Caller;
+use crate::error::ApiResult;
+use crate::extract::{Json, Path};
+use crate::model::{DeadLetterGroup, DeadLetterSummary};
+
+const MAX_EXAMINED_MESSAGES: u64 = 10_000;
+const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
+const MAX_CAUSE_CHARS: usize = 200;
+/// The maximum number of origins and of listeners that a group lists.
+const MAX_NAMES: usize = 10;
+
+/// Groups the first 10,000 messages of a dead-letter queue by failure cause.
+///
+/// This request reads the messages, so do not poll it.
+#[utoipa::path(
+    get, path = "/queues/{name}/causes", tag = "queues",
+    responses((status = 200, body = DeadLetterSummary)),
+)]
+pub(super) async fn causes(caller: Caller, Path(name): Path<String>) -> ApiResult<Json<DeadLetterSummary>> {
+    let mut cursor = caller.queue(&name, &[Permission::Read])?.browse();
+    let mut groups: BTreeMap<String, DeadLetterGroup> = BTreeMap::new();
+    let (mut examined, mut bytes, mut complete) = (0, 0, true);
+    while examined < MAX_EXAMINED_MESSAGES
+        && bytes < MAX_EXAMINED_BYTES
+        && let Some(result) = cursor.next().await
+    {
+        examined += 1;
+        complete &= result.is_ok();
+        let Ok(message) = result else { continue };
+        bytes += message.size();
+        let group = groups.entry(cause_group(&message)).or_default();
+        group.count += 1;
+        add_name(&mut group.origins, text_property(&message, "dlqOriginalDestination"));
+        add_name(&mut group.listeners, text_property(&message, "dlqListener"));
+        if let Some(Value::Long(time)) = message.properties().get("dlqTime") {
+            group.last_failure = group.last_failure.max(u64::try_from(*time).ok());
+        }
+    }
+    complete &= cursor.next().await.is_none();
+    let mut groups: Vec<_> =
+        groups.into_iter().map(|(cause, group)| DeadLetterGroup { cause, ..group }).collect();
+    groups.sort_by_key(|group| Reverse(group.count));
+    Ok(Json(DeadLetterSummary { groups, examined, complete }))
+}
+
+fn text_property<'a>(message: &'a Message, name: &str) -> Option<&'a str> {
+    message.properties().get(name)?.as_str()
+}
+
+fn add_name(names: &mut Vec<String>, name: Option<&str>) {
+    if let Some(name) = name.filter(|name| names.len() < MAX_NAMES && names.iter().all(|known| known != name))
+    {
+        names.push(name.to_owned());
+    }
+}
+
+/// Returns the key under which a dead letter is grouped.
+pub(super) fn cause_group(message: &Message) -> String {
+    text_property(message, "dlqDeliveryFailureCause").map_or_else(|| "no cause recorded".to_owned(), mask_ids)
+}
+
+/// Replaces each word that contains a digit with `#`, so that the same failure of different messages has the
+/// same text. A status code is kept, because it distinguishes temporary from permanent failures.
+fn mask_ids(cause: &str) -> String {
+    let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@".contains(character);
+    let (mut masked, mut previous) = (String::new(), "");
+    for part in cause.lines().next().unwrap_or_default().split_inclusive(is_separator) {
+        let word = part.trim_end_matches(is_separator);
+        let is_status =
+            ["http", "smtp", "status", "code", "error"].iter().any(|it| it.eq_ignore_ascii_case(previous));
+        let is_id = word.contains(|it: char| it.is_ascii_digit()) && !(is_status && word.len() <= 3);
+        masked.extend([if is_id { "#" } else { word }, &part[word.len()..]]);
+        previous = if word.is_empty() { previous } else { word };
+    }
+    masked.chars().take(MAX_CAUSE_CHARS).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn ids_and_durations_are_masked_but_status_codes_are_kept() {
+        for (cause, expected) in [
+            ("order 503 not found\n  at line 7", "order # not found"),
+            ("no cart `0b9e-aaaa-77`: give up", "no cart `#`: give up"),
+            ("expired 1.25µs ago", "expired # ago"),
+            ("transient error (451) for u7@example.org", "transient error (451) for #"),
+        ] {
+            assert_eq!(super::mask_ids(cause), expected);
+        }
+    }
+}

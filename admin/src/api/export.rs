@@ -1,0 +1,111 @@
+//! Streaming a backup of queues and durable subscriptions.
+
+use std::collections::VecDeque;
+
+use axum::BoxError;
+use axum::body::Body;
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use corriere_broker::{DurableSubscription, QueueCursor};
+use corriere_core::Destination;
+use corriere_net::security::Permission;
+
+use crate::context::{Caller, missing};
+use crate::error::ApiResult;
+use crate::extract::Query;
+use crate::model::{DestinationQuery, EXPORT_VERSION, Record, SubscriptionDefinition};
+
+const CHUNK_BYTES: usize = 64 * 1024;
+
+/// Exports queues and durable subscriptions with their pending messages, as one JSON record per line.
+///
+/// The export does not remove messages and omits temporary destinations. If a message cannot be read, the
+/// response is aborted before its `end` record.
+#[utoipa::path(
+    get, path = "/export", tag = "backup",
+    params(DestinationQuery),
+    responses((status = 200, body = Record, content_type = "application/x-ndjson")),
+)]
+pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>) -> ApiResult<Response> {
+    caller.audit.add("destination", &query.destination);
+    let broker = caller.broker();
+    let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
+    if let Some(destination) = &only {
+        caller.principal.check(Permission::Read, destination)?;
+        broker
+            .counts(destination)
+            .filter(|_| !destination.is_temporary())
+            .ok_or_else(|| missing(destination))?;
+    } else {
+        caller.require_admin()?;
+    }
+    let is_included = |it: &Destination| !it.is_temporary() && only.as_ref().is_none_or(|only| only == it);
+    let mut sections = VecDeque::new();
+    for queue in broker.destinations().iter().filter(|it| !it.is_topic() && is_included(it)) {
+        sections.push_back((Record::Queue { name: queue.name().to_owned() }, broker.browse(queue)));
+    }
+    for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
+        let cursor = caller.subscription(&subscription.client_id, &subscription.name)?.browse();
+        sections.push_back((Record::Subscription(definition(subscription)), cursor));
+    }
+    let header = Record::Header {
+        version: EXPORT_VERSION,
+        broker: broker.name().to_owned(),
+        time: caller.context.now().0,
+    };
+    let exporter = Exporter { header: Some(header), sections, cursor: None, messages: 0, is_finished: false };
+    let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
+    Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
+}
+
+pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefinition {
+    SubscriptionDefinition {
+        client_id: subscription.client_id.to_string(),
+        name: subscription.name.to_string(),
+        topic: subscription.topic.name().to_owned(),
+        selector: subscription.selector.as_ref().map(|selector| selector.as_str().to_owned()),
+        no_local: subscription.no_local,
+    }
+}
+
+/// Produces the records of an export on demand, so that a slow client does not make the broker buffer them.
+struct Exporter {
+    header: Option<Record>,
+    /// The first record and the messages of each remaining queue or subscription.
+    sections: VecDeque<(Record, QueueCursor)>,
+    cursor: Option<QueueCursor>,
+    messages: u64,
+    is_finished: bool,
+}
+
+impl Exporter {
+    async fn next_chunk(mut self) -> Result<Option<(Vec<u8>, Self)>, BoxError> {
+        let mut chunk = Vec::new();
+        while !self.is_finished && chunk.len() < CHUNK_BYTES {
+            let record =
+                self.next_record().await.inspect_err(|error| tracing::error!(%error, "export aborted"))?;
+            serde_json::to_writer(&mut chunk, &record)?;
+            chunk.push(b'\n');
+        }
+        Ok((!chunk.is_empty()).then_some((chunk, self)))
+    }
+
+    async fn next_record(&mut self) -> Result<Record, BoxError> {
+        if let Some(header) = self.header.take() {
+            return Ok(header);
+        }
+        if let Some(cursor) = &mut self.cursor
+            && let Some(result) = cursor.next().await
+        {
+            let message = result?;
+            self.messages += 1;
+            return Ok(Record::Message(Box::new(message.as_ref().into())));
+        }
+        if let Some(count @ 1..) = self.cursor.as_ref().map(QueueCursor::unreachable) {
+            return Err(format!("{count} messages are in index pages that the store cannot read").into());
+        }
+        let (record, cursor) = self.sections.pop_front().unzip();
+        (self.cursor, self.is_finished) = (cursor, record.is_none());
+        Ok(record.unwrap_or(Record::End { messages: self.messages }))
+    }
+}

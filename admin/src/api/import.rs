@@ -1,0 +1,166 @@
+//! Restoring a backup from a streamed request.
+
+use axum::body::{Body, BodyDataStream};
+use axum::http::StatusCode;
+use corriere_broker::QueueHandle;
+use corriere_core::{AcknowledgeMode, ConsumerOptions, Destination, Message};
+use futures_util::StreamExt;
+
+use super::export::definition;
+use crate::context::Caller;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Json, parse_selector};
+use crate::model::{EXPORT_VERSION, ImportResult, Record, SubscriptionDefinition};
+
+/// The maximum size of one record. It allows for the JSON encoding of the largest messages.
+const MAX_LINE_BYTES: usize = 512 * 1024 * 1024;
+const BATCH_BYTES: usize = 1024 * 1024;
+
+/// Imports an export, creating its queues and durable subscriptions if necessary.
+///
+/// The messages are appended and keep their ids. An import is not atomic: an error reports the line and the
+/// number of messages that were already imported.
+#[utoipa::path(
+    post, path = "/import", tag = "backup",
+    request_body(content = Record, content_type = "application/x-ndjson"),
+    responses((status = 200, body = ImportResult)),
+)]
+pub(super) async fn import(caller: Caller, body: Body) -> ApiResult<Json<ImportResult>> {
+    // An import can set any header, including `JMSXUserID`.
+    caller.require_admin()?;
+    let (mut importer, mut chunks) = (Importer::default(), body.into_data_stream());
+    if let Err(error) = importer.run(&caller, &mut chunks).await {
+        // Many clients read the response only after they have sent the whole request.
+        while let Some(Ok(_)) = chunks.next().await {}
+        let (line, count) = (importer.completed_lines + 1, importer.result.messages);
+        return Err(ApiError::new(
+            error.status,
+            format!("line {line}: {error} ({count} messages were imported)"),
+        ));
+    }
+    Ok(Json(importer.result))
+}
+
+#[derive(Default)]
+struct Importer {
+    completed_lines: u64,
+    has_header: bool,
+    has_end: bool,
+    /// The queue or subscription that receives `batch`.
+    target: Option<QueueHandle>,
+    batch: Vec<Message>,
+    batch_bytes: usize,
+    result: ImportResult,
+}
+
+impl Importer {
+    async fn run(&mut self, caller: &Caller, chunks: &mut BodyDataStream) -> ApiResult<()> {
+        let mut line = Vec::new();
+        while let Some(chunk) = chunks.next().await {
+            let chunk = chunk.map_err(ApiError::bad_request)?;
+            let parts: Vec<_> = chunk.split_inclusive(|byte| *byte == b'\n').collect();
+            for part in parts {
+                if line.len() + part.len() > MAX_LINE_BYTES {
+                    return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "the record exceeds 512 MiB"));
+                }
+                line.extend_from_slice(part);
+                if part.ends_with(b"\n") {
+                    self.apply(caller, &line).await?;
+                    self.completed_lines += 1;
+                    line.clear();
+                }
+            }
+        }
+        self.apply(caller, &line).await?;
+        if self.has_end {
+            Ok(())
+        } else {
+            Err(ApiError::bad_request("the export is truncated: it has no `end` record"))
+        }
+    }
+
+    async fn apply(&mut self, caller: &Caller, line: &[u8]) -> ApiResult<()> {
+        if line.trim_ascii().is_empty() {
+            return Ok(());
+        }
+        let record = serde_json::from_slice(line)
+            .map_err(|error| ApiError::bad_request(format!("invalid record: {error}")))?;
+        if self.has_end || self.has_header == matches!(record, Record::Header { .. }) {
+            return Err(ApiError::bad_request(
+                "an export must start with one `header` and finish with one `end`",
+            ));
+        }
+        if self.batch_bytes >= BATCH_BYTES || !matches!(record, Record::Message(_)) {
+            self.flush(caller).await?;
+        }
+        match record {
+            Record::Header { version: EXPORT_VERSION, .. } => self.has_header = true,
+            Record::Header { version, .. } => {
+                return Err(ApiError::bad_request(format!("unsupported export version {version}")));
+            }
+            Record::Queue { name } => {
+                let queue = Destination::queue(&name)?;
+                caller.broker().create_destination(&queue).await?;
+                self.target = Some(caller.broker().queue(&name)?);
+                self.result.queues += 1;
+            }
+            Record::Subscription(subscription) => {
+                create_subscription(caller, &subscription).await?;
+                self.target =
+                    Some(caller.broker().subscription(&subscription.client_id, &subscription.name)?);
+                self.result.subscriptions += 1;
+            }
+            Record::Message(data) if self.target.is_none() || data.id.is_none() => {
+                return Err(ApiError::bad_request(
+                    "a `message` needs an `id` and a preceding `queue` or `subscription`",
+                ));
+            }
+            Record::Message(data) => {
+                let message = Message::try_from(*data)?;
+                self.batch_bytes += message.size();
+                self.batch.push(message);
+            }
+            Record::End { messages } if messages == self.result.messages => self.has_end = true,
+            Record::End { messages } => {
+                return Err(ApiError::bad_request(format!("the `end` record specifies {messages} messages")));
+            }
+        }
+        Ok(())
+    }
+
+    async fn flush(&mut self, caller: &Caller) -> ApiResult<()> {
+        let Some(target) = &self.target else { return Ok(()) };
+        let count = self.batch.len();
+        let imported = target.import(std::mem::take(&mut self.batch)).await?;
+        self.batch_bytes = 0;
+        self.result.messages += imported as u64;
+        caller.audit.add("imported", &self.result);
+        if imported < count {
+            let reason = "the store is full or `broker.memory_limit` is reached";
+            return Err(ApiError::new(StatusCode::INSUFFICIENT_STORAGE, reason));
+        }
+        Ok(())
+    }
+}
+
+/// Creates a durable subscription unless it exists. An existing subscription is never replaced, because that
+/// would delete its messages.
+async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -> ApiResult<()> {
+    let SubscriptionDefinition { client_id, name, .. } = wanted;
+    let topic = Destination::topic(&wanted.topic)?;
+    if caller.broker().subscription(client_id, name).is_ok() {
+        if caller.broker().durable_subscriptions().iter().any(|existing| definition(existing) == *wanted) {
+            return Ok(());
+        }
+        let reason =
+            format!("durable subscription `{name}` of client `{client_id}` exists with other settings");
+        return Err(ApiError::new(StatusCode::CONFLICT, reason));
+    }
+    let mut options = ConsumerOptions { no_local: wanted.no_local, ..ConsumerOptions::default() };
+    options.selector = parse_selector(wanted.selector.as_deref())?;
+    let connection =
+        caller.context.connection_factory()?.with_client_id(client_id).create_connection().await?;
+    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    session.create_durable_consumer_with(&topic, name, &options).await?;
+    Ok(connection.close().await?)
+}

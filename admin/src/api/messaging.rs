@@ -1,0 +1,151 @@
+//! Sending and receiving messages. These handlers are ordinary JMS clients of the broker, so flow control,
+//! message groups and redelivery apply to them.
+
+use std::time::{Duration, Instant};
+
+use axum::http::StatusCode;
+use corriere_core::{AcknowledgeMode, ConsumerOptions, DestinationKind, Message, SendOptions};
+use corriere_net::security::Permission;
+
+use crate::context::Caller;
+use crate::error::{ApiError, ApiResult};
+use crate::extract::{Json, Path, in_range, parse_selector};
+use crate::leases::Lease;
+use crate::model::{MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse};
+
+/// The total message size at which a lease accepts no further messages.
+const MAX_LEASE_BYTES: usize = 4 * 1024 * 1024;
+
+/// Sends messages to a queue in one transaction. The queue is created if it does not exist.
+#[utoipa::path(
+    post, path = "/queues/{name}/messages", tag = "queues",
+    responses((status = 200, body = SendResponse)),
+)]
+pub(super) async fn send(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<SendRequest>,
+) -> ApiResult<Json<SendResponse>> {
+    send_to(&caller, DestinationKind::Queue, &name, request).await.map(Json)
+}
+
+/// Publishes messages to a topic in one transaction.
+#[utoipa::path(
+    post, path = "/topics/{name}/messages", tag = "topics",
+    responses((status = 200, body = SendResponse)),
+)]
+pub(super) async fn publish(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<SendRequest>,
+) -> ApiResult<Json<SendResponse>> {
+    send_to(&caller, DestinationKind::Topic, &name, request).await.map(Json)
+}
+
+async fn send_to(
+    caller: &Caller,
+    kind: DestinationKind,
+    name: &str,
+    request: SendRequest,
+) -> ApiResult<SendResponse> {
+    let destination = caller.destination(kind, name, &[Permission::Write])?;
+    caller.audit.add("messages", request.messages.len());
+    let messages = request.messages.into_iter().map(outgoing_message).collect::<ApiResult<Vec<_>>>()?;
+    let connection = caller.context.connection_factory()?.create_connection().await?;
+    let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+    let mut ids = Vec::new();
+    for mut message in messages {
+        corriere_net::set_user_id(&mut message, caller.principal.user());
+        let options = SendOptions {
+            delivery_mode: Some(message.headers().delivery_mode),
+            priority: Some(message.headers().priority),
+            time_to_live: request.time_to_live_ms.map(Duration::from_millis),
+            ..SendOptions::default()
+        };
+        ids.push(session.send(&destination, &message, &options).await?.to_string());
+    }
+    session.commit().await?;
+    Ok(SendResponse { ids })
+}
+
+/// Converts a message and applies the rules that the JMS API applies to an application's messages.
+fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
+    let assigned = [
+        ("id", data.id.is_some()),
+        ("destination", data.destination.is_some()),
+        ("timestamp", data.timestamp.is_some()),
+        ("expiration", data.expiration.is_some()),
+        ("delivery_count", data.delivery_count.is_some()),
+    ];
+    if let Some((field, _)) = assigned.into_iter().find(|(_, is_set)| *is_set) {
+        return Err(ApiError::bad_request(format!("message field `{field}` is assigned by the broker")));
+    }
+    let properties = std::mem::take(&mut data.properties);
+    let mut message = Message::try_from(data)?;
+    for (name, value) in properties {
+        message.set_property(&name, value.0)?;
+    }
+    Ok(message)
+}
+
+/// Receives messages from a queue under a lease.
+///
+/// The messages stay in the queue until the lease is acknowledged. A lease that expires or is released counts as
+/// a failed delivery attempt.
+#[utoipa::path(
+    post, path = "/queues/{name}/receive", tag = "queues",
+    responses((status = 200, body = ReceiveResponse)),
+)]
+pub(super) async fn receive(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<ReceiveRequest>,
+) -> ApiResult<Json<ReceiveResponse>> {
+    let queue = caller.destination(DestinationKind::Queue, &name, &[Permission::Read])?;
+    let limit = in_range("limit", request.limit.unwrap_or(1), 1..=1000)? as usize;
+    let timeout = in_range("timeout_ms", request.timeout_ms.unwrap_or(0), 0..=60_000)?;
+    let lease_time = in_range("lease_ms", request.lease_ms.unwrap_or(30_000), 1..=600_000)?;
+    let selector = parse_selector(request.selector.as_deref())?;
+    caller.context.leases.check_capacity(caller.principal.user())?;
+
+    let connection = caller.context.connection_factory()?.create_connection().await?;
+    connection.start()?;
+    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    let options = ConsumerOptions { prefetch: Some(0), selector, ..ConsumerOptions::default() };
+    let consumer = session.create_consumer_with(&queue, &options).await?;
+    let (mut messages, mut bytes) = (Vec::new(), 0);
+    while messages.len() < limit && bytes < MAX_LEASE_BYTES {
+        let delivery = if messages.is_empty() && timeout > 0 {
+            consumer.receive_timeout(Duration::from_millis(timeout)).await?
+        } else {
+            consumer.receive_no_wait().await?
+        };
+        let Some(delivery) = delivery else { break };
+        bytes += delivery.message().size();
+        messages.push(MessageData::from(delivery.message()));
+    }
+    consumer.close().await?;
+
+    caller.audit.add("messages", messages.len());
+    let (user, deadline) =
+        (caller.principal.user().cloned(), Instant::now() + Duration::from_millis(lease_time));
+    let lease = (!messages.is_empty())
+        .then(|| caller.context.leases.insert(Lease { session, connection, user, deadline }));
+    Ok(Json(ReceiveResponse { lease, messages }))
+}
+
+/// Acknowledges the messages of a lease, which removes them from their queue.
+#[utoipa::path(post, path = "/leases/{id}/ack", tag = "queues", responses((status = 204)))]
+pub(super) async fn acknowledge_lease(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    let lease = caller.context.leases.take(&id, caller.principal.user())?;
+    lease.session.acknowledge().await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Releases the messages of a lease for redelivery.
+#[utoipa::path(delete, path = "/leases/{id}", tag = "queues", responses((status = 204)))]
+pub(super) async fn release_lease(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
+    let lease = caller.context.leases.take(&id, caller.principal.user())?;
+    lease.connection.close().await?;
+    Ok(StatusCode::NO_CONTENT)
+}

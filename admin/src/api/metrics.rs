@@ -1,0 +1,103 @@
+//! The Prometheus endpoint.
+//!
+//! Each scrape is rendered from a snapshot of the broker. The series of a deleted destination therefore
+//! disappear at once, and the message path does no work for metrics.
+
+use axum::http::header;
+use axum::response::{IntoResponse, Response};
+use corriere_broker::{DestinationStatus, DurableSubscription};
+
+use super::destinations::describe;
+use crate::context::Caller;
+use crate::model::DestinationInfo;
+
+/// The name, help text and value of a metric that every destination has.
+type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
+
+const DESTINATION_METRICS: [DestinationMetric; 11] = [
+    ("pending_messages", "Messages in the destination, including those in flight.", |it| it.counts.pending),
+    ("in_flight_messages", "Messages dispatched but not acknowledged.", |it| it.counts.in_flight),
+    ("consumers", "Open consumers.", |it| it.consumers as u64),
+    ("memory_used_bytes", "Size of the destination's messages in memory.", |it| it.memory_used),
+    ("blocked_sends", "Sends blocked by flow control.", |it| it.blocked_sends as u64),
+    ("enqueued_total", "Messages sent, moved or imported to the destination.", |it| it.counts.enqueued),
+    ("acknowledged_total", "Messages acknowledged by consumers.", |it| it.counts.acknowledged),
+    ("redelivered_total", "Redeliveries.", |it| it.counts.redelivered),
+    ("dead_lettered_total", "Messages dead-lettered after failed deliveries.", |it| it.counts.dead_lettered),
+    ("expired_total", "Messages that expired.", |it| it.counts.expired),
+    ("dropped_total", "Messages discarded by a policy or limit.", |it| it.counts.dropped),
+];
+
+/// Returns the metrics of the broker in the Prometheus text format.
+#[utoipa::path(get, path = "/metrics", tag = "monitoring", responses((status = 200, body = String)))]
+pub(super) async fn metrics(caller: Caller) -> Response {
+    let (context, status, mut text) = (&caller.context, caller.status(), Exposition::default());
+    let info = labels(&[("broker", context.broker.name()), ("version", env!("CARGO_PKG_VERSION"))]);
+    text.add("broker_info", "The broker name and version.", [(info, 1)]);
+    for (name, help, value) in [
+        ("uptime_seconds", "Time since the broker started.", context.started.elapsed().as_secs()),
+        ("memory_used_bytes", "Size of the messages in memory.", status.memory_used),
+        ("memory_limit_bytes", "The value of broker.memory_limit.", status.memory_limit),
+        ("store_full", "Whether the store is rejecting new messages.", status.store_full.is_some().into()),
+        ("connections", "Open connections.", status.connections as u64),
+    ] {
+        text.add(&format!("broker_{name}"), help, [("", value)]);
+    }
+
+    // Temporary destinations have unique names, so they would create an unbounded number of series.
+    let destinations = status.destinations.iter().filter(|it| !it.destination.is_temporary());
+    let destinations: Vec<_> =
+        destinations.map(|it| (destination_labels(it), describe(context, it))).collect();
+    for (name, help, value) in DESTINATION_METRICS {
+        text.add(
+            &format!("destination_{name}"),
+            help,
+            destinations.iter().map(|(labels, it)| (labels, value(it))),
+        );
+    }
+    let dead_letters = destinations
+        .iter()
+        .filter(|(_, it)| it.dead_letter_queue)
+        .map(|(labels, it)| (labels, it.counts.pending));
+    text.add("destination_dead_letters", "Messages in a dead-letter queue.", dead_letters);
+    let stalls = destinations.iter().flat_map(|(labels, it)| {
+        it.stalls.iter().map(move |stall| (format!("{labels},reason=\"{}\"", stall.reason.as_str()), 1))
+    });
+    text.add("destination_stalled", "Present while the destination is stalled for the given reason.", stalls);
+
+    let subscriptions = caller.subscriptions();
+    let pending = subscriptions.iter().map(|it| (subscription_labels(it), it.counts.pending));
+    text.add("subscription_pending_messages", "Messages in the durable subscription.", pending);
+    let active = subscriptions.iter().map(|it| (subscription_labels(it), it.is_active.into()));
+    text.add("subscription_active", "Whether the durable subscription has a consumer.", active);
+
+    ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
+}
+
+#[derive(Default)]
+struct Exposition(String);
+
+impl Exposition {
+    /// Appends a metric with one value per label set. A name that ends in `_total` is a counter.
+    fn add(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (impl AsRef<str>, u64)>) {
+        let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
+        self.0 += &format!("# HELP corriere_{name} {help}\n# TYPE corriere_{name} {kind}\n");
+        self.0.extend(series.into_iter().map(|(labels, value)| match labels.as_ref() {
+            "" => format!("corriere_{name} {value}\n"),
+            labels => format!("corriere_{name}{{{labels}}} {value}\n"),
+        }));
+    }
+}
+
+fn destination_labels(status: &DestinationStatus) -> String {
+    labels(&[("kind", status.destination.kind().scheme()), ("destination", status.destination.name())])
+}
+
+fn subscription_labels(it: &DurableSubscription) -> String {
+    labels(&[("client_id", &it.client_id), ("subscription", &it.name), ("topic", it.topic.name())])
+}
+
+fn labels(pairs: &[(&str, &str)]) -> String {
+    let escape = |value: &str| value.replace('\\', "\\\\").replace('"', "\\\"").replace('\n', "\\n");
+    pairs.iter().map(|(name, value)| format!("{name}=\"{}\"", escape(value))).collect::<Vec<_>>().join(",")
+}

@@ -1,0 +1,106 @@
+//! The routes of the admin API. The OpenAPI document is generated from the same declarations, and the doc
+//! comment of each handler becomes the description of its operation.
+
+mod browse;
+mod clients;
+mod dead_letters;
+mod destinations;
+mod export;
+mod import;
+mod messaging;
+mod metrics;
+mod monitoring;
+mod operations;
+
+use std::sync::Arc;
+
+use axum::extract::DefaultBodyLimit;
+use axum::http::{Method, StatusCode, Uri};
+use axum::routing::get;
+use axum::{Json, Router, middleware};
+use serde_json::{Value, json};
+use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::context::Context;
+use crate::error::ApiError;
+use crate::guard;
+use crate::model::ErrorResponse;
+
+/// The maximum size of a JSON request body.
+const MAX_REQUEST_BYTES: usize = 32 * 1024 * 1024;
+
+#[derive(OpenApi)]
+#[openapi(info(title = "Corriere admin API"), components(schemas(ErrorResponse)))]
+struct Document;
+
+pub(crate) fn router(context: &Arc<Context>) -> Router {
+    let versioned = OpenApiRouter::new()
+        .routes(routes!(monitoring::overview))
+        .routes(routes!(monitoring::history))
+        .routes(routes!(destinations::list_queues))
+        .routes(routes!(destinations::get_queue, destinations::create_queue, destinations::delete_queue))
+        .routes(routes!(destinations::list_topics))
+        .routes(routes!(destinations::get_topic, destinations::create_topic, destinations::delete_topic))
+        .routes(routes!(destinations::list_subscriptions))
+        .routes(routes!(destinations::delete_subscription))
+        .routes(routes!(browse::browse_queue, messaging::send))
+        .routes(routes!(browse::browse_subscription))
+        .routes(routes!(messaging::publish))
+        .routes(routes!(messaging::receive))
+        .routes(routes!(messaging::acknowledge_lease))
+        .routes(routes!(messaging::release_lease))
+        .routes(routes!(operations::purge_queue))
+        .routes(routes!(operations::purge_subscription))
+        .routes(routes!(operations::move_messages))
+        .routes(routes!(operations::retry))
+        .routes(routes!(dead_letters::causes))
+        .routes(routes!(clients::list_connections))
+        .routes(routes!(clients::close_connection))
+        .routes(routes!(clients::list_consumers))
+        .routes(routes!(clients::list_listeners))
+        .routes(routes!(clients::pause_listener))
+        .routes(routes!(clients::resume_listener))
+        .routes(routes!(export::export))
+        .routes(routes!(import::import));
+    let (router, document) = OpenApiRouter::with_openapi(Document::openapi())
+        .nest("/api/v1", versioned)
+        .routes(routes!(metrics::metrics))
+        .route_layer(middleware::from_fn_with_state(Arc::clone(context), guard::authenticate))
+        // The routes below are public.
+        .routes(routes!(monitoring::health))
+        .routes(routes!(monitoring::ready))
+        .split_for_parts();
+    let document = Arc::new(document);
+    router
+        .route(
+            "/api/v1/openapi.json",
+            get(move || std::future::ready(Json(with_common_parts(json!(*document))))),
+        )
+        .method_not_allowed_fallback(|method: Method, uri: Uri| async move {
+            ApiError::new(
+                StatusCode::METHOD_NOT_ALLOWED,
+                format!("`{}` does not support {method}", uri.path()),
+            )
+        })
+        .fallback(|uri: Uri| async move {
+            ApiError::not_found(format!("unknown path `{}`; see /api/v1/openapi.json", uri.path()))
+        })
+        .layer(DefaultBodyLimit::max(MAX_REQUEST_BYTES))
+        .with_state(Arc::clone(context))
+}
+
+/// Adds the authentication scheme and the error response, which are the same for all operations.
+fn with_common_parts(mut document: Value) -> Value {
+    document["components"]["securitySchemes"] = json!({ "basic": { "type": "http", "scheme": "basic" } });
+    document["security"] = json!([{ "basic": [] }, {}]);
+    let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
+    for operation in paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut()) {
+        operation["responses"]["default"] = json!({
+            "description": "The request failed.",
+            "content": { "application/json": { "schema": { "$ref": "#/components/schemas/ErrorResponse" } } },
+        });
+    }
+    document
+}

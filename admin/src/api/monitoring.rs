@@ -1,0 +1,99 @@
+//! Health checks and broker-wide statistics.
+
+use std::sync::Arc;
+
+use axum::extract::State;
+use axum::http::StatusCode;
+use corriere_core::Destination;
+use futures_util::FutureExt;
+
+use crate::context::{Caller, Context, missing};
+use crate::error::ApiResult;
+use crate::extract::{Json, Query};
+use crate::model::{DestinationQuery, Health, Overview, Sample};
+
+/// Checks that the broker has not failed.
+///
+/// Use this endpoint as a liveness probe. It needs no credentials.
+#[utoipa::path(
+    get, path = "/health", tag = "monitoring",
+    responses((status = 200, body = Health), (status = 503, body = Health)),
+)]
+pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, Json<Health>) {
+    verdict(context.broker.failed().now_or_never().is_none())
+}
+
+/// Checks that the broker and the application's listeners are able to process messages.
+///
+/// Use this endpoint as a readiness probe. It needs no credentials. A full store does not fail the check,
+/// because consumers must still reach the broker to free space.
+#[utoipa::path(
+    get, path = "/ready", tag = "monitoring",
+    responses((status = 200, body = Health), (status = 503, body = Health)),
+)]
+pub(super) async fn ready(State(context): State<Arc<Context>>) -> (StatusCode, Json<Health>) {
+    let is_ready = context.application.as_ref().is_none_or(|application| application.is_ready());
+    verdict(is_ready && context.broker.failed().now_or_never().is_none())
+}
+
+fn verdict(ok: bool) -> (StatusCode, Json<Health>) {
+    (if ok { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE }, Json(Health { ok }))
+}
+
+/// Returns a summary of the broker.
+#[utoipa::path(get, path = "/overview", tag = "monitoring", responses((status = 200, body = Overview)))]
+pub(super) async fn overview(caller: Caller) -> Json<Overview> {
+    let (context, status, listeners) = (&caller.context, caller.status(), caller.listeners());
+    let mut problems = Vec::from_iter(context.broker.failed().now_or_never().map(|error| error.to_string()));
+    problems.extend(status.store_full.map(|reason| format!("the store is full: {reason}")));
+    problems.extend(
+        listeners.iter().filter_map(|it| Some(format!("listener `{}`: {}", it.id, it.problem.as_ref()?))),
+    );
+    let mut overview = Overview {
+        broker: context.broker.name().to_owned(),
+        user: caller.principal.user().map(ToString::to_string),
+        is_monitor: caller.principal.is_monitor(),
+        version: env!("CARGO_PKG_VERSION").to_owned(),
+        uptime_seconds: context.started.elapsed().as_secs(),
+        listen_urls: context.listen_urls.clone(),
+        memory_used: status.memory_used,
+        memory_limit: status.memory_limit,
+        problems,
+        subscriptions: caller.subscriptions().len(),
+        connections: status.connections,
+        listeners: listeners.len(),
+        ..Overview::default()
+    };
+    let history = context.history.lock();
+    for status in &status.destinations {
+        let rates = history.rates(&status.destination);
+        overview.topics += usize::from(status.destination.is_topic());
+        overview.queues += usize::from(!status.destination.is_topic());
+        overview.consumers += status.consumers;
+        overview.pending += status.stats.pending;
+        overview.in_flight += status.stats.in_flight;
+        overview.dead_letters += if status.is_dead_letter_queue { status.stats.pending } else { 0 };
+        overview.rates.enqueued += rates.enqueued;
+        overview.rates.acknowledged += rates.acknowledged;
+    }
+    Json(overview)
+}
+
+/// Returns the depth and the message rates of up to the last 15 minutes, at intervals of two seconds.
+#[utoipa::path(
+    get, path = "/history", tag = "monitoring",
+    params(DestinationQuery),
+    responses((status = 200, body = Vec<Sample>)),
+)]
+pub(super) async fn history(
+    caller: Caller,
+    Query(query): Query<DestinationQuery>,
+) -> ApiResult<Json<Vec<Sample>>> {
+    let destination: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
+    match &destination {
+        None => caller.require_monitor()?,
+        Some(it) if caller.may_see(it) && caller.broker().counts(it).is_some() => {}
+        Some(it) => return Err(missing(it)),
+    }
+    Ok(Json(caller.context.history.lock().samples(destination.as_ref()).cloned().collect()))
+}

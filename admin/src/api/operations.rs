@@ -1,0 +1,126 @@
+//! Purging, moving and retrying messages.
+//!
+//! An operation is atomic for each message. If the client disconnects, the operation stops after its current
+//! batch.
+
+use std::collections::HashSet;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use corriere_broker::{OperationCounts, QueueHandle};
+use corriere_core::{Destination, Message};
+use corriere_net::security::Permission;
+
+use super::dead_letters::cause_group;
+use crate::context::Caller;
+use crate::error::ApiResult;
+use crate::extract::{Json, Path, parse_selector};
+use crate::model::{MessageFilter, MoveRequest, OperationResult};
+
+/// Deletes messages from a queue. Messages that are in flight are skipped.
+#[utoipa::path(
+    post, path = "/queues/{name}/purge", tag = "queues",
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn purge_queue(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(filter): Json<MessageFilter>,
+) -> ApiResult<Json<OperationResult>> {
+    purge(&caller, caller.queue(&name, &[Permission::Admin])?, filter).await
+}
+
+/// Deletes messages from a durable subscription. Messages that are in flight are skipped.
+#[utoipa::path(
+    post, path = "/subscriptions/{client_id}/{name}/purge", tag = "subscriptions",
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn purge_subscription(
+    caller: Caller,
+    Path((client_id, name)): Path<(String, String)>,
+    Json(filter): Json<MessageFilter>,
+) -> ApiResult<Json<OperationResult>> {
+    purge(&caller, caller.subscription(&client_id, &name)?, filter).await
+}
+
+async fn purge(
+    caller: &Caller,
+    queue: QueueHandle,
+    filter: MessageFilter,
+) -> ApiResult<Json<OperationResult>> {
+    caller.audit.add("filter", &filter);
+    let counts = queue.with_limit(limit(&filter)).purge(compile_filter(filter)?).await?;
+    Ok(report(caller, counts, 0))
+}
+
+/// Moves or copies messages to another queue or topic.
+#[utoipa::path(
+    post, path = "/queues/{name}/move", tag = "queues",
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn move_messages(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(request): Json<MoveRequest>,
+) -> ApiResult<Json<OperationResult>> {
+    caller.audit.add("request", &request);
+    // Without the read permission, a user could read the messages by moving them to another queue.
+    let queue =
+        caller.queue(&name, &[Permission::Admin, Permission::Read])?.with_limit(limit(&request.filter));
+    let target: Destination = request.to.parse()?;
+    caller.principal.check(Permission::Write, &target)?;
+    let matches = compile_filter(request.filter)?;
+    let counts = if request.copy {
+        queue.copy_to(&target, matches).await
+    } else {
+        queue.move_to(&target, matches).await
+    };
+    Ok(report(&caller, counts?, 0))
+}
+
+/// Moves dead letters back to their original destinations and resets their delivery counts.
+#[utoipa::path(
+    post, path = "/queues/{name}/retry", tag = "queues",
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn retry(
+    caller: Caller,
+    Path(name): Path<String>,
+    Json(filter): Json<MessageFilter>,
+) -> ApiResult<Json<OperationResult>> {
+    caller.audit.add("filter", &filter);
+    let queue = caller.queue(&name, &[Permission::Admin])?.with_limit(limit(&filter));
+    let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
+    // The original destination is a message property, which any sender can set.
+    let is_allowed = |message: &Message| {
+        let is_allowed =
+            message.original_destination().is_none_or(|to| caller.principal.may(Permission::Write, &to));
+        denied.fetch_add(u64::from(!is_allowed), Ordering::Relaxed);
+        is_allowed
+    };
+    let counts = queue.retry(|message| matches(message) && is_allowed(message)).await?;
+    Ok(report(&caller, counts, denied.into_inner()))
+}
+
+pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Message) -> bool> {
+    let selector = parse_selector(filter.selector.as_deref())?;
+    let ids: Option<HashSet<String>> = filter.ids.map(HashSet::from_iter);
+    Ok(move |message: &Message| {
+        let id = message.headers().message_id.as_ref();
+        selector.as_ref().is_none_or(|selector| selector.matches(message))
+            && ids.as_ref().is_none_or(|ids| id.is_some_and(|id| ids.contains(&id.to_string())))
+            && filter.cause.as_ref().is_none_or(|cause| *cause == cause_group(message))
+    })
+}
+
+/// Returns the number of matches after which an operation can stop. An operation on a few listed messages then
+/// does not read the rest of a long backlog.
+fn limit(filter: &MessageFilter) -> u64 {
+    filter.ids.iter().map(|ids| ids.len() as u64).chain(filter.limit).min().unwrap_or(u64::MAX)
+}
+
+fn report(caller: &Caller, counts: OperationCounts, denied: u64) -> Json<OperationResult> {
+    let OperationCounts { matched, done, skipped, without_destination, rejected_full, unreadable } = counts;
+    caller.audit.add("done", done);
+    let matched = matched + denied;
+    Json(OperationResult { matched, done, skipped, without_destination, rejected_full, denied, unreadable })
+}

@@ -1,0 +1,20 @@
+//! The interface to the application that embeds the broker.
+
+use std::fmt::Debug;
+
+use crate::model::ListenerInfo;
+
+/// The parts of an application that the admin API shows and controls. The methods must not block.
+pub trait ManagedApplication: Debug + Send + Sync {
+    /// Returns the application's listeners.
+    fn listeners(&self) -> Vec<ListenerInfo>;
+
+    /// Pauses or resumes one of the [`listeners`](Self::listeners).
+    ///
+    /// # Errors
+    /// Returns the reason if the listener's current state does not allow the change.
+    fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String>;
+
+    /// Returns whether the application is able to process messages.
+    fn is_ready(&self) -> bool;
+}

@@ -1,0 +1,131 @@
+//! Startup errors, and the mapping from request failures to HTTP responses.
+
+use std::fmt::Display;
+
+use axum::Json;
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use corriere_broker::QueueError;
+use corriere_core::provider::ProviderError;
+use corriere_core::{DestinationError, MessageError, SelectorError};
+use corriere_net::BindError;
+use corriere_net::security::AccessDenied;
+
+use crate::model::{ErrorResponse, InvalidMessage};
+
+/// The error returned when the admin server cannot start.
+#[derive(Debug, thiserror::Error)]
+#[non_exhaustive]
+pub enum StartError {
+    /// The address is not a valid [`AdminAddress`](crate::AdminAddress).
+    #[error("invalid admin address `{address}`: {reason}")]
+    Address {
+        /// The rejected address.
+        address: String,
+        /// The rule that the address violates.
+        reason: &'static str,
+    },
+    /// The address uses `https`, but the broker has no certificate.
+    #[error("an `https://` admin address needs `broker.tls.certificate` and `broker.tls.private_key`")]
+    NoCertificate,
+    /// The address cannot be bound, or would expose a broker that has no users.
+    #[error(transparent)]
+    Bind(#[from] BindError),
+    /// The operating system did not report the bound address.
+    #[error("cannot read the address of the admin socket: {0}")]
+    Socket(#[from] std::io::Error),
+}
+
+pub(crate) type ApiResult<T> = Result<T, ApiError>;
+
+/// A failed request.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("{reason}")]
+pub(crate) struct ApiError {
+    pub(crate) status: StatusCode,
+    reason: String,
+}
+
+impl ApiError {
+    pub(crate) fn new(status: StatusCode, reason: impl Display) -> Self {
+        Self { status, reason: reason.to_string() }
+    }
+
+    pub(crate) fn bad_request(reason: impl Display) -> Self {
+        Self::new(StatusCode::BAD_REQUEST, reason)
+    }
+
+    pub(crate) fn forbidden(reason: impl Display) -> Self {
+        Self::new(StatusCode::FORBIDDEN, reason)
+    }
+
+    pub(crate) fn not_found(reason: impl Display) -> Self {
+        Self::new(StatusCode::NOT_FOUND, reason)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let mut response = (self.status, Json(ErrorResponse { error: self.reason.clone() })).into_response();
+        if self.status == StatusCode::UNAUTHORIZED {
+            let challenge = HeaderValue::from_static("Basic realm=\"Corriere\", charset=\"UTF-8\"");
+            response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        // The audit log reads the reason from the response.
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+impl From<ProviderError> for ApiError {
+    fn from(error: ProviderError) -> Self {
+        let status = match &error {
+            ProviderError::Unsupported(_) => StatusCode::BAD_REQUEST,
+            ProviderError::UnknownSubscription { .. } => StatusCode::NOT_FOUND,
+            ProviderError::InvalidDestination { .. }
+            | ProviderError::SubscriptionInUse { .. }
+            | ProviderError::ClientIdInUse { .. } => StatusCode::CONFLICT,
+            error if error.is_resource_exhausted() => StatusCode::INSUFFICIENT_STORAGE,
+            _ => StatusCode::SERVICE_UNAVAILABLE,
+        };
+        Self::new(status, error)
+    }
+}
+
+impl From<corriere_core::Error> for ApiError {
+    fn from(error: corriere_core::Error) -> Self {
+        match error {
+            corriere_core::Error::Provider(error) => error.into(),
+            corriere_core::Error::TransactionRolledBack { .. } => Self::new(StatusCode::CONFLICT, error),
+            _ => Self::bad_request(error),
+        }
+    }
+}
+
+impl From<QueueError> for ApiError {
+    fn from(error: QueueError) -> Self {
+        match error {
+            QueueError::Broker(error) => error.into(),
+            QueueError::NotFound { .. } => Self::not_found(error),
+            _ => Self::bad_request(error),
+        }
+    }
+}
+
+impl From<AccessDenied> for ApiError {
+    fn from(error: AccessDenied) -> Self {
+        Self::forbidden(error)
+    }
+}
+
+macro_rules! bad_request_from {
+    ($($error:ty),*) => {$(
+        impl From<$error> for ApiError {
+            fn from(error: $error) -> Self {
+                Self::bad_request(error)
+            }
+        }
+    )*};
+}
+
+bad_request_from!(DestinationError, InvalidMessage, MessageError, SelectorError);

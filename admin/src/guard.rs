@@ -1,0 +1,108 @@
+//! Middleware that authenticates requests and defends against attacks through an operator's browser.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use axum::extract::{ConnectInfo, Request, State};
+use axum::http::{HeaderMap, HeaderValue, StatusCode};
+use axum::middleware::Next;
+use axum::response::Response;
+use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere_net::security::AuthenticationError;
+
+use crate::audit::AuditRecord;
+use crate::context::{Caller, Context};
+use crate::error::{ApiError, ApiResult};
+
+/// The headers of every response. The policy allows no inline code, and Trusted Types make the browser reject
+/// any attempt to parse a string as HTML.
+const SECURITY_HEADERS: [(&str, &str); 5] = [
+    (
+        "content-security-policy",
+        "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; \
+         base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
+    ),
+    ("x-content-type-options", "nosniff"),
+    ("cross-origin-resource-policy", "same-origin"),
+    ("referrer-policy", "same-origin"),
+    ("cache-control", "no-store"),
+];
+
+pub(crate) async fn add_security_headers(mut response: Response) -> Response {
+    for (name, value) in SECURITY_HEADERS {
+        response.headers_mut().insert(name, HeaderValue::from_static(value));
+    }
+    response
+}
+
+/// Authenticates a request before its body is read, provides the [`Caller`] and writes the audit record.
+pub(crate) async fn authenticate(
+    State(context): State<Arc<Context>>,
+    ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    mut request: Request,
+    next: Next,
+) -> ApiResult<Response> {
+    if !request.method().is_safe() && is_cross_origin(request.headers()) {
+        return Err(ApiError::forbidden("the admin API does not accept cross-origin requests"));
+    }
+    let (user, password) = basic_credentials(request.headers())?.unzip();
+    let result = context.network.authenticate(user.as_deref(), password.as_deref(), peer.ip()).await;
+    let principal = result.map_err(|error| match error {
+        AuthenticationError::Throttled => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error),
+        _ => ApiError::new(StatusCode::UNAUTHORIZED, error),
+    })?;
+    // A browser sends no credentials to an attacker's host name, so only anonymous requests can be rebound.
+    if principal.user().is_none() {
+        check_host(&context, request.headers())?;
+    }
+    // Ignoring a misplaced `?selector=` would turn a selective purge into a complete purge.
+    if !request.method().is_safe() && request.uri().query().is_some() {
+        return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
+    }
+    let record = AuditRecord::begin(principal.clone(), peer, &request);
+    request.extensions_mut().insert(Caller { context, principal, audit: record.details.clone() });
+    let response = next.run(request).await;
+    record.finish(&response);
+    Ok(response)
+}
+
+/// Returns a header as text. A header that is not ASCII is returned as an empty string.
+fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
+    headers.get(name).map(|value| value.to_str().unwrap_or_default())
+}
+
+/// Rejects DNS rebinding, in which a web page makes its own host name resolve to the broker's address.
+fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
+    let host = header(headers, "host").unwrap_or_default();
+    if context.address.is_trusted_host(host) {
+        return Ok(());
+    }
+    Err(ApiError::forbidden(format!(
+        "host `{host}` is not allowed without authentication; use an IP address, configure users, or append \
+         `?allowed_hosts=NAME` to `broker.admin`"
+    )))
+}
+
+/// Detects cross-site request forgery. A browser sets at least one of these two headers on every request that
+/// can change state, and a page cannot override them. Other clients set neither header.
+fn is_cross_origin(headers: &HeaderMap) -> bool {
+    match (header(headers, "sec-fetch-site"), header(headers, "origin")) {
+        (Some(site), _) => site != "same-origin",
+        (None, Some(origin)) => {
+            origin.split_once("://").is_none_or(|(_, host)| Some(host) != header(headers, "host"))
+        }
+        (None, None) => false,
+    }
+}
+
+fn basic_credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {
+    let parse = |value: &str| {
+        let (_, encoded) =
+            value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+        let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
+        decoded.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+    };
+    let invalid =
+        || ApiError::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected HTTP Basic");
+    header(headers, "authorization").map(|value| parse(value).ok_or_else(invalid)).transpose()
+}

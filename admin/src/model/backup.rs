@@ -1,0 +1,77 @@
+//! The export format: newline-delimited JSON with one [`Record`] per line.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::MessageData;
+
+/// The version of the export format.
+pub const EXPORT_VERSION: u32 = 1;
+
+/// One line of an export.
+///
+/// An export starts with `header` and ends with `end`. Each `message` belongs to the nearest preceding `queue`
+/// or `subscription`.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case", deny_unknown_fields)]
+pub enum Record {
+    /// The first record.
+    Header {
+        /// The version of the format.
+        version: u32,
+        /// The name of the exporting broker.
+        broker: String,
+        /// The time at which the export started.
+        time: u64,
+    },
+    /// The start of a queue.
+    Queue {
+        /// The queue name.
+        name: String,
+    },
+    /// The start of a durable subscription.
+    Subscription(SubscriptionDefinition),
+    /// A pending message.
+    Message(Box<MessageData>),
+    /// The last record. An export without this record is incomplete.
+    End {
+        /// The number of `message` records in the export.
+        messages: u64,
+    },
+}
+
+/// The settings from which an import recreates a durable subscription.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SubscriptionDefinition {
+    /// The client id of the subscriber.
+    pub client_id: String,
+    /// The subscription name.
+    pub name: String,
+    /// The topic name, without a prefix.
+    pub topic: String,
+    /// The message selector.
+    pub selector: Option<String>,
+    /// Whether the subscription excludes messages published under its own client id.
+    pub no_local: bool,
+}
+
+/// A query parameter that restricts a request to one destination.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct DestinationQuery {
+    /// The queue or topic, such as `orders` or `topic://prices`. Default: the whole broker.
+    pub destination: Option<String>,
+}
+
+/// The outcome of a successful import.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ImportResult {
+    /// The number of queues in the import.
+    pub queues: u64,
+    /// The number of durable subscriptions in the import.
+    pub subscriptions: u64,
+    /// The number of imported messages.
+    pub messages: u64,
+}

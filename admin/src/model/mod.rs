@@ -1,0 +1,16 @@
+//! The JSON types of the admin API.
+//!
+//! Timestamps are milliseconds since the Unix epoch. A destination is written as `queue://NAME` or
+//! `topic://NAME`, and a name without a prefix is a queue. Request types reject unknown fields.
+
+mod backup;
+mod message;
+mod operations;
+mod status;
+mod value;
+
+pub use backup::*;
+pub use message::*;
+pub use operations::*;
+pub use status::*;
+pub use value::*;

@@ -1,0 +1,181 @@
+//! Requests that read, send or remove messages, and their responses.
+
+use serde::{Deserialize, Serialize};
+use utoipa::{IntoParams, ToSchema};
+
+use super::MessageData;
+
+/// A request to send messages in one transaction.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct SendRequest {
+    /// The messages. They must not set `id`, `destination`, `timestamp` or `expiration`.
+    pub messages: Vec<MessageData>,
+    /// The lifetime of each message in milliseconds. Default: unlimited.
+    pub time_to_live_ms: Option<u64>,
+}
+
+/// The response to a [`SendRequest`]. The persistent messages are durable when the response is sent.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SendResponse {
+    /// The ids of the messages, in request order.
+    pub ids: Vec<String>,
+}
+
+/// A request to receive messages under a lease.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct ReceiveRequest {
+    /// The message selector. Default: all messages.
+    pub selector: Option<String>,
+    /// The maximum number of messages, from 1 to 1,000. Default: 1.
+    pub limit: Option<u64>,
+    /// The time to wait for the first message in milliseconds, at most 60,000. Default: 0.
+    pub timeout_ms: Option<u64>,
+    /// The time allowed for the acknowledgement in milliseconds, at most 600,000. Default: 30,000.
+    pub lease_ms: Option<u64>,
+}
+
+/// The response to a [`ReceiveRequest`].
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ReceiveResponse {
+    /// The id of the lease, which is present if there are messages. The broker redelivers the messages unless
+    /// the client acknowledges the lease in time.
+    pub lease: Option<String>,
+    /// The received messages.
+    pub messages: Vec<MessageData>,
+}
+
+/// The query parameters for browsing a queue or durable subscription.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, IntoParams)]
+#[serde(deny_unknown_fields)]
+#[into_params(parameter_in = Query)]
+pub struct BrowseQuery {
+    /// The message selector. Default: all messages.
+    pub selector: Option<String>,
+    /// The `cause` of a dead-letter group. Only the dead letters of that group are returned.
+    pub cause: Option<String>,
+    /// The maximum number of messages, from 1 to 1,000. Default: 50.
+    pub limit: Option<u64>,
+    /// The `next` value of the previous page. Default: the start of the queue.
+    pub cursor: Option<String>,
+}
+
+/// A page of pending messages, in delivery order.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BrowsePage {
+    /// The messages. One request examines a limited number of messages and bytes, so a page can be short or
+    /// empty even though more pages follow.
+    pub messages: Vec<BrowsedMessage>,
+    /// The number of messages that were skipped because the store could not read them.
+    pub unreadable: u64,
+    /// The cursor of the next page. The last page has no cursor.
+    pub next: Option<String>,
+}
+
+/// A pending message and its delivery state.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct BrowsedMessage {
+    /// The delivery state.
+    pub state: MessageState,
+    /// The number of failed delivery attempts in the current queue.
+    pub failed_deliveries: u32,
+    /// The approximate size of the body, in bytes.
+    pub size: usize,
+    /// The message.
+    pub message: MessageData,
+}
+
+/// The delivery state of a pending message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum MessageState {
+    /// The message is available to consumers.
+    Ready,
+    /// The message has been dispatched but not acknowledged.
+    InFlight,
+    /// The message is awaiting redelivery or dead-lettering.
+    Delayed,
+    /// The message is withheld from consumers until an operator intervenes.
+    Parked,
+}
+
+/// Selects the messages to purge, move or retry. A message must satisfy every condition, so the empty object
+/// selects all messages.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MessageFilter {
+    /// A message selector.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub selector: Option<String>,
+    /// The ids of the messages.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub ids: Option<Vec<String>>,
+    /// The `cause` of a dead-letter group.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cause: Option<String>,
+    /// The maximum number of messages to select, counted from the head of the queue.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub limit: Option<u64>,
+}
+
+/// A request to move or copy messages.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct MoveRequest {
+    /// The target queue or topic.
+    pub to: String,
+    /// Whether the messages also stay in the source queue. Default: `false`.
+    #[serde(default)]
+    pub copy: bool,
+    /// The messages to move. Default: all messages.
+    #[serde(default)]
+    pub filter: MessageFilter,
+}
+
+/// The outcome of a purge, move or retry.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct OperationResult {
+    /// The number of messages that matched the filter.
+    pub matched: u64,
+    /// The number of messages that were purged, moved, copied or retried.
+    pub done: u64,
+    /// The number of messages that were skipped because they were in flight or already removed.
+    pub skipped: u64,
+    /// The number of messages that were left in place because they have no original destination, or because
+    /// the target topic has no subscriber.
+    pub without_destination: u64,
+    /// The number of messages that were left in place because the store or memory was full.
+    pub rejected_full: u64,
+    /// The number of dead letters that were not retried because the user may not write to their original
+    /// destination.
+    pub denied: u64,
+    /// The number of messages that the store could not read.
+    pub unreadable: u64,
+}
+
+/// The messages of a dead-letter queue, grouped by failure cause.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DeadLetterSummary {
+    /// The groups, largest first.
+    pub groups: Vec<DeadLetterGroup>,
+    /// The number of messages that were examined, counted from the head of the queue.
+    pub examined: u64,
+    /// Whether the summary covers the whole queue.
+    pub complete: bool,
+}
+
+/// Dead letters whose failure causes differ only in numbers and ids.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DeadLetterGroup {
+    /// The failure cause, in which `#` replaces each number or id.
+    pub cause: String,
+    /// The number of messages.
+    pub count: u64,
+    /// The destinations from which the messages were dead-lettered.
+    pub origins: Vec<String>,
+    /// The listeners that failed to process the messages.
+    pub listeners: Vec<String>,
+    /// The time at which the newest message was dead-lettered.
+    pub last_failure: Option<u64>,
+}

@@ -1,0 +1,260 @@
+//! Responses that describe the state of the broker and the application.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// The body of every response with a 4xx or 5xx status.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ErrorResponse {
+    /// The reason why the request failed.
+    pub error: String,
+}
+
+/// A summary of the broker.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Overview {
+    /// The broker name.
+    pub broker: String,
+    /// The authenticated user. There is no user if the broker does not require authentication.
+    pub user: Option<String>,
+    /// Whether the user may see all statistics. For other users, the totals cover only the
+    /// destinations on which the user has a permission.
+    pub is_monitor: bool,
+    /// The Corriere version.
+    pub version: String,
+    /// The time since the admin server started, in seconds.
+    pub uptime_seconds: u64,
+    /// The URLs on which the broker accepts clients.
+    pub listen_urls: Vec<String>,
+    /// The total size of the messages in memory, in bytes.
+    pub memory_used: u64,
+    /// The value of `broker.memory_limit`, in bytes.
+    pub memory_limit: u64,
+    /// The conditions that need an operator's attention, such as a full store.
+    pub problems: Vec<String>,
+    /// The number of queues.
+    pub queues: usize,
+    /// The number of topics.
+    pub topics: usize,
+    /// The number of durable subscriptions.
+    pub subscriptions: usize,
+    /// The number of connections.
+    pub connections: usize,
+    /// The number of consumers.
+    pub consumers: usize,
+    /// The number of listeners in the application.
+    pub listeners: usize,
+    /// The number of messages in all destinations, including dead letters.
+    pub pending: u64,
+    /// The number of pending messages that have been dispatched to a consumer.
+    pub in_flight: u64,
+    /// The number of messages in dead-letter queues.
+    pub dead_letters: u64,
+    /// The message rates of all destinations together.
+    pub rates: Rates,
+}
+
+/// The message counters of a destination or subscription. Cumulative counters start at zero when the broker
+/// starts. The counters of a topic are summed over its subscriptions.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Counts {
+    /// The current number of messages, including messages that are in flight or awaiting redelivery.
+    pub pending: u64,
+    /// The current number of messages that have been dispatched but not acknowledged.
+    pub in_flight: u64,
+    /// The number of messages that were sent, moved or imported to the destination.
+    pub enqueued: u64,
+    /// The number of messages that consumers acknowledged.
+    pub acknowledged: u64,
+    /// The number of redeliveries.
+    pub redelivered: u64,
+    /// The number of messages that were dead-lettered after failed deliveries.
+    pub dead_lettered: u64,
+    /// The number of messages that expired.
+    pub expired: u64,
+    /// The number of messages that a policy, a limit or the end of a subscription discarded.
+    pub dropped: u64,
+    /// The number of messages that an operator purged or moved to another destination.
+    pub removed: u64,
+}
+
+/// Message rates.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Rates {
+    /// The number of messages enqueued per second.
+    pub enqueued: f64,
+    /// The number of messages acknowledged per second.
+    pub acknowledged: f64,
+}
+
+/// One point in the recent history of a destination or the broker.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Sample {
+    /// The time of the sample.
+    pub time: u64,
+    /// The number of pending messages.
+    pub pending: u64,
+    /// The number of pending messages that were dispatched to a consumer.
+    pub in_flight: u64,
+    /// The message rates since the previous sample.
+    pub rates: Rates,
+}
+
+/// The state of a queue or topic.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct DestinationInfo {
+    /// The name, without a prefix.
+    pub name: String,
+    /// Whether the destination is temporary.
+    pub temporary: bool,
+    /// Whether the destination is a dead-letter queue.
+    pub dead_letter_queue: bool,
+    /// The number of open consumers.
+    pub consumers: usize,
+    /// The total size of the destination's messages in memory, in bytes.
+    pub memory_used: u64,
+    /// The number of sends that flow control is blocking.
+    pub blocked_sends: usize,
+    /// The message counters.
+    pub counts: Counts,
+    /// The message rates, averaged over the last few seconds.
+    pub rates: Rates,
+    /// The reasons why messages are not flowing. The list is empty for a healthy destination.
+    pub stalls: Vec<Stall>,
+}
+
+/// A reason why messages are not flowing, with an explanation for the operator.
+#[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Stall {
+    /// The kind of stall.
+    pub reason: StallReason,
+    /// A description of the condition and its usual remedy.
+    pub detail: String,
+}
+
+/// The kind of a [`Stall`].
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "snake_case")]
+pub enum StallReason {
+    /// Messages are waiting and there is no consumer.
+    NoConsumer,
+    /// The consumers that could receive the waiting messages have no credit.
+    PrefetchFull,
+    /// A failed message is waiting for its redelivery delay to end.
+    RedeliveryDelay,
+    /// The first waiting message matches no consumer's selector.
+    UnmatchedSelector,
+    /// Producers are blocked by a memory, length or store limit.
+    FlowControl,
+}
+
+impl StallReason {
+    /// Returns the name that is used in JSON and in metric labels.
+    #[must_use]
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::NoConsumer => "no_consumer",
+            Self::PrefetchFull => "prefetch_full",
+            Self::RedeliveryDelay => "redelivery_delay",
+            Self::UnmatchedSelector => "unmatched_selector",
+            Self::FlowControl => "flow_control",
+        }
+    }
+}
+
+/// The state of a durable subscription.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct SubscriptionInfo {
+    /// The client id of the subscriber.
+    pub client_id: String,
+    /// The subscription name.
+    pub name: String,
+    /// The topic name, without a prefix.
+    pub topic: String,
+    /// The message selector.
+    pub selector: Option<String>,
+    /// Whether the subscription excludes messages published under its own client id.
+    pub no_local: bool,
+    /// Whether a consumer is attached.
+    pub active: bool,
+    /// The message counters.
+    pub counts: Counts,
+}
+
+/// An open client connection.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ConnectionInfo {
+    /// The number that the broker assigned to the connection. It identifies the connection in this API.
+    pub id: u64,
+    /// The connection id that the client chose. It is the prefix of the client's message ids.
+    pub connection_id: String,
+    /// The JMS client id.
+    pub client_id: Option<String>,
+    /// The authenticated user.
+    pub user: Option<String>,
+    /// The client's network address. An in-process client has no address.
+    pub remote_address: Option<String>,
+    /// The wire protocol, or `vm` for an in-process client.
+    pub protocol: String,
+    /// Whether the connection is encrypted.
+    pub tls: bool,
+    /// The time at which the connection was opened.
+    pub connected_at: u64,
+    /// The number of sessions.
+    pub sessions: usize,
+    /// The number of producers.
+    pub producers: usize,
+    /// The number of consumers.
+    pub consumers: usize,
+}
+
+/// An open consumer.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ConsumerInfo {
+    /// The `id` of the consumer's connection.
+    pub connection: u64,
+    /// The number of the consumer within its connection.
+    pub id: u64,
+    /// The destination, with its prefix.
+    pub destination: String,
+    /// The name of the durable subscription, if the consumer uses a durable subscription.
+    pub subscription: Option<String>,
+    /// The message selector.
+    pub selector: Option<String>,
+    /// The size of the prefetch window in messages. A consumer that pulls messages has no window.
+    pub prefetch: Option<u64>,
+    /// The number of additional messages that the broker may dispatch now.
+    pub credit: u64,
+    /// The number of messages that have been dispatched but not acknowledged.
+    pub unacknowledged: u64,
+    /// The number of messages that have been dispatched since the consumer was opened.
+    pub dispatched: u64,
+}
+
+/// A listener of the application that embeds the broker.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ListenerInfo {
+    /// The listener id.
+    pub id: String,
+    /// The destination, with its prefix.
+    pub destination: String,
+    /// The state of the listener container, such as `running`, `paused` or `stopped`.
+    pub state: String,
+    /// The number of workers.
+    pub workers: usize,
+    /// The number of handler calls in progress.
+    pub busy: usize,
+    /// The number of messages that the handler processed successfully.
+    pub handled: u64,
+    /// The number of deliveries that failed.
+    pub failed: u64,
+    /// The condition that prevents the listener from processing messages.
+    pub problem: Option<String>,
+}
+
+/// The result of a health or readiness check.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct Health {
+    /// Whether the check passed.
+    pub ok: bool,
+}

@@ -1,0 +1,164 @@
+//! The HTTP server and its background task.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use axum::extract::ConnectInfo;
+use axum::{Router, middleware};
+use corriere_broker::Broker;
+use corriere_net::tls::ServerTls;
+use corriere_net::{Network, Stream};
+use hyper::body::Incoming;
+use hyper::server::conn::http1;
+use hyper::service::{Service, service_fn};
+use hyper_util::rt::{TokioIo, TokioTimer};
+use hyper_util::service::TowerToHyperService;
+use parking_lot::Mutex;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::oneshot;
+use tokio::task::{JoinHandle, JoinSet};
+use tokio::time::MissedTickBehavior;
+
+use crate::address::AdminAddress;
+use crate::application::ManagedApplication;
+use crate::context::Context;
+use crate::error::StartError;
+use crate::history::SAMPLE_INTERVAL;
+use crate::leases::Leases;
+use crate::{api, console, guard};
+
+/// The maximum number of open HTTP connections. Further clients wait in the listen backlog, so that they cannot
+/// use up the file descriptors that the store needs.
+const MAX_CONNECTIONS: usize = 64;
+/// The time within which a new or idle connection must send the headers of a request.
+const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
+
+/// The optional settings of an [`AdminServer`].
+#[derive(Clone, Debug, Default)]
+pub struct AdminOptions {
+    /// The broker's users, permissions and certificate. Default: no users, which restricts the server to
+    /// loopback addresses.
+    pub network: Network,
+    /// The URLs of the broker's acceptors, which the console displays. Default: none.
+    pub listen_urls: Vec<String>,
+    /// The application that embeds the broker. Default: none.
+    pub application: Option<Arc<dyn ManagedApplication>>,
+}
+
+/// A running admin server. Dropping it stops the server in the background.
+#[derive(Debug)]
+pub struct AdminServer {
+    url: String,
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<()>,
+}
+
+impl AdminServer {
+    /// Binds `address` and serves the API and the console on the current tokio runtime. This function is cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// Fails if the address cannot be bound, if it would expose a broker that has no users, or if it uses
+    /// `https` and the broker has no certificate.
+    pub async fn start(
+        address: &AdminAddress,
+        broker: Broker,
+        options: AdminOptions,
+    ) -> Result<Self, StartError> {
+        let AdminOptions { network, listen_urls, application } = options;
+        let tls =
+            address.is_tls().then(|| network.tls().cloned().ok_or(StartError::NoCertificate)).transpose()?;
+        let listener = network.bind(address.host_and_port()).await?;
+        let scheme = if address.is_tls() { "https" } else { "http" };
+        let url = format!("{scheme}://{}:{}", address.authority.host(), listener.local_addr()?.port());
+        let context = Context {
+            address: address.clone(),
+            broker,
+            network,
+            listen_urls,
+            application,
+            started: Instant::now(),
+            history: Mutex::default(),
+            leases: Leases::default(),
+        };
+        let (stop, stopped) = oneshot::channel();
+        Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, Arc::new(context), stopped)) })
+    }
+
+    /// Returns the base URL, without a trailing slash. A configured port of 0 is replaced by the actual port.
+    #[must_use]
+    pub fn url(&self) -> &str {
+        &self.url
+    }
+
+    /// Closes the port, cancels the requests in progress and releases all leased messages. If the future is
+    /// dropped, the server still stops.
+    pub async fn stop(self) {
+        drop(self.stop);
+        if let Err(error) = self.task.await {
+            tracing::error!(%error, "admin server did not stop cleanly");
+        }
+    }
+}
+
+async fn run(
+    listener: TcpListener,
+    tls: Option<ServerTls>,
+    context: Arc<Context>,
+    mut stop: oneshot::Receiver<()>,
+) {
+    let router = api::router(&context).merge(console::router());
+    let router = router.layer(middleware::map_response(guard::add_security_headers));
+    let mut connections = JoinSet::new();
+    let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    loop {
+        tokio::select! {
+            _ = &mut stop => break,
+            _ = ticks.tick() => {
+                let stats = context.broker.status().destinations.into_iter().map(|it| (it.destination, it.stats));
+                context.history.lock().record(context.now(), stats.collect());
+                context.leases.remove_expired();
+            }
+            Some(_) = connections.join_next() => {}
+            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+                Ok((socket, peer)) => {
+                    let served = serve(socket, peer, tls.clone(), router.clone());
+                    connections.spawn(async move {
+                        if let Err(error) = served.await {
+                            tracing::debug!(%peer, %error, "admin connection failed");
+                        }
+                    });
+                }
+                Err(error) => {
+                    tracing::warn!(%error, "cannot accept an admin connection");
+                    tokio::time::sleep(ACCEPT_RETRY_DELAY).await;
+                }
+            },
+        }
+    }
+    connections.shutdown().await;
+}
+
+async fn serve(
+    socket: TcpStream,
+    peer: SocketAddr,
+    tls: Option<ServerTls>,
+    router: Router,
+) -> Result<(), axum::BoxError> {
+    socket.set_nodelay(true)?;
+    let stream = match tls {
+        Some(tls) => tls.accept(socket, false).await?,
+        None => Stream::from(socket),
+    };
+    let router = TowerToHyperService::new(router);
+    let service = service_fn(move |mut request: hyper::Request<Incoming>| {
+        request.extensions_mut().insert(ConnectInfo(peer));
+        router.call(request)
+    });
+    let mut builder = http1::Builder::new();
+    builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
+    Ok(builder.serve_connection(TokioIo::new(stream), service).await?)
+}

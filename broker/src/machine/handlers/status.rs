@@ -1,0 +1,106 @@
+//! Monitoring queries.
+//!
+//! These queries run under the broker lock every few seconds. Their cost depends on the number of
+//! destinations, clients and blocked sends, and must never depend on the length of a backlog.
+
+use std::collections::BTreeMap;
+use std::mem::discriminant;
+
+use corriere_core::{Destination, Timestamp};
+
+use crate::machine::admission::Limit;
+use crate::machine::clients::Consumer;
+use crate::machine::ids::{QueueKey, Target};
+use crate::machine::queue::Queue;
+use crate::machine::state::Machine;
+use crate::status::{BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason};
+
+impl Machine {
+    /// Returns a snapshot of the broker and its destinations.
+    #[must_use]
+    pub fn status(&self, now: Timestamp) -> BrokerStatus {
+        let mut consumers: BTreeMap<QueueKey, Vec<&Consumer>> = BTreeMap::new();
+        for consumer in self.clients.all_open_consumers() {
+            consumers.entry(consumer.queue()).or_default().push(consumer);
+        }
+        let mut blocked: BTreeMap<&Destination, usize> = BTreeMap::new();
+        for send in self.admission.blocked_sends() {
+            *blocked.entry(&send.demand.destination).or_default() += 1;
+        }
+        let describe = |destination: Destination| {
+            let target = self.destinations.find(&destination)?;
+            let mut status = DestinationStatus {
+                stats: self.destinations.stats(target),
+                is_dead_letter_queue: false,
+                consumers: 0,
+                memory_used: self.cache.used_by(target),
+                blocked_sends: blocked.get(&destination).copied().unwrap_or(0),
+                wait_reasons: Vec::new(),
+                destination,
+            };
+            for queue in self.destinations.queues_of(target) {
+                let consumers = consumers.get(&queue.key()).map(Vec::as_slice).unwrap_or_default();
+                status.consumers += consumers.len();
+                status.is_dead_letter_queue = queue.policy().is_dlq;
+                for reason in wait_reasons(queue, consumers, now) {
+                    if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
+                        status.wait_reasons.push(reason);
+                    }
+                }
+            }
+            if status.blocked_sends > 0 {
+                let limit = self.blocking_limit(&status.destination, target);
+                status.wait_reasons.push(WaitReason::FlowControl { limit });
+            }
+            Some(status)
+        };
+        BrokerStatus {
+            memory_used: self.cache.used(),
+            memory_limit: self.cache.limit(),
+            store_full: self.admission.store_full_reason().map(str::to_owned),
+            connections: self.clients.connection_count(),
+            destinations: self.destinations.list().into_iter().filter_map(describe).collect(),
+        }
+    }
+
+    /// Describes the limit that blocks sends to a destination.
+    fn blocking_limit(&self, destination: &Destination, target: Target) -> String {
+        let limits = self.destinations.limits(destination, Some(target));
+        let length = self.destinations.longest_queue(target).map_or(0, |queue| queue.backlog().deliverable());
+        let length =
+            limits.max_messages.filter(|limit| length + self.destinations.incoming(target) >= *limit);
+        let memory = limits.memory_limit.filter(|limit| self.cache.used_by(target) >= *limit);
+        let own_limit = length.map(Limit::DestinationLength).or(memory.map(Limit::DestinationMemory));
+        match (own_limit, self.admission.store_full_reason()) {
+            (None, Some(reason)) => format!("the store is full: {reason}"),
+            (limit, _) => self.describe_limit(limit.unwrap_or(Limit::BrokerMemory)),
+        }
+    }
+
+    /// Returns the open connections, oldest first.
+    #[must_use]
+    pub fn connections(&self) -> Vec<ConnectionStatus> {
+        self.clients.connection_statuses()
+    }
+
+    /// Returns the open consumers, ordered by connection.
+    #[must_use]
+    pub fn consumers(&self) -> Vec<ConsumerStatus> {
+        let status = |consumer: &Consumer| Some(consumer.status(self.destinations.queue(consumer.queue())?));
+        self.clients.all_open_consumers().filter_map(status).collect()
+    }
+}
+
+/// Returns the reasons why the messages of `queue` have not been dispatched to its open `consumers`.
+fn wait_reasons(queue: &Queue, consumers: &[&Consumer], now: Timestamp) -> Vec<WaitReason> {
+    let (backlog, dispatcher) = (queue.backlog(), queue.dispatcher());
+    let delay = backlog.next_redelivery(now).map(|until| WaitReason::RedeliveryDelay { until });
+    let lacks_credit = |it: &&Consumer| it.credit() == 0 && dispatcher.lacks_credit(it.key(), backlog);
+    let dispatch = match backlog.first_ready() {
+        None => None,
+        Some(_) if consumers.is_empty() => Some(WaitReason::NoConsumer),
+        Some(_) if consumers.iter().any(lacks_credit) => Some(WaitReason::PrefetchFull),
+        Some(first) => dispatcher.is_unmatched(first).then_some(WaitReason::UnmatchedSelector),
+    };
+    delay.into_iter().chain(dispatch).collect()
+}

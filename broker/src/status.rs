@@ -1,0 +1,125 @@
+//! Snapshots of the broker's state, for monitoring.
+
+use std::sync::Arc;
+
+use corriere_core::provider::RemotePeer;
+use corriere_core::{ConnectionId, Destination, Selector, Timestamp};
+
+use crate::stats::DestinationStats;
+
+/// A consistent snapshot of the broker and its destinations.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BrokerStatus {
+    /// The total size of the messages in memory, in bytes.
+    pub memory_used: u64,
+    /// The configured memory limit, in bytes.
+    pub memory_limit: u64,
+    /// The reason why the store is rejecting new messages, if it is full.
+    pub store_full: Option<String>,
+    /// The number of open connections.
+    pub connections: usize,
+    /// All destinations, sorted by kind and name.
+    pub destinations: Vec<DestinationStatus>,
+}
+
+/// The state of a queue or topic.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct DestinationStatus {
+    /// The queue or topic.
+    pub destination: Destination,
+    /// The message counters.
+    pub stats: DestinationStats,
+    /// Whether the destination is a dead-letter queue.
+    pub is_dead_letter_queue: bool,
+    /// The number of open consumers.
+    pub consumers: usize,
+    /// The total size of the destination's messages in memory, in bytes.
+    pub memory_used: u64,
+    /// The number of sends that flow control is blocking.
+    pub blocked_sends: usize,
+    /// The distinct reasons why messages are waiting at this instant. A destination that is merely busy also
+    /// reports reasons.
+    pub wait_reasons: Vec<WaitReason>,
+}
+
+/// The reason why the broker cannot dispatch or accept a message.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub enum WaitReason {
+    /// The queue or subscription has no consumer.
+    NoConsumer,
+    /// The consumers that could receive the message have no credit.
+    PrefetchFull,
+    /// The message failed and its redelivery delay has not ended.
+    RedeliveryDelay {
+        /// The time of the next redelivery.
+        until: Timestamp,
+    },
+    /// The first ready message matches no consumer's selector.
+    UnmatchedSelector,
+    /// Flow control is blocking a send.
+    FlowControl {
+        /// A description of the limit that was reached.
+        limit: String,
+    },
+}
+
+/// The state of a connection.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ConnectionStatus {
+    /// The number that the broker assigned to the connection. Numbers are not reused while the broker runs.
+    pub number: u64,
+    /// The connection id that the client chose.
+    pub id: ConnectionId,
+    /// The JMS client id.
+    pub client_id: Option<Arc<str>>,
+    /// The remote client, or `None` for an in-process connection.
+    pub peer: Option<RemotePeer>,
+    /// The time at which the connection was opened.
+    pub connected_at: Timestamp,
+    /// The number of sessions.
+    pub sessions: usize,
+    /// The number of producers.
+    pub producers: usize,
+    /// The number of open consumers.
+    pub consumers: usize,
+}
+
+/// The state of an open consumer.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ConsumerStatus {
+    /// The [`number`](ConnectionStatus::number) of the consumer's connection.
+    pub connection: u64,
+    /// The id of the consumer within its connection.
+    pub id: u64,
+    /// The queue or topic.
+    pub destination: Destination,
+    /// The name of the consumer's durable subscription.
+    pub durable_name: Option<Arc<str>>,
+    /// The message selector.
+    pub selector: Option<Selector>,
+    /// The size of the prefetch window in messages, or `None` if the consumer pulls messages.
+    pub prefetch: Option<u64>,
+    /// The number of additional messages that the broker may dispatch now.
+    pub credit: u64,
+    /// The number of unsettled deliveries.
+    pub unacknowledged: u64,
+    /// The number of messages dispatched since the consumer was opened.
+    pub dispatched: u64,
+}
+
+/// The delivery state of a pending message.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum MessageState {
+    /// The message is available to consumers.
+    Ready,
+    /// The message has been dispatched but not acknowledged.
+    InFlight,
+    /// The message is awaiting redelivery or dead-lettering.
+    Delayed,
+    /// The message is withheld from consumers, because it failed in a dead-letter queue or is quarantined.
+    Parked,
+}

@@ -1,0 +1,113 @@
+//! The admin API and web console of the embedded broker.
+//!
+//! The server starts before the listeners, so that a port conflict fails startup before any message is processed.
+//! It stops after the listeners, so that an operator can watch a slow shutdown.
+
+use std::net::SocketAddr;
+use std::sync::{Arc, OnceLock};
+
+use corriere_admin::model::ListenerInfo;
+use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
+use corriere_broker::Broker;
+use corriere_net::Network;
+
+use crate::config::{ConfigError, Setting};
+use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
+
+#[derive(Debug)]
+pub(in crate::application) struct Admin {
+    pub(in crate::application) server: AdminServer,
+    listeners: Arc<Listeners>,
+}
+
+impl Admin {
+    /// Validates `broker.admin` without binding the address.
+    pub(super) fn check(setting: &Setting<String>, network: &Network) -> Result<AdminAddress, ConfigError> {
+        let validate = || {
+            let address: AdminAddress = setting.value.parse()?;
+            if address.is_tls() && network.tls().is_none() {
+                return Err(StartError::NoCertificate);
+            }
+            if let Ok(socket) = address.host_and_port().parse::<SocketAddr>() {
+                network.check_exposure(address.host_and_port(), &[socket])?;
+            }
+            Ok(address)
+        };
+        validate().map_err(|error| config_error(setting, error))
+    }
+
+    pub(super) async fn start(
+        setting: &Setting<String>,
+        broker: &Broker,
+        network: &Network,
+        listen_urls: Vec<String>,
+    ) -> Result<Self, ConfigError> {
+        let (address, listeners) = (Self::check(setting, network)?, Arc::new(Listeners::default()));
+        let options =
+            AdminOptions { network: network.clone(), listen_urls, application: Some(listeners.clone()) };
+        let started = AdminServer::start(&address, broker.clone(), options).await;
+        let server = started.map_err(|error| config_error(setting, error))?;
+        tracing::info!(
+            "broker `{}` serving the web console and admin API on {}",
+            broker.name(),
+            server.url()
+        );
+        Ok(Self { server, listeners })
+    }
+
+    /// Shows the started listeners in the console, and lets the readiness check pass.
+    pub(in crate::application) fn attach(&self, registry: ListenerRegistry) {
+        self.listeners.0.get_or_init(|| registry);
+    }
+}
+
+fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
+    let location = setting.location.clone();
+    match error {
+        StartError::Bind(error) => ConfigError::Listen { location, error: Box::new(error) },
+        // The address is omitted, because it may come from a secret environment variable.
+        StartError::Address { reason, .. } => ConfigError::Admin { location, reason: reason.to_owned() },
+        other => ConfigError::Admin { location, reason: other.to_string() },
+    }
+}
+
+#[derive(Debug, Default)]
+struct Listeners(OnceLock<ListenerRegistry>);
+
+impl ManagedApplication for Listeners {
+    fn listeners(&self) -> Vec<ListenerInfo> {
+        self.0.get().map(ListenerRegistry::all).unwrap_or_default().iter().map(describe).collect()
+    }
+
+    fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String> {
+        let registry = self.0.get().ok_or("the application is starting")?;
+        let result = if is_paused { registry.pause(listener) } else { registry.resume(listener) };
+        result.map_err(|error| error.to_string())
+    }
+
+    fn is_ready(&self) -> bool {
+        self.0
+            .get()
+            .is_some_and(|registry| registry.all().iter().all(|it| it.status().connection_error.is_none()))
+    }
+}
+
+fn describe(container: &ListenerContainer) -> ListenerInfo {
+    let status = container.status();
+    let state = match status.state {
+        ContainerState::Running => "running",
+        ContainerState::Paused => "paused",
+        ContainerState::Stopping => "stopping",
+        ContainerState::Stopped => "stopped",
+    };
+    ListenerInfo {
+        id: container.listener().id.to_owned(),
+        destination: container.settings().destination.to_string(),
+        state: state.to_owned(),
+        workers: status.workers,
+        busy: status.busy,
+        handled: status.handled,
+        failed: status.failed,
+        problem: status.problem(),
+    }
+}

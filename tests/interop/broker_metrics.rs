@@ -1,0 +1,64 @@
+//! A real Prometheus server scrapes the admin API.
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::process::{Child, Command, Stdio};
+
+use corriere_tests::admin_client::{AdminClient, admin_application};
+use corriere_tests::client_helpers::eventually;
+use serde_json::{Value, json};
+
+const USERS: &str = "
+users.sender = { password = 'secret' }
+users.prometheus = { password = 'secret', groups = ['monitors'] }
+";
+
+struct Prometheus(Child);
+
+impl Drop for Prometheus {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Prometheus"]
+async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
+    let app = admin_application(USERS).start().await.unwrap();
+    let client = AdminClient::new(&app).as_user("sender", "secret");
+    client.send("queues/a%22b%5Cc", 3);
+    let directory = tempfile::tempdir().unwrap();
+
+    let metrics = directory.path().join("metrics.txt");
+    fs::write(&metrics, client.call("GET /metrics", "").1).unwrap();
+    let lint =
+        Command::new("promtool").args(["check", "metrics"]).stdin(File::open(metrics).unwrap()).status();
+    assert!(lint.unwrap().success());
+
+    let job = json!({
+        "job_name": "corriere",
+        "scrape_interval": "2s",
+        "basic_auth": { "username": "prometheus", "password": "secret" },
+        "static_configs": [{ "targets": [app.admin_url().unwrap().trim_start_matches("http://")] }],
+    });
+    fs::write(directory.path().join("config.yml"), json!({ "scrape_configs": [job] }).to_string()).unwrap();
+    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let mut command = Command::new("prometheus");
+    command.args(["--config.file=config.yml", "--storage.tsdb.path=data", "--log.level=error"]);
+    command.arg(format!("--web.listen-address={address}")).current_dir(directory.path());
+    let _server = Prometheus(command.stdin(Stdio::null()).spawn().unwrap());
+
+    let query = "corriere_destination_pending_messages and on(destination) \
+                 corriere_destination_stalled{reason='no_consumer'}";
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    eventually("Prometheus has the series", || {
+        let response = agent.get(format!("http://{address}/api/v1/query")).query("query", query).call();
+        let body: Value =
+            response.and_then(|mut it| it.body_mut().read_json()).map_err(|it| it.to_string())?;
+        let series = &body["data"]["result"][0];
+        let is_expected = series["metric"]["destination"] == r#"a"b\c"# && series["value"][1] == "3";
+        if is_expected { Ok(()) } else { Err(body.to_string()) }
+    })
+    .await;
+}

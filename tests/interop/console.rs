@@ -1,0 +1,62 @@
+//! Drives the web console with Chromium. The steps are in `node/console.js`.
+
+use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
+
+use anyhow::ensure;
+use corriere::prelude::*;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
+use corriere_tests::admin_client::admin_application;
+use corriere_tests::client_helpers::queue;
+use serde_json::Value;
+
+const CONFIG: &str = "
+listen = ['tcp://127.0.0.1:0']
+redelivery.maximum_redeliveries = 0
+users.operator = { password = 'sécret', groups = ['admins'] }
+users.billing = { password = 'secret' }
+";
+
+static IS_GATEWAY_UP: AtomicBool = AtomicBool::new(false);
+
+#[jms_listener(id = "on_order", queue = "orders", concurrency = "2-4", send_to = "emails")]
+async fn on_order(order: Value) -> anyhow::Result<Value> {
+    let id = &order["id"];
+    ensure!(order["customer"].is_object(), "order {id} has no customer");
+    let can_pay = order["payment"] != "card" || IS_GATEWAY_UP.load(Ordering::Relaxed);
+    ensure!(can_pay, "payment gateway returned HTTP 503 for order {id}");
+    Ok(order)
+}
+
+#[jms_listener(id = "send_email", queue = "emails", concurrency = "2-2")]
+async fn send_email(_order: Value) {
+    tokio::time::sleep(Duration::from_millis(20)).await;
+}
+
+#[jms_listener(id = "on_gateway_status", topic = "gateway.status")]
+async fn on_gateway_status(is_up: bool) {
+    IS_GATEWAY_UP.store(is_up, Ordering::Relaxed);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn operator_retries_a_dead_letter_and_visits_every_page() {
+    let listeners = [on_order::DEF, send_email::DEF, on_gateway_status::DEF];
+    let app =
+        admin_application(CONFIG).set("broker.name", "shop").listeners(listeners).start().await.unwrap();
+    let url =
+        format!("{}?jms.userName=billing&jms.password=secret&jms.clientID=ledger", app.listen_urls()[0]);
+    let connection = ConnectionFactory::from_url(&url).unwrap().create_connection().await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(AcknowledgeMode::Client).await.unwrap();
+    let prices = Destination::topic("prices").unwrap();
+    session.create_durable_consumer(&prices, "price-archive").await.unwrap().close().await.unwrap();
+    let _invoices = session.create_consumer_with_selector(&queue("invoices"), "region = 'us'").await.unwrap();
+
+    let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/console.js");
+    let status = Command::new("node").arg(script).arg(app.admin_url().unwrap()).status().unwrap();
+    assert!(status.success());
+    assert!(!connection.is_open(), "the script closes the remote connection");
+    app.stop().await;
+}

@@ -1,0 +1,101 @@
+//! An application with the admin API, and a blocking HTTP client for it.
+//!
+//! The client blocks the calling thread, so tests must use the multi-threaded runtime.
+
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use corriere::config::Document;
+use corriere::{Application, ApplicationBuilder};
+use serde_json::{Value, json};
+use ureq::http::{Request, Response};
+
+use crate::client_helpers::HANG_TIMEOUT;
+
+/// Creates an application without listeners whose broker has a unique name and serves the admin API. `config`
+/// continues the `[broker]` table.
+pub fn admin_application(config: &str) -> ApplicationBuilder {
+    static NEXT_ID: AtomicU64 = AtomicU64::new(1);
+    let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
+    let text = format!("[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}");
+    Application::from_document(Document::from_text("config.toml", &text).unwrap()).listeners([])
+}
+
+/// A client of the admin API. A request is written as `METHOD PATH`, and a relative path is below `/api/v1`.
+#[derive(Clone, Debug)]
+pub struct AdminClient {
+    url: String,
+}
+
+impl AdminClient {
+    /// Creates a client without credentials.
+    #[must_use]
+    pub fn new(app: &Application) -> Self {
+        Self { url: app.admin_url().unwrap() }
+    }
+
+    /// Returns a client that uses HTTP Basic authentication.
+    #[must_use]
+    pub fn as_user(&self, user: &str, password: &str) -> Self {
+        Self { url: self.url.replace("://", &format!("://{user}:{password}@")) }
+    }
+
+    /// Sends a request with the given headers.
+    pub fn exchange(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
+        let (method, path) = line.split_once(' ').unwrap();
+        let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
+        let request = Request::builder().method(method).uri(format!("{}{prefix}{path}", self.url));
+        let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
+        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
+        let agent = config.timeout_global(Some(HANG_TIMEOUT)).build().new_agent();
+        let response = match method {
+            "GET" | "DELETE" => agent.run(request.body(()).unwrap()),
+            _ => agent.run(request.body(body).unwrap()),
+        };
+        response.unwrap().map(|mut body| body.read_to_string().unwrap())
+    }
+
+    /// Sends a JSON request and returns the status and the body of the response.
+    pub fn call(&self, line: &str, body: &str) -> (u16, String) {
+        let response = self.exchange(line, &[("content-type", "application/json")], body);
+        (response.status().as_u16(), response.into_body())
+    }
+
+    /// Sends a request that must succeed, and returns the JSON response.
+    #[track_caller]
+    pub fn ok(&self, line: &str, body: &str) -> Value {
+        match self.call(line, body) {
+            (200, text) => serde_json::from_str(&text).unwrap(),
+            (204, _) => Value::Null,
+            failure => panic!("{line} failed: {failure:?}"),
+        }
+    }
+
+    /// Sends a GET request that must succeed.
+    #[track_caller]
+    pub fn get(&self, path: &str) -> Value {
+        self.ok(&format!("GET {path}"), "")
+    }
+
+    /// Sends the texts `m0`, `m1` and so on to `queues/NAME` or `topics/NAME`. The property `n` is the number.
+    #[track_caller]
+    pub fn send(&self, path: &str, count: usize) {
+        let message = |n| json!({ "body": { "text": format!("m{n}") }, "properties": { "n": n } });
+        let messages: Vec<_> = (0..count).map(message).collect();
+        self.ok(&format!("POST {path}/messages"), &json!({ "messages": messages }).to_string());
+    }
+
+    /// Returns the texts of the first page of messages in a queue.
+    #[track_caller]
+    pub fn texts(&self, queue: &str) -> Vec<String> {
+        page_texts(&self.get(&format!("queues/{queue}/messages")))
+    }
+}
+
+/// Returns the texts of a page of browsed messages.
+#[must_use]
+pub fn page_texts(page: &Value) -> Vec<String> {
+    let messages = page["messages"].as_array().unwrap().iter();
+    messages.map(|it| it["message"]["body"]["text"].as_str().unwrap().to_owned()).collect()
+}
