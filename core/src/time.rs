@@ -76,6 +76,15 @@ impl Clock {
         }
     }
 
+    /// Returns the time since an arbitrary origin. For measuring intervals, this is cheaper and more precise
+    /// than [`Clock::now`].
+    pub(crate) fn monotonic(&self) -> Duration {
+        match &self.0 {
+            Source::System => system_monotonic(),
+            Source::Manual(manual) => Duration::from_millis(manual.now.lock().0),
+        }
+    }
+
     /// Advances a manual clock and wakes the tasks whose sleep has elapsed.
     ///
     /// # Panics
@@ -117,10 +126,14 @@ impl Clock {
     }
 }
 
-fn system_now() -> Timestamp {
+fn system_monotonic() -> Duration {
     static START: OnceLock<Instant> = OnceLock::new();
+    START.get_or_init(Instant::now).elapsed()
+}
+
+fn system_now() -> Timestamp {
     static CLOCK: MonotonicWallClock = MonotonicWallClock { offset: AtomicU64::new(0) };
-    let monotonic = milliseconds(START.get_or_init(Instant::now).elapsed());
+    let monotonic = milliseconds(system_monotonic());
     let wall = milliseconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
     CLOCK.read(monotonic, wall)
 }
@@ -134,7 +147,12 @@ struct MonotonicWallClock {
 impl MonotonicWallClock {
     fn read(&self, monotonic: u64, wall: u64) -> Timestamp {
         let offset = wall.saturating_sub(monotonic);
-        Timestamp(monotonic.saturating_add(self.offset.fetch_max(offset, Ordering::Relaxed).max(offset)))
+        // Writing only when the offset grows keeps the cache line shared between threads.
+        let mut largest = self.offset.load(Ordering::Relaxed);
+        if offset > largest {
+            largest = self.offset.fetch_max(offset, Ordering::Relaxed).max(offset);
+        }
+        Timestamp(monotonic.saturating_add(largest))
     }
 }
 

@@ -300,8 +300,7 @@ fn apply_to_open_resource(harness: &mut Harness, operation: &Operation) -> Check
             let in_buffer: Vec<u64> = harness.model.unsettled(connection, id);
             let next = in_buffer.into_iter().filter(|number| *number > subscription.last_delivered);
             if let Some(number) = next.take(usize::from(count)).last() {
-                harness
-                    .command(connection, Command::MarkDelivered { subscription: id, number, token: None })?;
+                harness.command(connection, Command::MarkDelivered { subscription: id, number })?;
             }
         }
         Operation::Acknowledge { subscription: pick, skip, count, ack, transacted } => {

@@ -54,7 +54,7 @@ fn mark_delivered(
     subscription: SubscriptionId,
     number: u64,
 ) -> CheckResult {
-    harness.command(session.connection, Command::MarkDelivered { subscription, number, token: None })
+    harness.command(session.connection, Command::MarkDelivered { subscription, number })
 }
 
 fn request_redelivery(

@@ -177,7 +177,7 @@ pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
 /// Flags the first delivery of subscription 1 as redelivered, and then reports that it reached the application.
 pub(crate) fn attempt_redelivery(connection: &dyn ProviderConnection) -> Receipt {
     connection.submit_oneway(acknowledge(1, AckKind::PossiblyDelivered));
-    connection.submit(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1, token: None })
+    connection.submit(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1 })
 }
 
 pub(crate) fn options(client_id: Option<&str>) -> ConnectOptions {

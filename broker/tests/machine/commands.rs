@@ -37,7 +37,7 @@ fn command_with_an_unknown_id_fails_with_an_error_that_includes_the_id() {
         (Command::CloseSession { session: SessionId(404) }, "session 404"),
         (Command::CloseProducer { producer: ProducerId(404) }, "producer 404"),
         (Command::CloseSubscription { subscription, last_delivered: 0 }, "subscription 404"),
-        (Command::MarkDelivered { subscription, number: 1, token: None }, "subscription 404"),
+        (Command::MarkDelivered { subscription, number: 1 }, "subscription 404"),
         (Command::GrantCredit { subscription, credit: 1 }, "subscription 404"),
         (Command::Drain { subscription }, "subscription 404"),
         (acknowledge(consumer, 1, 1, AckKind::Standard, None), "subscription 404"),

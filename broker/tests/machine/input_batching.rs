@@ -84,7 +84,6 @@ impl Fixture {
             Request::MarkDelivered { consumer, number } => Command::MarkDelivered {
                 subscription: self.consumers[*consumer].subscription,
                 number: *number,
-                token: None,
             },
             Request::Begin(number) => Command::Begin { transaction: transaction(*number) },
             Request::Commit(number) => Command::Commit { transaction: transaction(*number), one_phase: true },

@@ -29,7 +29,7 @@ pub async fn call_blocking(
         None => call(),
     };
     let pending = PendingCall(Arc::new(Mutex::new(Some(call))));
-    let (slot, thread) = (Arc::clone(&pending.0), Arc::clone(invocation.thread()));
+    let (slot, thread) = (Arc::clone(&pending.0), invocation.thread());
     let task = spawn_blocking(move || match thread.begin(&slot) {
         Some((call, _running)) => call(),
         None => Outcome::Failed(ListenerError::redeliver("invocation was cancelled before it started")),

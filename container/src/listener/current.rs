@@ -22,8 +22,8 @@ impl ContainerId {
         CURRENT.try_with(|current| *current).ok()
     }
 
-    pub(crate) async fn scope<F: Future>(self, future: F) -> F::Output {
-        CURRENT.scope(self, future).await
+    pub(crate) fn scope<F: Future>(self, future: F) -> impl Future<Output = F::Output> {
+        CURRENT.scope(self, future)
     }
 
     pub(crate) fn sync_scope<R>(self, run: impl FnOnce() -> R) -> R {

@@ -20,7 +20,7 @@ pub struct Invocation {
     success_actions: SuccessActions,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
-    thread: Arc<ListenerThread>,
+    thread: Option<Arc<ListenerThread>>,
     /// The metadata of the handler argument that is currently being extracted.
     argument: BeanArgument,
 }
@@ -42,14 +42,14 @@ impl Invocation {
             success_actions: SuccessActions::default(),
             converter,
             beans,
-            thread: Arc::default(),
+            thread: None,
             argument,
         }
     }
 
     /// Attaches the shared [`ListenerThread`] flag, which tells the container whether a blocking handler is
     /// still running.
-    pub(crate) fn on_thread(self, thread: Arc<ListenerThread>) -> Self {
+    pub(crate) fn on_thread(self, thread: Option<Arc<ListenerThread>>) -> Self {
         Self { thread, ..self }
     }
 
@@ -60,8 +60,8 @@ impl Invocation {
         self
     }
 
-    pub(super) fn thread(&self) -> &Arc<ListenerThread> {
-        &self.thread
+    pub(super) fn thread(&self) -> Arc<ListenerThread> {
+        self.thread.clone().unwrap_or_default()
     }
 
     /// Returns the listener id.

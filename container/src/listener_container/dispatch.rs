@@ -3,6 +3,7 @@
 //! Panics in user code are caught. User code includes the handler, the observer, and the `Display` and `Drop`
 //! implementations of handler errors.
 
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
@@ -42,30 +43,30 @@ struct Settlement {
 }
 
 /// Marks a worker as busy until the returned guard is dropped.
-pub(super) fn begin(shared: &Arc<Shared>, worker: u64, delivery: &Delivery) -> BusyGuard {
-    let (finished, thread) = (Arc::new(AtomicBool::new(false)), Arc::<ListenerThread>::default());
+pub(super) fn begin<'a>(shared: &'a Shared, worker: u64, delivery: &Delivery) -> BusyGuard<'a> {
+    let (finished, thread) = (Arc::new(AtomicBool::new(false)), shared.listener.blocking.then(Arc::default));
     let started_at = Instant::now();
     let invocation = ActiveInvocation {
         delivery: delivery.clone(),
         started_at,
         finished: Arc::clone(&finished),
-        thread: Arc::clone(&thread),
+        thread: thread.clone(),
     };
-    shared.update(|pool| pool.set_invocation(worker, Some(invocation)));
-    BusyGuard { shared: Arc::clone(shared), worker, started_at, finished, thread }
+    shared.pool().set_invocation(worker, Some(invocation));
+    BusyGuard { shared, worker, started_at, finished, thread }
 }
 
-pub(super) struct BusyGuard {
-    shared: Arc<Shared>,
+pub(super) struct BusyGuard<'a> {
+    shared: &'a Shared,
     worker: u64,
-    started_at: Instant,
+    pub(super) started_at: Instant,
     finished: Arc<AtomicBool>,
-    thread: Arc<ListenerThread>,
+    thread: Option<Arc<ListenerThread>>,
 }
 
-impl Drop for BusyGuard {
+impl Drop for BusyGuard<'_> {
     fn drop(&mut self) {
-        self.shared.update(|pool| pool.set_invocation(self.worker, None));
+        self.shared.pool().set_invocation(self.worker, None);
     }
 }
 
@@ -76,17 +77,19 @@ pub(super) async fn handle(
     chain: &Chain,
     session: &Session,
     deliveries: &[Delivery],
-    busy: BusyGuard,
+    busy: BusyGuard<'_>,
 ) -> SessionState {
     let Some(first) = deliveries.first() else { return SessionState::Usable };
     let span = span::start(shared.listener.id, &shared.settings, deliveries);
     let converter = Arc::clone(&shared.settings.converter);
     let mut invocation =
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
-            .on_thread(Arc::clone(&busy.thread));
-    let handled = call_and_settle(shared, chain, session, deliveries, &mut invocation);
-    let handled = shared.id.scope(session.run_handler(handled));
-    let settlement = handled.instrument(span.clone()).await;
+            .on_thread(busy.thread.clone());
+    let settlement = {
+        // Pinning the future keeps each wrapper from storing and copying it.
+        let handled = pin!(call_and_settle(shared, chain, session, deliveries, &mut invocation));
+        shared.id.scope(session.run_handler(handled)).instrument(span.clone()).await
+    };
     busy.finished.store(true, Ordering::Release);
     drop(invocation);
     span::record(&span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
@@ -111,7 +114,11 @@ pub(super) async fn handle(
         }
     }
     // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
-    if busy.thread.is_running() { SessionState::Broken } else { settlement.session_state }
+    if busy.thread.as_deref().is_some_and(ListenerThread::is_running) {
+        SessionState::Broken
+    } else {
+        settlement.session_state
+    }
 }
 
 /// Records a delivery's outcome in the container's counters and reports it to the observer.
@@ -138,7 +145,7 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 /// Calls the handler, sends its reply and settles the message.
 ///
 /// Must run inside `Session::run_handler`, which keeps the session open until the message is settled, even if
-/// the handler calls `close`.
+/// the handler calls `close`. The less common steps are boxed, because this future is moved for every message.
 async fn call_and_settle(
     shared: &Shared,
     chain: &Chain,
@@ -149,10 +156,12 @@ async fn call_and_settle(
     if deliveries.len() > 1 {
         invocation.set_deliveries(deliveries.to_vec());
     }
-    invocation.delivery().yield_to_transport().await;
+    for delivery in deliveries {
+        delivery.attempt_recorded().await;
+    }
     let result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
         Outcome::Handled { reply: Some(reply) } => {
-            send_reply(shared, session, invocation.delivery(), *reply).await
+            Box::pin(send_reply(shared, session, invocation.delivery(), *reply)).await
         }
         Outcome::Handled { reply: None } => Ok(()),
         Outcome::Failed(error) => Err(error),
@@ -160,10 +169,12 @@ async fn call_and_settle(
     match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {
-            let failure = Failure::resolve(error, invocation, chain.error_handler.as_deref()).await;
-            fail(shared, session, delivery, failure).await
+            let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
+            Box::pin(fail(shared, session, delivery, failure)).await
         }
-        (Err(error), _) => requeue_batch(shared, session, deliveries.len(), Failure::from_error(error)).await,
+        (Err(error), _) => {
+            Box::pin(requeue_batch(shared, session, deliveries.len(), Failure::from_error(error))).await
+        }
     }
 }
 
@@ -190,7 +201,7 @@ async fn succeed(
     }
     let (settled, outcome) = match shared.settings.acknowledge {
         AckMode::Manual => (Ok(()), DeliveryOutcome::LeftToListener),
-        AckMode::Transacted => (session.commit().await, DeliveryOutcome::Settled),
+        AckMode::Transacted => (Box::pin(session.commit()).await, DeliveryOutcome::Settled),
         AckMode::Auto | AckMode::Client | AckMode::DupsOk | AckMode::Individual => {
             let settled = match deliveries {
                 [delivery] => acknowledge(delivery).await,
@@ -216,7 +227,7 @@ async fn succeed(
 
 async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
     // The handler may already have acknowledged the message.
-    if delivery.is_settled() { Ok(()) } else { delivery.acknowledge().await }
+    if delivery.is_settled() { Ok(()) } else { delivery.acknowledge_pipelined().await }
 }
 
 /// Returns a failed batch to the broker. No attempt is counted, because the message that caused the failure is

@@ -116,7 +116,8 @@ async fn release_abandoned(
     invocation: &ActiveInvocation,
 ) -> AbandonedInvocation {
     const REASON: &str = "handler did not finish before the shutdown timeout";
-    let still_running = invocation.thread.is_running() || shared.pool().contains(worker);
+    let still_running = invocation.thread.as_ref().is_some_and(|thread| thread.is_running())
+        || shared.pool().contains(worker);
     let running_for = invocation.started_at.elapsed();
     let was_settled = invocation.delivery.is_settled();
     let release =

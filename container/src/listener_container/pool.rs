@@ -33,8 +33,8 @@ pub(super) struct ActiveInvocation {
     pub(super) started_at: Instant,
     /// Set once the delivery has an outcome.
     pub(super) finished: Arc<AtomicBool>,
-    /// Tracks whether a blocking handler is still running.
-    pub(super) thread: Arc<ListenerThread>,
+    /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
+    pub(super) thread: Option<Arc<ListenerThread>>,
 }
 
 /// Worker counts by state.

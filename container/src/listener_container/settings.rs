@@ -28,8 +28,9 @@ pub struct ContainerSettings {
     /// Minimum and maximum number of workers. Must be 1 for a topic. Default: 1.
     pub concurrency: Concurrency,
     /// Prefetch size per worker, in messages. With 0, each message is pulled on demand. Default: the
-    /// destination's `consumer.prefetchSize` option, or 10.
-    pub prefetch: u32,
+    /// destination's `consumer.prefetchSize` option, or else `None`, which adapts the size to the speed of the
+    /// handler. In `manual` mode, `None` means 10.
+    pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
     /// The quality of service of replies. Default: persistent, priority 4, no expiry.
@@ -68,7 +69,7 @@ impl ContainerSettings {
         destination: Destination,
         converter: Arc<dyn MessageConverter>,
     ) -> Self {
-        let prefetch = destination.consumer_prefetch().unwrap_or(10);
+        let prefetch = destination.consumer_prefetch();
         Self {
             factory,
             destination,

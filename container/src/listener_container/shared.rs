@@ -29,7 +29,8 @@ pub(super) struct Shared {
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
     /// limits change.
     pub(super) state: watch::Sender<ContainerState>,
-    /// The current worker counts, published whenever the pool changes.
+    /// The worker counts, published when a worker starts, stops or subscribes. Read the number of busy workers
+    /// from the pool instead.
     pub(super) summary: watch::Sender<Summary>,
     /// The result of the next or latest stop. A restart replaces the channel, so that a task that waits for the
     /// previous stop cannot miss its report.

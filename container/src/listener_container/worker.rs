@@ -1,6 +1,7 @@
 //! The worker loop. Each worker has its own session and consumer.
 
 use std::future::{pending, poll_fn};
+use std::pin::pin;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
@@ -16,10 +17,16 @@ use super::dispatch::{self, SessionState};
 use super::pool::Summary;
 use super::shared::Shared;
 use super::{ContainerState, drain};
+use crate::listener::AckMode;
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
+/// The default prefetch size of listeners that hold several unacknowledged messages, and so cannot adapt it.
+const FIXED_PREFETCH: u32 = 10;
+/// The multiple of its adaptive prefetch size above which a worker returns its buffered messages. A single slow
+/// message does not shrink the size by this much.
+const SURPLUS_FACTOR: usize = 8;
 
 /// Receives and handles messages until the container stops or removes this worker from the pool.
 pub(super) async fn work(shared: Arc<Shared>, id: u64) {
@@ -30,7 +37,7 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
         tokio::select! {
             biased;
             () = worker.shared.wait_for_stop() => return,
-            session = worker.session() => match worker.receive_loop(session, &mut batcher).await {
+            session = worker.session() => match session.pipeline_acks(pin!(worker.receive_loop(session.clone(), &mut batcher))).await {
                 Next::NewSession => {}
                 Next::Exit => return,
             },
@@ -50,7 +57,7 @@ enum Next {
 
 /// The event that ended a worker's wait for a message.
 enum WorkerEvent {
-    Message(Box<Delivery>),
+    Message(Delivery),
     /// The container's state or concurrency changed, or middleware requested a pause.
     Changed,
     Idle,
@@ -84,7 +91,7 @@ impl Worker {
         let mut backlog = Backlog::default();
         let mut state = self.shared.state.subscribe();
         loop {
-            if self.shared.update(|pool| pool.retire_surplus(self.id)) {
+            if self.shared.pool().retire_surplus(self.id) {
                 return Next::Exit;
             }
             let current = *state.borrow_and_update();
@@ -120,41 +127,48 @@ impl Worker {
                 }
                 ContainerState::Stopping | ContainerState::Stopped => return Next::Exit,
             }
-            let open = match &consumer {
-                Some(open) => open,
-                None => match self.open_consumer(&session).await {
-                    Ok(opened) => consumer.insert(opened),
+            consumer.take_if(|open| self.has_surplus(&open.consumer));
+            let Some(open) = &consumer else {
+                match self.open_consumer(&session).await {
+                    Ok(opened) => consumer = Some(opened),
                     Err(error) => return self.back_off(&session, &error).await,
-                },
+                }
+                // The container's state may have changed during the wait.
+                continue;
             };
             // Another worker can cause a pause during this wait. The check needs no waker, because it only has to
             // run before an arriving message is taken.
             let paused =
                 poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
-            let event = tokio::select! {
-                biased;
-                _ = state.changed() => WorkerEvent::Changed,
-                () = paused => WorkerEvent::Changed,
-                received = open.consumer.receive_unacked() => match received {
-                    Ok(Some(delivery)) => WorkerEvent::Message(Box::new(delivery.with_individual_ack())),
-                    Ok(None) | Err(Error::IllegalState { .. }) => WorkerEvent::Closed,
-                    Err(error) => WorkerEvent::Failed(error),
-                },
-                () = self.idle() => WorkerEvent::Idle,
+            let event = if let Some(delivery) = open.consumer.try_receive_unacked() {
+                WorkerEvent::Message(delivery)
+            } else {
+                tokio::select! {
+                    biased;
+                    _ = state.changed() => WorkerEvent::Changed,
+                    () = paused => WorkerEvent::Changed,
+                    received = open.consumer.receive_unacked() => match received {
+                        Ok(Some(delivery)) => WorkerEvent::Message(delivery),
+                        Ok(None) | Err(Error::IllegalState { .. }) => WorkerEvent::Closed,
+                        Err(error) => WorkerEvent::Failed(error),
+                    },
+                    () = self.idle() => WorkerEvent::Idle,
+                }
             };
             match event {
                 WorkerEvent::Message(delivery) => {
+                    let delivery = delivery.with_individual_ack();
                     self.shared.connector.on_received();
                     let mut batch;
                     let deliveries = if let Some(batcher) = batcher {
-                        batch = vec![*delivery];
+                        batch = vec![delivery];
                         tokio::select! {
                             () = batcher.fill(&mut batch, &open.consumer) => {}
                             _ = state.changed() => {}
                         }
                         batch.as_slice()
                     } else {
-                        std::slice::from_ref(&*delivery)
+                        std::slice::from_ref(&delivery)
                     };
                     let session_state =
                         self.handle(&chain, &session, &mut consumer, &mut backlog, deliveries).await;
@@ -166,7 +180,7 @@ impl Worker {
                     }
                 }
                 WorkerEvent::Idle => {
-                    let keep_last_idle = self.cannot_detect_backlog();
+                    let keep_last_idle = open.cannot_detect_backlog();
                     if self.shared.update(|pool| pool.retire_idle(self.id, keep_last_idle)) {
                         return Next::Exit;
                     }
@@ -192,21 +206,24 @@ impl Worker {
         let Some(delivery) = deliveries.first() else { return SessionState::Usable };
         let busy = dispatch::begin(&self.shared, self.id, delivery);
         let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
-        if backlog.is_sustained(has_buffered, Instant::now()) || self.cannot_detect_backlog() {
+        if backlog.is_sustained(has_buffered, busy.started_at)
+            || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
+        {
             self.shared.grow();
         }
         if delivery.message().group_id().is_some() && backlog.has_new_workers(self.shared.pool().summary()) {
             // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
             *consumer = None;
         }
-        let handled = dispatch::handle(&self.shared, chain, session, deliveries, busy);
-        tokio::pin!(handled);
+        let mut handled = pin!(dispatch::handle(&self.shared, chain, session, deliveries, busy));
         // Prefetched messages are stuck behind a slow handler. Closing the consumer releases them to other
         // workers, and the session can still settle the current message.
         if let Some(open) = consumer {
             tokio::select! {
+                biased;
                 session_state = &mut handled => return session_state,
-                () = self.wait_to_release_prefetch(&open.consumer) => *consumer = None,
+                // Most handlers finish at once, so this large future is created only when it is polled.
+                () = async { Box::pin(self.wait_to_release_prefetch(&open.consumer)).await } => *consumer = None,
             }
         }
         handled.await
@@ -242,7 +259,8 @@ impl Worker {
         let selector = self.shared.settings.selector.clone();
         let redelivery = &self.shared.settings.options.redelivery;
         let options = ConsumerOptions {
-            prefetch: Some(self.prefetch()),
+            prefetch: self.prefetch(),
+            adaptive_prefetch: true,
             selector,
             no_local: self.shared.settings.options.no_local,
             redelivery: (*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()),
@@ -293,17 +311,27 @@ impl Worker {
         settings.clock.sleep(settings.idle_timeout).await;
     }
 
-    fn prefetch(&self) -> u32 {
+    /// Returns the prefetch size, or `None` if it is adaptive.
+    fn prefetch(&self) -> Option<u32> {
         let settings = &self.shared.settings;
-        // The prefetch window must hold a whole batch, because its messages are acknowledged together.
-        let batch_size = if self.shared.listener.batch { settings.options.batch_size } else { 0 };
-        if settings.options.poll { 0 } else { settings.prefetch.max(batch_size) }
+        if settings.options.poll {
+            Some(0)
+        } else if self.shared.listener.batch {
+            // The prefetch window must hold a whole batch, because its messages are acknowledged together.
+            Some(settings.prefetch.unwrap_or(FIXED_PREFETCH).max(settings.options.batch_size))
+        } else {
+            settings.prefetch.or((settings.acknowledge == AckMode::Manual).then_some(FIXED_PREFETCH))
+        }
     }
 
-    /// Returns `true` if the prefetch size is 0 or 1, so that a backlog cannot build up in the prefetch
-    /// buffer. In that case, the pool grows whenever all workers are busy.
-    fn cannot_detect_backlog(&self) -> bool {
-        self.prefetch() <= 1
+    /// Returns `true` if the adaptive prefetch has shrunk so far that the buffered messages should go back to
+    /// the queue. Reopening a topic consumer or an exclusive consumer would change which messages it receives.
+    fn has_surplus(&self, consumer: &Consumer) -> bool {
+        let destination = &self.shared.settings.destination;
+        self.prefetch().is_none()
+            && !destination.is_topic()
+            && !destination.consumer_exclusive()
+            && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch() as usize
     }
 
     /// Looks for an idle worker, and tries to start a new worker if none is idle. Returns `false` if no
@@ -319,6 +347,14 @@ struct ActiveConsumer {
     // Field order is drop order: the consumer closes before the worker is marked as unsubscribed.
     consumer: Consumer,
     _guard: SubscribedGuard,
+}
+
+impl ActiveConsumer {
+    /// Returns `true` if the prefetch size is 0 or 1, so that a backlog cannot build up in the prefetch
+    /// buffer. In that case, the pool grows whenever all workers are busy.
+    fn cannot_detect_backlog(&self) -> bool {
+        self.consumer.prefetch() <= 1
+    }
 }
 
 struct SubscribedGuard {

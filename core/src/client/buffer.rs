@@ -3,13 +3,14 @@
 //! The session lock must be taken before a buffer lock. The sink never takes a session lock. No lock is held
 //! across an await.
 
-use std::collections::{HashMap, VecDeque};
-use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::atomic::{AtomicBool, AtomicU64, AtomicUsize, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use parking_lot::{Mutex, RwLock};
 use tokio::sync::Notify;
 
+use super::exception_listener::ExceptionListener;
 use super::slow_consumer::{SlowConsumer, SlowConsumerNotifier};
 use crate::id::SubscriptionId;
 use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
@@ -21,12 +22,17 @@ use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
 #[derive(Debug, Default)]
 pub(super) struct Sink {
     started: AtomicBool,
-    failure: Mutex<Option<ProviderError>>,
-    buffers: RwLock<HashMap<SubscriptionId, Arc<Buffer>>>,
+    failure: OnceLock<ProviderError>,
+    buffers: RwLock<BTreeMap<SubscriptionId, Arc<Buffer>>>,
     slow_consumers: SlowConsumerNotifier,
+    exception_listener: ExceptionListener,
 }
 
 impl Sink {
+    pub(super) fn new(exception_listener: ExceptionListener) -> Self {
+        Self { exception_listener, ..Self::default() }
+    }
+
     pub(super) fn is_started(&self) -> bool {
         self.started.load(Ordering::Acquire)
     }
@@ -44,7 +50,7 @@ impl Sink {
 
     /// Returns the error that caused the connection to fail, if any.
     pub(super) fn failure(&self) -> Option<ProviderError> {
-        self.failure.lock().clone()
+        self.failure.get().cloned()
     }
 
     pub(super) fn add(&self, subscription: SubscriptionId, buffer: Arc<Buffer>) {
@@ -82,9 +88,10 @@ impl DeliverySink for Sink {
     fn notify(&self, event: Event) {
         match event {
             Event::ConnectionLost { error } => {
-                *self.failure.lock() = Some(error.clone());
+                let error = self.failure.get_or_init(|| error);
                 self.for_each_buffer(|buffer| buffer.close(CloseReason::Failed(error.clone())));
             }
+            Event::CommandFailed { error } => self.exception_listener.report(&error.into()),
             Event::SubscriptionEnded { subscription, error } => {
                 let buffers = self.buffers.read();
                 if let Some(buffer) = buffers.get(&subscription) {
@@ -121,6 +128,8 @@ pub(super) struct Buffer {
     /// The prefetch size (0 for a pull consumer) in the low 32 bits, plus the [`PREFETCH_OVERRIDDEN`] flag.
     prefetch: AtomicU64,
     state: Mutex<BufferState>,
+    /// The length of the queue in `state`, which a listener reads several times for each message.
+    len: AtomicUsize,
     changed: Notify,
 }
 
@@ -181,6 +190,7 @@ impl Buffer {
             return false;
         }
         state.queue.push_back(dispatch);
+        self.len.store(state.queue.len(), Ordering::Release);
         state.queue.len() == 1
     }
 
@@ -191,6 +201,7 @@ impl Buffer {
             return Err(reason.clone());
         }
         let dispatch = state.queue.pop_front();
+        self.len.store(state.queue.len(), Ordering::Release);
         let more = !state.queue.is_empty();
         drop(state);
         if more {
@@ -216,7 +227,7 @@ impl Buffer {
     }
 
     pub(super) fn len(&self) -> usize {
-        self.state.lock().queue.len()
+        self.len.load(Ordering::Acquire)
     }
 
     /// Clears the buffer when the provider takes back the prefetched messages. Also increments the buffer's
@@ -224,6 +235,7 @@ impl Buffer {
     pub(super) fn recall(&self) {
         let mut state = self.state.lock();
         state.queue.clear();
+        self.len.store(0, Ordering::Release);
         state.epoch = state.epoch.wrapping_add(1);
     }
 
@@ -231,6 +243,7 @@ impl Buffer {
     pub(super) fn close(&self, reason: CloseReason) {
         let mut state = self.state.lock();
         state.queue.clear();
+        self.len.store(0, Ordering::Release);
         state.close_reason.get_or_insert(reason);
         drop(state);
         self.wake_all();

@@ -49,7 +49,7 @@ impl Connection {
         options: ConnectOptions,
         clock: Clock,
     ) -> Result<Self, Error> {
-        let sink = Arc::new(Sink::default());
+        let sink = Arc::new(Sink::new(factory.exception_listener().clone()));
         let id = options.connection.clone();
         let connection = provider.connect(options, sink.clone()).await?;
         Ok(Self {
@@ -179,8 +179,8 @@ impl Connection {
         Ok(session)
     }
 
-    /// Waits for running listeners to return, then closes the connection and its sessions. Does nothing if
-    /// the connection is already closed.
+    /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions. Does
+    /// nothing if the connection is already closed.
     ///
     /// If one of the connection's listeners calls this method, the call returns immediately and the
     /// connection closes after the listener returns. If the future is dropped before it completes, the
@@ -229,6 +229,10 @@ impl ConnectionInner {
             Err(error) if !error.ends_connection() => Err(error.into()),
             Ok(_) | Err(_) => Ok(()),
         }
+    }
+
+    pub(super) fn supports(&self, capability: Capability) -> bool {
+        self.provider.capabilities().has(capability)
     }
 
     fn sessions(&self) -> Vec<Arc<SessionInner>> {

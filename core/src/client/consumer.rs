@@ -100,6 +100,16 @@ impl Consumer {
         self.next("receive_unacked_timeout", false, wait).await
     }
 
+    /// Takes a message from the prefetch buffer without acknowledging it or contacting the broker. Returns
+    /// `None` if no message can be taken. [`Consumer::receive_unacked`] then waits or reports the error.
+    #[must_use]
+    pub fn try_receive_unacked(&self) -> Option<Delivery> {
+        if self.has_listener.load(Ordering::Acquire) {
+            return None;
+        }
+        self.receiver.try_next(self.session.inner(), false).ok()?.delivery
+    }
+
     /// Returns a stream that calls [`Consumer::receive`] repeatedly. It ends when the consumer is closed or
     /// after the first error. Dropping the stream loses no messages.
     #[must_use]
@@ -225,6 +235,12 @@ impl Consumer {
     #[must_use]
     pub fn has_buffered(&self) -> bool {
         self.receiver.buffer.len() > 0
+    }
+
+    /// Returns the number of messages in the prefetch buffer.
+    #[must_use]
+    pub fn buffered(&self) -> usize {
+        self.receiver.buffer.len()
     }
 
     /// Closes the consumer and waits for any running call to its message listener to return. Does nothing if

@@ -1,8 +1,10 @@
 //! Received messages and the operations that acknowledge or reject them.
 
 use std::ops::Deref;
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
 use super::{AcknowledgeMode, Session};
@@ -17,15 +19,12 @@ use crate::provider::{AckKind, Cause, Dispatch};
 /// recovered or rolled back. A delivery keeps its session alive.
 #[derive(Clone, Debug)]
 pub struct Delivery {
-    message: Message,
+    message: Arc<Message>,
     session: Session,
     subscription: SubscriptionId,
     number: u64,
     /// Whether `acknowledge` covers only this message, even in `Client` mode.
     individual_ack: bool,
-    /// Whether the `MarkDelivered` command for this message may still be unsent. If so,
-    /// [`Delivery::yield_to_transport`] yields so that the transport can send the command.
-    needs_yield: bool,
 }
 
 /// Specifies what [`Delivery::release`] does with the message.
@@ -60,12 +59,9 @@ impl From<Release> for AckKind {
 
 impl Delivery {
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
-        let Dispatch { subscription, number, message, delivery_count, token, .. } = dispatch;
-        // If the dispatch has an attempt token, the provider has already recorded the delivery attempt, so
-        // there is no need to yield.
-        let needs_yield = token.is_none() && message.headers().is_persistent();
-        let message = std::sync::Arc::unwrap_or_clone(message).received(delivery_count);
-        Self { message, session, subscription, number, individual_ack: false, needs_yield }
+        let Dispatch { subscription, number, mut message, delivery_count, .. } = dispatch;
+        Arc::make_mut(&mut message).mark_received(delivery_count);
+        Self { message, session, subscription, number, individual_ack: false }
     }
 
     /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
@@ -77,15 +73,17 @@ impl Delivery {
         Self { individual_ack: true, ..self }
     }
 
-    /// Yields to the runtime so that the transport can tell a remote broker that the application has received
-    /// this message. Cancel safe.
+    /// Waits until the broker has recorded the attempt to deliver a redelivered message. Returns immediately
+    /// for a first delivery. Dropping the future does not cancel the recording.
     ///
-    /// Call this before running a handler. Otherwise, the handler could crash the process before the broker
-    /// is notified, and the broker would not increment the delivery count.
-    #[doc(hidden)]
-    pub async fn yield_to_transport(&self) {
-        if self.needs_yield {
-            yield_now().await;
+    /// Listeners call this before they run a handler. Call it after `receive` if processing the message can
+    /// crash the process. Otherwise, the crash might not count towards the redelivery limit.
+    pub async fn attempt_recorded(&self) {
+        if self.headers().redelivered()
+            && let Some(receipt) = self.session.inner().take_attempt(self.subscription)
+        {
+            // If the connection has failed, settling the message reports the error.
+            let _ = receipt.await;
         }
     }
 
@@ -98,7 +96,7 @@ impl Delivery {
     /// Consumes the delivery and returns the message, without settling it.
     #[must_use]
     pub fn into_message(self) -> Message {
-        self.message
+        Arc::unwrap_or_clone(self.message)
     }
 
     /// Returns the delivery count (`JMSXDeliveryCount`), starting at 1.
@@ -170,12 +168,30 @@ impl Delivery {
         }
     }
 
-    /// Auto-acknowledges the message without waiting for the broker to persist the ack. If a crash loses the
-    /// ack, the message is redelivered.
-    pub(super) fn acknowledge_oneway(&self) -> Result<(), Error> {
+    /// Acknowledges only this message, without waiting for the broker. Listener containers call this inside
+    /// [`Session::pipeline_acks`] after a handler has succeeded. If a crash loses the ack, the message is
+    /// redelivered.
+    ///
+    /// Waits like [`Delivery::acknowledge`] if the message is a redelivery or `jms.sendAcksAsync` is `false`.
+    /// Once the future has been polled, dropping it does not cancel the ack.
+    ///
+    /// # Errors
+    /// See [`Delivery::acknowledge`].
+    pub async fn acknowledge_pipelined(&self) -> Result<(), Error> {
         let session = self.session.inner();
+        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
+        if self.headers().redelivered()
+            || self.session.is_transacted()
+            || !session.connection().factory().sends_acks_async()
+        {
+            return Box::pin(self.clone().with_individual_ack().acknowledge()).await;
+        }
         session.check_usable("acknowledge")?;
-        session.auto_acknowledge_oneway(self.subscription, self.number);
+        if session.pipeline_ack(self.subscription, self.number) {
+            yield_now().await;
+        } else {
+            consume_budget().await;
+        }
         Ok(())
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::exception_listener::ExceptionListener;
 use super::url::FactoryUrl;
 use super::{Connection, validate_name};
 use crate::destination::Destination;
@@ -32,6 +33,7 @@ pub struct ConnectionFactory {
     clock: Option<Clock>,
     /// The client id, which is initially the URL's `jms.clientID`.
     client_id: Option<Arc<str>>,
+    exception_listener: ExceptionListener,
 }
 
 /// Ack batching settings for `jms.optimizeAcknowledge`.
@@ -48,6 +50,8 @@ const DEFAULT_QUEUE_PREFETCH: u32 = 100;
 const DEFAULT_TOPIC_PREFETCH: u32 = 1_000;
 const DEFAULT_DURABLE_PREFETCH: u32 = 100;
 const DEFAULT_BROWSER_PREFETCH: u32 = 500;
+/// Default for `jms.producerWindowSize`.
+const DEFAULT_PRODUCER_WINDOW_BYTES: usize = 256 * 1024;
 /// Default for `jms.optimizeAcknowledgeTimeOut`.
 const DEFAULT_ACK_BATCH_TIMEOUT: Duration = Duration::from_millis(300);
 /// Default for `jms.warnAboutUnstartedConnectionTimeout`.
@@ -61,7 +65,12 @@ impl ConnectionFactory {
     /// Returns [`Error::Url`] if the URL is malformed or has an unknown or invalid option.
     pub fn from_url(url: &str) -> Result<Self, Error> {
         let url = Arc::new(FactoryUrl::parse(url)?);
-        Ok(Self { client_id: url.options.client_id.clone(), url, clock: None })
+        Ok(Self {
+            client_id: url.options.client_id.clone(),
+            url,
+            clock: None,
+            exception_listener: ExceptionListener::default(),
+        })
     }
 
     /// Makes new connections use `clock` instead of the provider's clock.
@@ -100,6 +109,15 @@ impl ConnectionFactory {
         url.options.user = Some(user.into());
         url.options.password = Some(Password(password.into()));
         Self { url: Arc::new(url), ..self }
+    }
+
+    /// Sets the callback for failures that cannot be returned to a caller: the broker rejected an asynchronous
+    /// send or a pipelined acknowledgement. These failures are always logged too.
+    ///
+    /// The callback replaces any previous one, and applies to all connections of this factory and its clones.
+    /// It runs on a background task of the connection and must not block.
+    pub fn set_exception_listener(&self, listener: impl Fn(&Error) + Send + Sync + 'static) {
+        self.exception_listener.set(Arc::new(listener));
     }
 
     /// Returns the client id for new connections, if any.
@@ -202,6 +220,22 @@ impl ConnectionFactory {
 
     pub(super) fn redelivery(&self) -> Option<&RedeliveryOverrides> {
         self.url.options.redelivery.as_ref()
+    }
+
+    pub(super) fn exception_listener(&self) -> &ExceptionListener {
+        &self.exception_listener
+    }
+
+    pub(super) fn sends_acks_async(&self) -> bool {
+        self.url.options.send_acks_async.unwrap_or(true)
+    }
+
+    pub(super) fn always_sync_send(&self) -> bool {
+        self.url.options.always_sync_send
+    }
+
+    pub(super) fn producer_window_bytes(&self) -> usize {
+        self.url.options.producer_window.unwrap_or(DEFAULT_PRODUCER_WINDOW_BYTES)
     }
 
     pub(super) fn send_timeout(&self) -> Option<Duration> {

@@ -8,9 +8,29 @@ use tokio::sync::{Mutex, MutexGuard, Notify};
 use super::Session;
 
 tokio::task_local! {
-    static CURRENT_SESSION: Session;
-    /// Stack of session ids, one for each nested handler call on this task. The innermost call is last.
-    static CURRENT_HANDLERS: Vec<u64>;
+    static SCOPE: Scope;
+}
+
+/// The session of the innermost handler call on a task.
+struct Scope {
+    session: Session,
+    /// The `Handlers` ids of the enclosing handler calls.
+    enclosing: Vec<u64>,
+}
+
+impl Scope {
+    fn new(session: Session) -> Self {
+        Self { session, enclosing: SCOPE.try_with(|scope| scope.ids().collect()).unwrap_or_default() }
+    }
+
+    fn ids(&self) -> impl Iterator<Item = u64> {
+        self.enclosing.iter().copied().chain([self.session.inner().handlers().id])
+    }
+}
+
+/// Returns `true` if called from a message handler or a [`with_session`] scope.
+pub(super) fn is_in_handler() -> bool {
+    SCOPE.try_with(|_| ()).is_ok()
 }
 
 /// Runs `future` with `session` as the task's current session.
@@ -24,21 +44,19 @@ tokio::task_local! {
 /// returned.
 pub fn with_session<F: Future>(session: Session, future: F) -> impl Future<Output = F::Output> {
     // Not an `async fn`, whose state would store `future` twice.
-    let handlers = session.inner().handlers().with_enclosing();
-    CURRENT_HANDLERS.scope(handlers, CURRENT_SESSION.scope(session, future))
+    SCOPE.scope(Scope::new(session), future)
 }
 
 /// Runs a blocking closure with `session` as the current session. See [`with_session`].
 pub fn with_session_sync<R>(session: Session, run: impl FnOnce() -> R) -> R {
-    let handlers = session.inner().handlers().with_enclosing();
-    CURRENT_HANDLERS.sync_scope(handlers, || CURRENT_SESSION.sync_scope(session, run))
+    SCOPE.sync_scope(Scope::new(session), run)
 }
 
 impl Session {
     /// Returns the session of the enclosing handler or [`with_session`] scope, if any.
     #[must_use]
     pub fn current() -> Option<Self> {
-        CURRENT_SESSION.try_with(Clone::clone).ok()
+        SCOPE.try_with(|scope| scope.session.clone()).ok()
     }
 
     /// Runs `future` as a message handler, with this session as the current session.
@@ -80,14 +98,7 @@ impl Handlers {
 
     /// Returns `true` if called from one of this session's handlers.
     pub(super) fn is_current(&self) -> bool {
-        CURRENT_HANDLERS.try_with(|current| current.contains(&self.id)).unwrap_or(false)
-    }
-
-    /// Returns a copy of the `CURRENT_HANDLERS` stack with this session's id appended.
-    fn with_enclosing(&self) -> Vec<u64> {
-        let mut current = CURRENT_HANDLERS.try_with(Clone::clone).unwrap_or_default();
-        current.push(self.id);
-        current
+        SCOPE.try_with(|scope| scope.ids().any(|id| id == self.id)).unwrap_or(false)
     }
 
     pub(super) async fn wait_until_idle(&self) {

@@ -1,6 +1,7 @@
 //! The task that runs a consumer's message listener.
 
 use std::future::Future;
+use std::pin::pin;
 use std::sync::Weak;
 
 use tokio::task::yield_now;
@@ -11,7 +12,7 @@ use super::{AcknowledgeMode, Delivery, Release, Session};
 use crate::panic::catch_panic;
 use crate::provider::Cause;
 
-const MESSAGES_PER_YIELD: usize = 16;
+const MESSAGES_PER_YIELD: usize = 64;
 
 /// The error type returned by a message listener.
 pub type ListenerFailure = Box<dyn std::error::Error + Send + Sync>;
@@ -28,7 +29,7 @@ where
         let _guard = listener_lock.acquire().await;
         let Some(session) = session.upgrade().map(|session| Session::from_inner(&session)) else { return };
         // Register the handler before taking a message, so that a concurrent close waits for it.
-        session.run_handler(handle_batch(&session, &receiver, &listener)).await;
+        session.run_handler(session.pipeline_acks(pin!(handle_batch(&session, &receiver, &listener)))).await;
     }
 }
 
@@ -58,7 +59,7 @@ where
     F: Fn(Delivery) -> R,
     R: Future<Output = Result<(), ListenerFailure>>,
 {
-    delivery.yield_to_transport().await;
+    delivery.attempt_recorded().await;
     let outcome = catch_panic(|| Box::pin(listener(delivery.clone()))).await;
     let failure = match outcome {
         Ok(Ok(())) => None,
@@ -71,8 +72,7 @@ where
         AcknowledgeMode::Client | AcknowledgeMode::Transacted => (false, false),
     };
     let settled = match failure {
-        // Awaiting the ack would only delay the next message.
-        None if ack_on_success => delivery.acknowledge_oneway(),
+        None if ack_on_success => delivery.acknowledge_pipelined().await,
         None => Ok(()),
         Some(failure) => {
             tracing::error!(message_id = ?delivery.headers().message_id, failure, "message listener failed");

@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
 use super::Session;
+use super::producer_window::ProducerWindow;
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId};
@@ -34,6 +35,9 @@ pub struct SendOptions {
     /// Maximum time that the send may block while the broker is at its memory limit. Default:
     /// `jms.sendTimeout`.
     pub timeout: Option<Duration>,
+    /// Whether a non-persistent send outside a transaction waits until the broker has accepted the message.
+    /// Default: `jms.alwaysSyncSend`.
+    pub synchronous: Option<bool>,
 }
 
 impl SendOptions {
@@ -45,6 +49,7 @@ impl SendOptions {
             priority: self.priority.or(defaults.priority),
             time_to_live: self.time_to_live.or(defaults.time_to_live),
             timeout: self.timeout.or(defaults.timeout),
+            synchronous: self.synchronous.or(defaults.synchronous),
         }
     }
 }
@@ -79,6 +84,11 @@ impl Producer {
 
     /// Sends a copy of `message` to the producer's destination and returns the assigned message id. A
     /// persistent send outside a transaction waits until the broker has stored the message.
+    ///
+    /// A non-persistent send may return before a remote broker has accepted the message. A rejection is then
+    /// reported to the [exception listener](crate::ConnectionFactory::set_exception_listener). The send does
+    /// wait if it is made by a message handler, has a timeout, goes to a temporary destination or exceeds
+    /// `jms.producerWindowSize`, or if `jms.alwaysSyncSend` is set.
     ///
     /// If the future is dropped after its first poll, the message may or may not be sent.
     ///
@@ -125,7 +135,10 @@ impl Producer {
                 }));
             }
         };
-        self.session.inner().send(&self.identity, destination, message, &options.or(&self.options)).await
+        self.session
+            .inner()
+            .send(Some(&self.identity), destination, Arc::new(message.clone()), &options.or(&self.options))
+            .await
     }
 
     /// Closes the producer. Does nothing if it is already closed.
@@ -150,17 +163,18 @@ impl Drop for Producer {
     }
 }
 
-/// A producer's id and its message id generator.
+/// A producer's id, message id generator and flow control window.
 #[derive(Debug)]
 pub(super) struct ProducerIdentity {
     id: ProducerId,
     name: Arc<str>,
     sent: AtomicU64,
+    pub(super) window: ProducerWindow,
 }
 
 impl ProducerIdentity {
     pub(super) fn new(id: ProducerId, name: Arc<str>) -> Self {
-        Self { id, name, sent: AtomicU64::new(0) }
+        Self { id, name, sent: AtomicU64::new(0), window: ProducerWindow::default() }
     }
 
     pub(super) fn id(&self) -> ProducerId {
@@ -173,15 +187,14 @@ impl ProducerIdentity {
     }
 }
 
-/// Returns a copy of `message` with the send-time headers set (Jakarta Messaging 3.1, section 3.4.11).
-pub(super) fn with_send_headers(
-    message: &Message,
+/// Sets the send-time headers of `message` (Jakarta Messaging 3.1, section 3.4.11).
+pub(super) fn set_send_headers(
+    message: &mut Message,
     destination: &Destination,
     id: &MessageId,
     options: &SendOptions,
     now: Timestamp,
-) -> Message {
-    let mut message = message.clone();
+) {
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
@@ -193,5 +206,4 @@ pub(super) fn with_send_headers(
     headers.delivery_count = 0;
     // A resent dead letter is a new message and must not inherit the old delivery count.
     message.properties_mut_unchecked().remove(DELIVERY_COUNT);
-    message
 }

@@ -38,6 +38,9 @@ pub(super) struct Options {
     pub(super) optimize_timeout: Option<Duration>,
     pub(super) optimize_interval: Option<Duration>,
     pub(super) send_timeout: Option<Duration>,
+    pub(super) always_sync_send: bool,
+    pub(super) producer_window: Option<usize>,
+    pub(super) send_acks_async: Option<bool>,
     pub(super) unstarted_warning: Option<Duration>,
     /// Overrides for the broker's redelivery policy, parsed from the `jms.redeliveryPolicy.*` and
     /// `jms.nonBlockingRedelivery` options.
@@ -81,6 +84,22 @@ const OPTIONS: &[UrlOption<Options>] = &[
             options.send_timeout = (!timeout.is_zero()).then_some(timeout);
             Ok(())
         },
+    },
+    UrlOption {
+        name: "jms.alwaysSyncSend",
+        set: |options, value| flag(value).map(|flag| options.always_sync_send = flag),
+    },
+    UrlOption {
+        name: "jms.producerWindowSize",
+        set: |options, value| {
+            let bytes = value.parse().ok().filter(|bytes| *bytes > 0);
+            options.producer_window = Some(bytes.ok_or("a positive number of bytes")?);
+            Ok(())
+        },
+    },
+    UrlOption {
+        name: "jms.sendAcksAsync",
+        set: |options, value| flag(value).map(|flag| options.send_acks_async = Some(flag)),
     },
     UrlOption {
         name: "jms.warnAboutUnstartedConnectionTimeout",

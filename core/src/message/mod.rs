@@ -261,10 +261,14 @@ impl Message {
     /// Prepares the message for a consumer: makes it read-only and sets its 1-based delivery count.
     #[must_use]
     pub fn received(mut self, delivery_count: u32) -> Self {
+        self.mark_received(delivery_count);
+        self
+    }
+
+    pub(crate) fn mark_received(&mut self, delivery_count: u32) {
         self.headers.delivery_count = delivery_count;
         self.body_is_read_only = true;
         self.properties_are_read_only = true;
-        self
     }
 
     /// Returns the destination from which this message was dead-lettered, as recorded in `dlqOriginalDestination`.

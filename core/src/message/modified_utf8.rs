@@ -7,16 +7,25 @@ use std::borrow::Cow;
 
 use super::MessageError;
 
+/// Returns `true` if the UTF-8 text in `bytes` is the same in modified UTF-8.
+fn is_unchanged(bytes: &[u8]) -> bool {
+    // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop.
+    bytes.iter().fold(true, |is_unchanged, byte| is_unchanged & (1..0xf0).contains(byte))
+}
+
 /// Returns the encoded length of `text` in bytes.
 #[must_use]
 pub fn encoded_len(text: &str) -> usize {
+    if is_unchanged(text.as_bytes()) {
+        return text.len();
+    }
     text.len()
         + text.bytes().map(|byte| usize::from(byte == 0) + 2 * usize::from(byte >= 0xf0)).sum::<usize>()
 }
 
 /// Encodes `text` as modified UTF-8 and appends the bytes to `target`.
 pub fn encode(text: &str, target: &mut Vec<u8>) {
-    if encoded_len(text) == text.len() {
+    if is_unchanged(text.as_bytes()) {
         target.extend_from_slice(text.as_bytes());
         return;
     }
@@ -41,9 +50,8 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
 /// # Errors
 /// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired surrogate.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
-    // Fast path: UTF-8 without four-byte sequences needs no conversion.
     if let Ok(text) = str::from_utf8(bytes)
-        && !bytes.iter().any(|byte| *byte >= 0xf0)
+        && is_unchanged(bytes)
     {
         return Ok(text.into());
     }

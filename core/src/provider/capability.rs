@@ -37,6 +37,9 @@ pub enum Capability {
     /// Virtual topics: a message sent to `VirtualTopic.X` is copied to every queue that matches
     /// `Consumer.*.VirtualTopic.X`.
     VirtualTopics,
+    /// Non-persistent sends that complete before the broker has accepted the message, which saves a network
+    /// round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
+    AsyncSend,
 }
 
 impl fmt::Display for Capability {
@@ -51,6 +54,7 @@ impl fmt::Display for Capability {
             Self::TemporaryDestinations => "temporary destinations",
             Self::Selectors => "message selectors",
             Self::DurableSubscriptions => "durable subscriptions",
+            Self::AsyncSend => "asynchronous sends",
             Self::Events => "events",
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",

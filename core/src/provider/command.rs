@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Ack, AttemptToken, Cause};
+use super::{Ack, Cause};
 use crate::destination::Destination;
 use crate::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
@@ -87,28 +87,18 @@ pub enum Command {
     Send(SendMessage),
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
-    /// Tells the provider that a message is being passed to the application. The provider records the
-    /// delivery attempt, so that the delivery count survives a crash. The provider also extends the
-    /// consumer's prefetch window.
+    /// Tells the provider that a message has been passed to the application, which extends the consumer's
+    /// prefetch window. For a redelivered message, the command completes when the delivery attempt is
+    /// recorded and would survive a crash of the process.
     ///
-    /// For a persistent message, the client sends this command before the application sees the message. For a
-    /// non-persistent message, the client may send the command later. The command is omitted for a message
-    /// that is acknowledged immediately.
-    ///
-    /// A client that batches acks sends this command only for:
-    ///
-    /// - messages dispatched with an [`AttemptToken`]
-    /// - redelivered messages
-    /// - the oldest unacknowledged message
+    /// The client sends this command before the application sees a redelivered message. It reports first
+    /// deliveries only when the prefetch window requires it, because an ack also implies delivery.
     MarkDelivered {
         /// The subscription that received the message.
         subscription: SubscriptionId,
         /// The delivery number. The command is cumulative: it also applies to the subscription's earlier
         /// deliveries.
         number: u64,
-        /// The attempt token that was dispatched with the message, if any. It lets the provider record the
-        /// attempt without looking up the message.
-        token: Option<AttemptToken>,
     },
     /// Records that an acceptor wrote deliveries to the network. They no longer count towards
     /// [`MAX_PREFETCH_BYTES`], and the provider may page them out. Acceptors send this for third-party clients,
@@ -312,4 +302,14 @@ pub struct SendMessage {
     /// Maximum time that the send may block while the broker is at its memory limit, or `None` for the
     /// provider's default.
     pub timeout: Option<Duration>,
+}
+
+impl SendMessage {
+    /// The [`timeout`](Self::timeout) of an asynchronous send. The application has already been told that
+    /// such a send succeeded, so flow control must delay the message instead of rejecting it.
+    ///
+    /// A provider with [`Capability::AsyncSend`](super::Capability::AsyncSend) completes the receipt at once,
+    /// and reports a later rejection with [`Event::CommandFailed`](super::Event::CommandFailed). The caller
+    /// must limit the size of its asynchronous sends.
+    pub const NO_TIMEOUT: Duration = Duration::MAX;
 }

@@ -24,20 +24,6 @@ pub struct Dispatch {
     /// The delivery count, normally the number of failed attempts plus one. If an application may already
     /// have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
     pub delivery_count: u32,
-    /// The token to pass back to the provider when the application receives the message.
-    pub token: Option<AttemptToken>,
-}
-
-/// Identifies a delivery attempt in [`Command::MarkDelivered`](super::Command::MarkDelivered). Opaque to the
-/// client.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct AttemptToken {
-    /// The index of the storage slot in which the provider records the consumer's current delivery attempt.
-    pub slot: u32,
-    /// The provider's internal id for the message.
-    pub message: u64,
-    /// The number of the delivery attempt.
-    pub delivery: u32,
 }
 
 /// An asynchronous notification from the provider.
@@ -47,6 +33,12 @@ pub enum Event {
     /// The connection was lost. No further deliveries or events follow.
     ConnectionLost {
         /// The cause of the failure.
+        error: ProviderError,
+    },
+    /// A remote broker rejected a command that has no pending receipt, such as an asynchronous send or a
+    /// one-way acknowledgement. Also sent if the connection is lost after an asynchronous send.
+    CommandFailed {
+        /// The broker's error.
         error: ProviderError,
     },
     /// The provider closed a subscription.

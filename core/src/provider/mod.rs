@@ -29,7 +29,7 @@ pub use command::{
 };
 pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
-pub use event::{AttemptToken, Dispatch, Event};
+pub use event::{Dispatch, Event};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
 

@@ -1,5 +1,7 @@
 //! The JSON converter.
 
+use std::sync::LazyLock;
+
 use corriere_core::{Body, Message, Properties};
 use serde::de::{DeserializeOwned, Error as _};
 use serde::{Deserialize, Serialize};
@@ -9,6 +11,13 @@ use super::json_body::{JsonBody, error_path, read_from};
 use super::{ConversionError, MessageConverter, Visit};
 
 pub(super) const APPLICATION_JSON: &str = "application/json";
+
+/// The properties of a new JSON message. Messages share them until another property is set.
+static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
+    let mut properties = Properties::default();
+    properties.set_unchecked(Properties::CONTENT_TYPE, APPLICATION_JSON.into());
+    properties
+});
 
 /// Serialises values as JSON text messages, and reads JSON from text or bytes messages.
 ///
@@ -30,7 +39,7 @@ impl JsonConverter {
     pub(super) fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
         let text = serde_json::to_string(value).map_err(ConversionError::write)?;
         let mut message = Message::text(text);
-        message.set_property(Properties::CONTENT_TYPE, APPLICATION_JSON)?;
+        message.properties_mut_unchecked().clone_from(&PROPERTIES);
         Ok(message)
     }
 

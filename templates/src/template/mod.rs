@@ -219,6 +219,17 @@ impl JmsTemplate {
         self.to(destination).convert_and_send(value).await
     }
 
+    /// Waits until the broker has accepted the template's asynchronous sends, and closes its connection. Calls
+    /// in progress on clones of this template fail, and a later call opens a new connection.
+    ///
+    /// An application closes its templates when it stops. Dropping the future does not discard any sends.
+    ///
+    /// # Errors
+    /// Fails if the broker does not confirm the close.
+    pub async fn close(&self) -> Result<(), TemplateError> {
+        Ok(self.sessions.close().await?)
+    }
+
     /// Receives a message from the default destination. Returns `None` if the receive timeout elapses.
     ///
     /// If the template has joined a transaction, the message is acknowledged on commit. Otherwise this call

@@ -4,7 +4,7 @@ use std::future::poll_fn;
 use std::pin::Pin;
 use std::task::{Context, Poll};
 
-use corriere_core::{Error, Message, MessageId, Session};
+use corriere_core::{Error, Message, MessageId, SendOptions, Session};
 use serde::Serialize;
 use tokio::sync::oneshot;
 
@@ -81,6 +81,7 @@ impl<D> SendBuilder<'_, D> {
 
     async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
         let (destination, options) = self.resolve()?;
+        let options = SendOptions { synchronous: Some(true), ..options };
         let messages: Vec<_> =
             messages.into_iter().map(|message| self.prepare(message)).collect::<Result<_, _>>()?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
@@ -117,6 +118,7 @@ impl<D> SendBuilder<'_, D> {
             return Ok(SendCompletion(receiver));
         }
         let (destination, options) = self.resolve()?;
+        let options = SendOptions { synchronous: Some(true), ..options };
         let message = self.prepare(message)?;
         let (session, permit) = self.template.sessions.async_session(self.template.propagation).await?;
         let send = start(async move {

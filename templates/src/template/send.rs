@@ -150,7 +150,7 @@ impl<'a, D> SendBuilder<'a, D> {
     ///
     /// # Errors
     /// See [`JmsTemplate::send`].
-    pub async fn send(self, message: &Message) -> Result<MessageId, TemplateError> {
+    pub async fn send(mut self, message: &Message) -> Result<MessageId, TemplateError> {
         self.send_owned(message.clone()).await
     }
 
@@ -158,7 +158,10 @@ impl<'a, D> SendBuilder<'a, D> {
     ///
     /// # Errors
     /// See [`JmsTemplate::convert_and_send`].
-    pub async fn convert_and_send<T: Serialize + ?Sized>(self, value: &T) -> Result<MessageId, TemplateError>
+    pub async fn convert_and_send<T: Serialize + ?Sized>(
+        mut self,
+        value: &T,
+    ) -> Result<MessageId, TemplateError>
     where
         D: Carries<T>,
     {
@@ -186,7 +189,7 @@ impl<'a, D> SendBuilder<'a, D> {
         lease.settle(outcome).await
     }
 
-    pub(super) async fn send_owned(mut self, message: Message) -> Result<MessageId, TemplateError> {
+    pub(super) async fn send_owned(&mut self, message: Message) -> Result<MessageId, TemplateError> {
         let (destination, options) = self.resolve()?;
         let message = self.prepare(message)?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
@@ -248,7 +251,7 @@ pub(super) async fn transmit(
     options: &SendOptions,
 ) -> Result<MessageId, Error> {
     let observation = SendObservation::start(destination, &mut message);
-    let result = session.send(destination, &message, options).await;
+    let result = session.send_owned(destination, message, options).await;
     observation.finish(&result);
     result
 }

@@ -59,6 +59,13 @@ pub(super) enum Purpose {
     Wait,
 }
 
+impl Purpose {
+    fn needs_permit(self) -> bool {
+        // A handler must not wait for sessions that blocked producers hold.
+        self == Self::Send && Session::current().is_none()
+    }
+}
+
 /// A session leased for one template call.
 ///
 /// Dropping the lease without calling [`Lease::settle`] closes a pooled session, which rolls back any
@@ -116,8 +123,32 @@ impl SessionPool {
         self.warn_if_outside_transaction(propagation);
         match joined.or_else(|| self.handler_session().filter(|_| purpose == Purpose::Send)) {
             Some(session) => Ok(Lease { session, slot: None }),
-            None => self.lease_pooled(purpose).await,
+            None => match self.try_lease_idle(purpose) {
+                Some(lease) => Ok(lease),
+                // Boxing the slow path keeps the future of every send small.
+                None => Box::pin(self.lease_pooled(purpose)).await,
+            },
         }
+    }
+
+    /// Leases an idle session if that requires no waiting.
+    fn try_lease_idle(self: &Arc<Self>, purpose: Purpose) -> Option<Lease> {
+        let permit = purpose.needs_permit().then(|| Arc::clone(&self.send_permits).try_acquire_owned());
+        let permit = permit.transpose().ok()?;
+        let mut state = self.state.lock();
+        let generation = state.current.as_ref().filter(|current| current.connection.is_open())?.generation;
+        let session = state.idle.pop()?;
+        let slot = PoolSlot { pool: Arc::clone(self), generation, lent_out: false, _permit: permit };
+        Some(Lease { session, slot: Some(slot) })
+    }
+
+    pub(super) async fn close(&self) -> Result<(), Error> {
+        let (current, _idle) = {
+            let mut state = self.state.lock();
+            (state.current.take(), std::mem::take(&mut state.idle))
+        };
+        let Some(current) = current else { return Ok(()) };
+        current.connection.close().await
     }
 
     /// Opens a non-transacted session on the pool's connection. The session does not return to the pool.
@@ -160,13 +191,11 @@ impl SessionPool {
     }
 
     async fn lease_pooled(self: &Arc<Self>, purpose: Purpose) -> Result<Lease, TemplateError> {
-        let permit = match purpose {
-            // The semaphore is never closed, so acquiring it cannot fail.
-            Purpose::Send if Session::current().is_none() => {
-                Arc::clone(&self.send_permits).acquire_owned().await.ok()
-            }
-            // A handler must not wait for sessions that blocked producers hold.
-            Purpose::Send | Purpose::Wait => None,
+        // The semaphore is never closed, so acquiring it cannot fail.
+        let permit = if purpose.needs_permit() {
+            Arc::clone(&self.send_permits).acquire_owned().await.ok()
+        } else {
+            None
         };
         let (current, idle) = self.checkout().await?;
         let session = match idle {
@@ -299,7 +328,7 @@ impl Lease {
         let settlement = self.settlement();
         let outcome = match outcome {
             Ok(value) if settlement == Settlement::Transacted => {
-                self.session.commit().await.map(|()| value).map_err(TemplateError::from)
+                Box::pin(self.session.commit()).await.map(|()| value).map_err(TemplateError::from)
             }
             outcome => outcome,
         };
@@ -307,12 +336,12 @@ impl Lease {
         match &outcome {
             Ok(_) if !slot.lent_out => slot.pool.recycle(self.session, slot.generation),
             // Close the session explicitly, because the callback may have kept a clone of it.
-            Ok(_) => drop(self.session.close().await),
+            Ok(_) => drop(Box::pin(self.session.close()).await),
             Err(error) => {
                 if let TemplateError::Client(error) = error {
                     slot.pool.discard_if_lost(slot.generation, error);
                 }
-                drop(self.session.close().await);
+                drop(Box::pin(self.session.close()).await);
             }
         }
         outcome

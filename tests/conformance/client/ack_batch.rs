@@ -116,31 +116,14 @@ async fn optimized_acks_are_flushed_at_65_percent_of_prefetch() {
     }
 }
 
-/// The client sends `MarkDelivered` for every stored message, even when acks are batched. It can afford to
-/// because the embedded broker dispatches stored messages with an `AttemptToken`, which makes the command
-/// cheap.
 #[tokio::test]
-async fn every_persistent_message_is_marked_as_delivered_when_acks_are_batched() {
-    let fixture = Fixture::optimized(7).await;
-    receive_summaries(&fixture.consumer, 7).await;
-    let mut expected: Vec<_> = (1..=6).map(|number| format!("DELIVERED {number}")).collect();
-    expected.push("STANDARD 1-7".to_owned());
-    assert_eq!(
-        take_commands(&fixture.broker),
-        expected,
-        "the delivery that triggers the flush needs no DELIVERED"
-    );
-}
-
-/// Only stored messages carry the `AttemptToken` that makes `MarkDelivered` cheap. Messages for a non-durable
-/// subscriber are not stored, so the client sends the command only once per ack batch.
-#[tokio::test]
-async fn non_durable_subscriber_reports_delivery_only_for_the_first_message_in_a_batch() {
-    let fixture = Fixture::dups_ok(7).await;
-    receive_summaries(&fixture.consumer, 4).await;
-    assert_eq!(take_commands(&fixture.broker), ["DELIVERED 1"], "one DELIVERED per batch");
-    receive_summaries(&fixture.consumer, 3).await;
-    assert_eq!(take_commands(&fixture.broker), ["STANDARD 1-5", "DELIVERED 6"]);
+async fn first_deliveries_are_reported_only_by_their_batched_ack() {
+    for (fixture, ack) in
+        [(Fixture::optimized(7).await, "STANDARD 1-7"), (Fixture::dups_ok(7).await, "STANDARD 1-5")]
+    {
+        receive_summaries(&fixture.consumer, 7).await;
+        assert_eq!(take_commands(&fixture.broker), [ack]);
+    }
 }
 
 /// A redelivered message must be acknowledged immediately. If its ack were batched and a later message
@@ -153,7 +136,7 @@ async fn non_durable_subscriber_acks_a_redelivered_message_without_batching() {
     let (one, two) = (receive().await, receive().await);
     one.acknowledge().await.unwrap();
     two.release(redeliver()).await.unwrap();
-    assert_eq!(take_commands(&fixture.broker), ["DELIVERED 1", "STANDARD 1", "REDELIVERED 2"]);
+    assert_eq!(take_commands(&fixture.broker), ["STANDARD 1", "REDELIVERED 2"]);
     // Redispatched messages get new delivery numbers.
     let redelivered = receive().await;
     assert_eq!((text(&redelivered), redelivered.delivery_count()), ("m2", 2));
@@ -167,14 +150,14 @@ async fn non_durable_subscriber_acks_a_redelivered_message_without_batching() {
     redelivered.acknowledge().await.unwrap();
     assert_eq!(take_commands(&fixture.broker), ["STANDARD 8"]);
     receive_summaries(&fixture.consumer, 1).await;
-    assert_eq!(take_commands(&fixture.broker), ["DELIVERED 10"]);
+    assert_eq!(take_commands(&fixture.broker), [""; 0], "batching resumes");
 
     receive().await.release(redeliver()).await.unwrap();
     assert_eq!(take_commands(&fixture.broker), ["STANDARD 10", "REDELIVERED 11"]);
     receive_summaries(&fixture.consumer, 1).await;
     assert_eq!(take_commands(&fixture.broker), ["STANDARD 14"], "the ack implies DELIVERED");
     receive_summaries(&fixture.consumer, 1).await;
-    assert_eq!(take_commands(&fixture.broker), ["DELIVERED 15"], "batching resumes for first deliveries");
+    assert_eq!(take_commands(&fixture.broker), [""; 0], "batching resumes for first deliveries");
 }
 
 #[tokio::test]
@@ -230,8 +213,7 @@ async fn optimize_acknowledge_option_affects_only_automatic_acks() {
     for mode in [Client, Individual, Transacted] {
         let fixture = Fixture::start(OPTIMIZED, mode, queue("q"), 8).await;
         receive_summaries(&fixture.consumer, 8).await;
-        let expected: Vec<_> = (1..=8).map(|number| format!("DELIVERED {number}")).collect();
-        assert_eq!(take_commands(&fixture.broker), expected, "{mode:?}");
+        assert_eq!(take_commands(&fixture.broker), ["DELIVERED 5"], "{mode:?}");
     }
     let broker = TestBroker::start();
     let (_connection, session) = connect_with(&broker, OPTIMIZED, Auto).await;

@@ -43,6 +43,7 @@ fn cases() -> Vec<Case> {
     let modes = [
         "AUTO",
         "AUTO optimized",
+        "AUTO sync",
         "DUPS_OK",
         "DUPS_OK optimized",
         "CLIENT",
@@ -176,8 +177,9 @@ impl Fixture {
         let broker = TestBroker::start();
         let handling = TestHandler::new(should_fail);
         let options = format!(
-            "jms.prefetchPolicy.all=10&jms.clientID={CLIENT_ID}&jms.optimizeAcknowledge={}",
-            case.mode.ends_with("optimized")
+            "jms.prefetchPolicy.all=10&jms.clientID={CLIENT_ID}&jms.optimizeAcknowledge={}&jms.sendAcksAsync={}",
+            case.mode.ends_with("optimized"),
+            !case.mode.ends_with("sync")
         );
         let source = if case.style == "container" {
             let factory = recorder::factory(&broker, &options);
@@ -186,6 +188,7 @@ impl Fixture {
             let listener: ListenerDef = documented::DEF;
             let settings = ContainerSettings {
                 acknowledge: ack_mode(case),
+                prefetch: Some(10),
                 subscription: (case.destination == "durable").then(|| SUBSCRIPTION.into()),
                 beans: Arc::new(beans),
                 ..ContainerSettings::new(factory, destination(case), Arc::new(JsonConverter::new()))
@@ -206,12 +209,11 @@ impl Fixture {
         let destination = destination(self.case);
         match &self.source {
             // Pausing keeps a topic consumer subscribed.
-            Source::Container(container) if destination.is_topic() => {
+            Source::Container(container) => {
                 container.pause().unwrap();
                 self.broker.send_numbered(&destination, count).await;
                 container.resume().unwrap();
             }
-            Source::Container(_) => self.broker.send_numbered(&destination, count).await,
             Source::Session { consumer, .. } => {
                 self.broker.send_numbered(&destination, count).await;
                 if self.case.style == "listener" {
@@ -267,7 +269,7 @@ async fn consumer(session: &Session, case: Case) -> Consumer {
 
 fn mode(case: Case) -> AcknowledgeMode {
     match case.mode {
-        "AUTO" | "AUTO optimized" => AcknowledgeMode::Auto,
+        "AUTO" | "AUTO optimized" | "AUTO sync" => AcknowledgeMode::Auto,
         "DUPS_OK" | "DUPS_OK optimized" => AcknowledgeMode::DupsOk,
         "INDIVIDUAL" => AcknowledgeMode::Individual,
         "TRANSACTED" => AcknowledgeMode::Transacted,

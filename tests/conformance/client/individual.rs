@@ -46,7 +46,7 @@ async fn acknowledging_a_message_twice_sends_only_one_ack_to_the_broker() {
         or_timeout(m1.acknowledge()).await.unwrap();
     }
     or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
-    assert_eq!(take_commands(&broker), ["DELIVERED 1", "INDIVIDUAL 1", "DELIVERED 2", "INDIVIDUAL 2"]);
+    assert_eq!(take_commands(&broker), ["INDIVIDUAL 1", "INDIVIDUAL 2"]);
     assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (2, 0));
 }
 

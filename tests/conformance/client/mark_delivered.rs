@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::{DeliveryMode, Destination, Message, SendOptions};
+use corriere_core::Destination;
 
 use crate::recorder::{self, Entry, connect};
 use crate::support::{TestBroker, eventually, next, or_timeout, queue, receive_summaries, run_other_tasks};
@@ -25,20 +25,20 @@ fn trace(broker: &TestBroker) -> Vec<String> {
     entries.collect()
 }
 
-async fn send_non_persistent(broker: &TestBroker, destination: &Destination, count: usize) {
-    let session = broker.session(Auto).await;
-    let options = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..SendOptions::default() };
-    for _ in 0..count {
-        or_timeout(session.send(destination, &Message::text("m"), &options)).await.unwrap();
-    }
+/// Sends messages and fails their first delivery.
+async fn send_redelivered(broker: &TestBroker, destination: &Destination, count: usize) {
+    broker.send_numbered(destination, count).await;
+    let session = broker.session(Client).await;
+    receive_summaries(&session.create_consumer(destination).await.unwrap(), count).await;
+    session.close().await.unwrap();
 }
 
 #[tokio::test]
-async fn persistent_message_is_marked_delivered_before_receive_returns() {
+async fn redelivered_message_is_marked_delivered_before_receive_returns() {
     for mode in [Client, Transacted] {
         let broker = TestBroker::start();
         let q = queue("q");
-        broker.send_numbered(&q, 3).await;
+        send_redelivered(&broker, &q, 3).await;
         let (_connection, session) = connect(&broker, mode).await;
         let consumer = session.create_consumer(&q).await.unwrap();
         for _ in 0..3 {
@@ -66,10 +66,10 @@ async fn receive_in_auto_mode_sends_an_ack_but_no_mark_delivered_command() {
 }
 
 #[tokio::test]
-async fn receive_unacked_marks_the_message_as_delivered_in_auto_mode() {
+async fn receive_unacked_marks_a_redelivered_message_as_delivered_in_auto_mode() {
     let broker = TestBroker::start();
     let q = queue("q");
-    broker.send_numbered(&q, 1).await;
+    send_redelivered(&broker, &q, 1).await;
     let (_connection, session) = connect(&broker, Auto).await;
     let consumer = session.create_consumer_with_prefetch(&q, 0).await.unwrap();
     let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
@@ -79,11 +79,11 @@ async fn receive_unacked_marks_the_message_as_delivered_in_auto_mode() {
 }
 
 #[tokio::test]
-async fn message_is_marked_delivered_before_the_listener_runs() {
+async fn redelivered_message_is_marked_delivered_before_the_listener_runs() {
     for mode in [Auto, Client, Transacted] {
         let broker = TestBroker::start();
         let q = queue("q");
-        broker.send_numbered(&q, 2).await;
+        send_redelivered(&broker, &q, 2).await;
         let (_connection, session) = connect(&broker, mode).await;
         let consumer = session.create_consumer(&q).await.unwrap();
         let name = broker.broker.name().to_owned();
@@ -111,15 +111,15 @@ async fn message_is_marked_delivered_before_the_listener_runs() {
             _ => &["+1", "began", "+2", "began"],
         };
         assert_eq!(trace(&broker), expected, "{mode:?}");
-        assert_eq!(*delivery_counts.lock().unwrap(), [1, 1]);
+        assert_eq!(*delivery_counts.lock().unwrap(), [2, 2]);
     }
 }
 
 #[tokio::test]
-async fn non_persistent_messages_are_marked_delivered_only_if_the_prefetch_window_must_grow() {
+async fn first_deliveries_are_marked_delivered_only_if_the_prefetch_window_must_grow() {
     let broker = TestBroker::start();
     let q = queue("q");
-    send_non_persistent(&broker, &q, 10).await;
+    broker.send_numbered(&q, 10).await;
     let (_connection, session) = connect(&broker, Client).await;
     let consumer = session.create_consumer_with_prefetch(&q, 4).await.unwrap();
     for expected in [&[][..], &["+2"], &[], &["+4"]] {
@@ -138,7 +138,7 @@ async fn cancelled_receive_does_not_mark_a_message_as_delivered() {
     let broker = TestBroker::start();
     let q = queue("q");
     let (_connection, session) = connect(&broker, Client).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
+    let consumer = session.create_consumer_with_prefetch(&q, 1).await.unwrap();
     {
         let receive = consumer.receive();
         tokio::pin!(receive);
@@ -157,28 +157,21 @@ async fn cancelled_receive_does_not_mark_a_message_as_delivered() {
 
 #[tokio::test]
 async fn releasing_a_message_does_not_requeue_messages_received_after_it() {
-    for persistent in [true, false] {
-        let broker = TestBroker::start();
-        let q = queue("q");
-        if persistent {
-            broker.send_numbered(&q, 5).await;
-        } else {
-            send_non_persistent(&broker, &q, 5).await;
-        }
-        let (_connection, session) = connect(&broker, Auto).await;
-        let consumer = session.create_consumer(&q).await.unwrap();
-        let first = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-        let second = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-        let cause = corriere_core::provider::Cause::failure("no");
-        first.release(corriere_core::Release::Redeliver { delay: None, cause }).await.unwrap();
-        let expected: &[&str] = if persistent { &["+1", "+2", "-1"] } else { &["+2", "-1"] };
-        assert_eq!(trace(&broker), expected);
-        second.acknowledge().await.unwrap();
-        let delivery_counts: Vec<u32> = [next(&consumer).await, next(&consumer).await]
-            .iter()
-            .map(corriere_core::Delivery::delivery_count)
-            .collect();
-        assert_eq!(delivery_counts, [2, 1]);
-        assert_eq!(broker.stats(&q).acknowledged, 3);
-    }
+    let broker = TestBroker::start();
+    let q = queue("q");
+    broker.send_numbered(&q, 5).await;
+    let (_connection, session) = connect(&broker, Auto).await;
+    let consumer = session.create_consumer(&q).await.unwrap();
+    let first = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let second = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
+    let cause = corriere_core::provider::Cause::failure("no");
+    first.release(corriere_core::Release::Redeliver { delay: None, cause }).await.unwrap();
+    assert_eq!(trace(&broker), ["+2", "-1"]);
+    second.acknowledge().await.unwrap();
+    let delivery_counts: Vec<u32> = [next(&consumer).await, next(&consumer).await]
+        .iter()
+        .map(corriere_core::Delivery::delivery_count)
+        .collect();
+    assert_eq!(delivery_counts, [2, 1]);
+    assert_eq!(broker.stats(&q).acknowledged, 3);
 }

@@ -5,8 +5,13 @@ use corriere_core::{ConsumerOptions, Destination};
 
 use crate::support::{TestBroker, queue, send_text, try_receive_text};
 
-const NO_LOCAL: ConsumerOptions =
-    ConsumerOptions { prefetch: None, no_local: true, selector: None, redelivery: None };
+const NO_LOCAL: ConsumerOptions = ConsumerOptions {
+    prefetch: None,
+    no_local: true,
+    selector: None,
+    redelivery: None,
+    adaptive_prefetch: false,
+};
 
 #[tokio::test]
 async fn no_local_skips_messages_from_own_connection() {

@@ -395,7 +395,7 @@ async fn cancelling_a_suspended_send_marks_the_transaction_as_rollback_only() {
     let session = broker.session(Transacted).await;
     let producer = session.create_producer(Some(&queue("q"))).await.unwrap();
     let mut dropped = 0;
-    for number in 1..=40 {
+    for number in 1..=200 {
         let message = Message::text(format!("m{number}"));
         let mut sending = Box::pin(producer.send(&message));
         let is_ready = poll_fn(|context| Poll::Ready(sending.as_mut().poll(context).is_ready())).await;

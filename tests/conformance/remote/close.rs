@@ -96,7 +96,7 @@ async fn disconnecting_increments_the_delivery_count_of_a_received_message(peer:
     or_timeout(client.consume(1, &q)).await.unwrap();
     client.texts(3).await;
     let subscription = corriere_core::id::SubscriptionId(1);
-    client.request(Command::MarkDelivered { subscription, number: 1, token: None }).await.unwrap();
+    client.request(Command::MarkDelivered { subscription, number: 1 }).await.unwrap();
     // A confirmed round trip proves that the broker has processed the earlier commands.
     client.request(Command::Drain { subscription }).await.unwrap();
     drop(client);

@@ -11,19 +11,23 @@ use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::isolated_runtime::IsolatedRuntime;
 use tokio::sync::mpsc::unbounded_channel;
 
-use crate::peer::{IMMEDIATE_REDELIVERY, Peer, eventually, or_timeout, text};
+use crate::peer::{IMMEDIATE_REDELIVERY, Peer, eventually, next, or_timeout, text};
 
 /// The number of delivery attempts that the [`IMMEDIATE_REDELIVERY`] options allow before a message is
 /// dead-lettered.
 const MAX_DELIVERIES: usize = 3;
 
-/// The client must report a delivery to the broker before running the handler. Otherwise a handler could
+/// The client must report a redelivery to the broker before running the handler. Otherwise a handler could
 /// block the thread and crash the process before the report is sent. The delivery count would never increase,
 /// and the message would be redelivered forever.
 #[tokio::test]
-async fn broker_is_notified_of_a_delivery_even_if_the_handler_blocks_its_thread() {
+async fn broker_is_notified_of_a_redelivery_even_if_the_handler_blocks_its_thread() {
     let peer = Peer::corriere().await;
     let (queue, factory, client) = (peer.queue("q"), peer.factory(""), IsolatedRuntime::start());
+    peer.send_numbered(&queue, 2).await;
+    let session = peer.session(Client).await;
+    next(&session.create_consumer(&queue).await.unwrap()).await;
+    session.close().await.unwrap();
     let (unblock, gate) = mpsc::channel::<()>();
     let gate = Mutex::new(gate);
     let destination = queue.clone();
@@ -40,7 +44,6 @@ async fn broker_is_notified_of_a_delivery_even_if_the_handler_blocks_its_thread(
         consumer
     });
     let _consumer = or_timeout(listening).await;
-    peer.send_numbered(&queue, 2).await;
     // The broker dispatches the second message only after the first is marked as delivered.
     eventually("the broker to record the delivery", || {
         let stats = peer.stats(&queue);
@@ -66,6 +69,8 @@ const OPTIMIZED: CrashScenario = CrashScenario {
     is_durable: false,
     preceding_mode: DeliveryMode::Persistent,
 };
+
+const PIPELINED: CrashScenario = CrashScenario { options: "jms.prefetchPolicy.all=100", ..OPTIMIZED };
 
 const DUPS_OK: CrashScenario =
     CrashScenario { options: "jms.prefetchPolicy.all=100", mode: DupsOk, is_durable: true, ..OPTIMIZED };
@@ -164,7 +169,7 @@ impl CrashScenario {
 /// broker dead-letters it. The final run receives the message queued behind it.
 #[tokio::test]
 async fn message_that_crashes_the_client_is_dead_lettered_when_acks_are_batched() {
-    for scenario in [OPTIMIZED, DUPS_OK] {
+    for scenario in [PIPELINED, OPTIMIZED, DUPS_OK] {
         assert_eq!(scenario.count_runs().await, 1 + MAX_DELIVERIES + 1, "{scenario:?}");
     }
 }

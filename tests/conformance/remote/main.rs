@@ -38,6 +38,7 @@ macro_rules! over_each_peer {
 }
 
 mod acknowledgement;
+mod async_sends;
 mod bodies;
 mod broker_crash;
 mod browser;

@@ -1,12 +1,16 @@
 //! Tests changing a consumer's prefetch size at run time.
 
-use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use std::pin::pin;
 
-use crate::peer::{Peer, eventually, first_deliveries, or_timeout, receive_summaries};
+use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::{Clock, ConsumerOptions, Timestamp};
+
+use crate::peer::{Peer, eventually, first_deliveries, next_unacked, or_timeout, receive_summaries, text};
 
 over_each_peer! {
     raising_prefetch_dispatches_more_messages,
     lowering_prefetch_loses_no_messages,
+    adaptive_prefetch_grows_and_pipelined_acks_settle_every_message,
 }
 
 async fn raising_prefetch_dispatches_more_messages(peer: &Peer) {
@@ -44,4 +48,29 @@ async fn lowering_prefetch_loses_no_messages(peer: &Peer) {
     assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(21..=30));
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 0).await, []);
+}
+
+async fn adaptive_prefetch_grows_and_pipelined_acks_settle_every_message(peer: &Peer) {
+    for (mode, name) in [(Auto, "auto"), (Client, "client")] {
+        let q = peer.queue(name);
+        peer.send_numbered(&q, 200).await;
+        // On a manual clock, processing takes no time.
+        let factory = peer.factory("").with_clock(Clock::manual(Timestamp(0)));
+        let connection = factory.create_connection().await.unwrap();
+        connection.start().unwrap();
+        let session = connection.create_session(mode).await.unwrap();
+        let options = ConsumerOptions { adaptive_prefetch: true, ..ConsumerOptions::default() };
+        let consumer = session.create_consumer_with(&q, &options).await.unwrap();
+        let consume = async {
+            for number in 1..=190 {
+                let delivery = next_unacked(&consumer).await;
+                assert_eq!(text(&delivery), format!("m{number}"));
+                delivery.acknowledge_pipelined().await.unwrap();
+            }
+        };
+        session.pipeline_acks(pin!(consume)).await;
+        assert_eq!(consumer.prefetch(), 512);
+        or_timeout(connection.close()).await.unwrap();
+        assert_eq!(peer.drain(&q, 10).await, first_deliveries(191..=200));
+    }
 }

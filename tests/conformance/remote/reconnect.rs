@@ -126,7 +126,7 @@ async fn template_and_container_resume_after_outages_without_duplicates() {
             ContainerSettings {
                 acknowledge: listener.setting("ack").unwrap().parse().unwrap(),
                 send_to: Some(queue("results")),
-                prefetch,
+                prefetch: Some(prefetch),
                 recovery_interval: Duration::from_millis(5),
                 maximum_recovery_interval: Duration::from_millis(50),
                 ..ContainerSettings::new(factory, queue("work"), Arc::new(JsonConverter::default()))

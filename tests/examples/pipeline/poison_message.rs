@@ -13,7 +13,8 @@ const DELIVERIES: i32 = 7;
 #[test]
 fn message_that_crashes_the_process_is_dead_lettered_after_max_redeliveries() {
     let mut directory = tempfile::tempdir().unwrap();
-    for _ in 0..DELIVERIES {
+    // The first crash only flags the message as redelivered.
+    for _ in 0..=DELIVERIES {
         let output = Program::start_in(directory, "aborting", ["data", "handled"]).wait();
         assert_eq!(output.code, None, "expected the process to abort: {output:?}");
         directory = output.directory;
@@ -21,7 +22,8 @@ fn message_that_crashes_the_process_is_dead_lettered_after_max_redeliveries() {
     let output = Program::start_in(directory, "aborting", ["data", "handled"]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     let handled = std::fs::read_to_string(output.directory.path().join("handled")).unwrap();
-    assert_eq!(handled, "a\nb\nd\ne\n");
+    // The first crash can lose the pipelined acks of the earlier messages. Later crashes cannot.
+    assert!(["abde", "abbde", "ababde"].contains(&&*handled.replace('\n', "")), "{handled}");
 
     let dead_letters = dead_letters::on_queue(&output.directory.path().join("data"), "DLQ.jobs");
     let [poison] = &dead_letters[..] else { panic!("{dead_letters:?}") };

@@ -87,7 +87,7 @@ async fn broker_honours_configured_prefetch() {
             "[broker]\nname = \"ahead{prefetch}\"\n[listeners.never_returns]\nqueue = \"held?consumer.prefetchSize=5\"\n{table}"
         );
         let app = application(&text).listeners([never_returns::DEF]).start().await.unwrap();
-        assert_eq!(app.listeners()[0].settings.prefetch, prefetch);
+        assert_eq!(app.listeners()[0].settings.prefetch, Some(prefetch));
         let factory = app.listeners()[0].settings.factory.clone();
         let template = JmsTemplate::builder(factory).build().unwrap();
         for number in 0..9 {
@@ -124,7 +124,7 @@ async fn listener_container_can_be_looked_up_by_listener_id() {
     let rendered = app.listeners()[0].to_string();
     assert_eq!(
         rendered,
-        "listener `on_order` in `application::listeners`: queue://orders, ack transacted, concurrency 1-2, prefetch 10, \
+        "listener `on_order` in `application::listeners`: queue://orders, ack transacted, concurrency 1-2, prefetch adaptive, \
          replies to queue://emails, container `default`, connection factory `default`"
     );
     assert!(app.stop().await.is_clean());

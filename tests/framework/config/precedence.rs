@@ -42,7 +42,7 @@ fn unset_keys_use_defaults() {
     let planned = planned(BASE, "on_plain_order");
     assert_eq!(planned.settings.concurrency.to_string(), "1-1");
     assert_eq!(planned.settings.acknowledge, AckMode::Auto);
-    assert_eq!(planned.settings.prefetch, 10);
+    assert_eq!(planned.settings.prefetch, None);
     assert_eq!(planned.settings.shutdown_timeout, secs(20));
     assert_eq!(planned.container, "default");
     assert_eq!(planned.connection_factory, "main");
@@ -54,20 +54,20 @@ fn setting_precedence_is_listener_config_then_attribute_then_container_config() 
     let plain = planned(&format!("{BASE}{container}"), "on_plain_order").settings;
     assert_eq!(
         (plain.concurrency.to_string().as_str(), plain.acknowledge, plain.prefetch),
-        ("3-3", AckMode::Client, 1)
+        ("3-3", AckMode::Client, Some(1))
     );
 
     let attribute = planned(&format!("{BASE}{container}"), "on_order").settings;
     assert_eq!(attribute.concurrency.to_string(), "2-8");
     assert_eq!(attribute.acknowledge, AckMode::Transacted);
-    assert_eq!(attribute.prefetch, 1);
+    assert_eq!(attribute.prefetch, Some(1));
     assert_eq!(attribute.send_to.unwrap().name(), "emails");
 
     let overrides = "[listeners.on_order]\nconcurrency = \"4-16\"\nack = \"auto\"\nqueue = \"other\"\nsend_to = \"topic://sent\"\nprefetch = 7\n";
     let overrides = planned(&format!("{BASE}{container}{overrides}"), "on_order").settings;
     assert_eq!(overrides.concurrency.to_string(), "4-16");
     assert_eq!(overrides.acknowledge, AckMode::Auto);
-    assert_eq!(overrides.prefetch, 7);
+    assert_eq!(overrides.prefetch, Some(7));
     assert_eq!(overrides.destination.to_string(), "queue://other");
     assert_eq!(overrides.send_to.unwrap().to_string(), "topic://sent");
 }
@@ -77,7 +77,7 @@ fn setting_precedence_is_listener_config_then_attribute_then_container_config() 
 fn prefetch_precedence_is_listener_then_destination_then_container() {
     let prefetch = |text: &str| {
         let planned = planned(&format!("{BASE}{text}"), "on_plain_order");
-        let prefetch = planned.settings.prefetch;
+        let prefetch = planned.settings.prefetch.unwrap();
         assert!(planned.to_string().contains(&format!(", prefetch {prefetch},")), "{planned}");
         prefetch
     };
@@ -93,7 +93,8 @@ fn prefetch_precedence_is_listener_then_destination_then_container() {
 fn config_precedence_is_code_then_environment_then_file() {
     let text = format!("{BASE}[listeners.on_order]\nprefetch = 1\n");
     let variable = [("CORRIERE__LISTENERS__ON_ORDER__PREFETCH", "2")];
-    let prefetch = |builder: ApplicationBuilder| builder.check().unwrap().listeners[0].settings.prefetch;
+    let prefetch =
+        |builder: ApplicationBuilder| builder.check().unwrap().listeners[0].settings.prefetch.unwrap();
     assert_eq!(prefetch(application(&text, &[])), 1);
     assert_eq!(prefetch(application(&text, &variable)), 2);
     assert_eq!(prefetch(application(&text, &variable).set("listeners.on_order.prefetch", 3)), 3);

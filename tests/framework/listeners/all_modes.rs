@@ -62,7 +62,7 @@ async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
         for prefetch in [0, 1, 10] {
             let fixture = Fixture::new().await;
             let container =
-                fixture.start_with(listener.clone(), |settings| settings.prefetch = prefetch).await;
+                fixture.start_with(listener.clone(), |settings| settings.prefetch = Some(prefetch)).await;
             fixture.send("a", "m0").await;
             fixture.log.wait_for(1).await;
             let stopping = tokio::spawn({

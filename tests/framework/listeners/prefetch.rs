@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, with_timeout};
+use crate::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", ack = "transacted")]
 async fn fails_first_message(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
@@ -52,13 +52,13 @@ async fn stopping_requeues_prefetched_messages_without_raising_their_delivery_co
         for number in 0..10 {
             fixture.send("b", &format!("m{number}")).await;
         }
-        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = prefetch).await;
+        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch)).await;
         fixture.log.wait_for(1).await;
         let stopping = tokio::spawn({
             let container = container.clone();
             async move { container.stop().await }
         });
-        crate::support::wait_until("the stop has begun", || {
+        wait_until("the stop has begun", || {
             container.status().state == corriere::listener_container::ContainerState::Stopping
         })
         .await;
@@ -83,7 +83,7 @@ async fn stopping_requeues_prefetched_messages_without_raising_their_delivery_co
 async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
     for prefetch in [0, 1, 10] {
         let fixture = Fixture::new().await;
-        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = prefetch).await;
+        let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch)).await;
         let stopped = tokio::time::timeout(Duration::from_secs(120), container.stop()).await;
         assert!(stopped.unwrap().is_clean(), "prefetch {prefetch}");
         fixture.send("b", "later").await;
@@ -93,4 +93,31 @@ async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
             "prefetch {prefetch}: stopped container should not receive"
         );
     }
+}
+
+#[jms_listener(queue = "c")]
+async fn slow_job(text: String, log: Bean<Log>) {
+    log.add(&text);
+    if text == "slow" {
+        log.pass_gate().await;
+    }
+}
+
+#[tokio::test]
+async fn listener_returns_its_backlog_to_the_queue_when_its_jobs_become_slow() {
+    let fixture = Fixture::new().await;
+    for text in ["fast"; 200].into_iter().chain(["slow"; 400]) {
+        fixture.send("c", text).await;
+    }
+    let _container = fixture.start(slow_job::DEF).await;
+    fixture.log.wait_for(201).await;
+    wait_until("the fast jobs are acknowledged", || fixture.counts("c").acknowledged == 200).await;
+    wait_until("the slow jobs are prefetched", || fixture.counts("c").in_flight == 400).await;
+    for finished in 1..=8 {
+        fixture.clock.advance(secs(1));
+        fixture.log.gate.add_permits(1);
+        fixture.log.wait_for(201 + finished).await;
+    }
+    wait_until("the listener holds only its current job", || fixture.counts("c").in_flight == 1).await;
+    assert_eq!(fixture.drain_texts("c").await, vec![("slow".to_owned(), 1); 391]);
 }

@@ -24,7 +24,7 @@ async fn workers_are_added_during_a_backlog_and_removed_when_idle() {
         for prefetch in [0, 1, 10] {
             let fixture = Fixture::new().await;
             let container =
-                fixture.start_with(listener.clone(), |settings| settings.prefetch = prefetch).await;
+                fixture.start_with(listener.clone(), |settings| settings.prefetch = Some(prefetch)).await;
             assert_eq!(container.status().workers, 1, "should start with the minimum");
 
             // All six messages can fit in one worker's prefetch buffer, but they must not wait for that

@@ -38,7 +38,7 @@ impl Harness {
             BrowseAction::Acknowledge => {
                 return self.acknowledge(session, subscription, 1..=u64::MAX, AckKind::Standard, true);
             }
-            BrowseAction::MarkDelivered => Command::MarkDelivered { subscription, number, token: None },
+            BrowseAction::MarkDelivered => Command::MarkDelivered { subscription, number },
             BrowseAction::Close => Command::CloseSubscription { subscription, last_delivered },
         };
         self.command(session.connection, command)

@@ -61,6 +61,9 @@ async fn acceptor_stops_reading_while_too_many_async_sends_are_blocked() {
     send_async(&mut peer, 2).await;
     let flush = peer.send_request(FlushCommand::default()).await;
     assert!(peer.is_stalled(&server).await);
+    // The producer is slowed for as long as necessary, without losing messages or its connection.
+    server.clock.advance(10 * SEND_TIMEOUT);
+    assert!(peer.is_stalled(&server).await);
     // Other connections keep working and free the memory.
     other.settle(&dispatch).await;
     for _ in 0..3 {
@@ -72,7 +75,7 @@ async fn acceptor_stops_reading_while_too_many_async_sends_are_blocked() {
 }
 
 #[tokio::test]
-async fn send_timeout_closes_the_connection_if_the_async_send_limit_is_exceeded() {
+async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_read() {
     let server = small_server().await;
     let (mut peer, dispatch) = fill_memory(&server).await;
     let large = peer.text(&queue("orders"), &"y".repeat(25_000), false);
@@ -96,21 +99,21 @@ async fn send_timeout_closes_the_connection_if_the_async_send_limit_is_exceeded(
     };
     let (class, message) = class_and_message(error.exception.clone());
     assert_eq!(class, "javax.jms.ResourceAllocationException");
-    assert!(message.contains("memory limit reached (40000 bytes, waited 30s)"), "{message}");
+    assert!(message.contains("blocked by flow control for 30s"), "{message}");
     assert_eq!(server.stats(&queue("orders")).acknowledged, 1);
 }
 
 #[tokio::test]
-async fn send_timeout_leaves_the_connection_open_if_the_async_send_limit_is_not_exceeded() {
+async fn blocked_async_send_outlasts_the_send_timeout_while_acks_can_be_read() {
     let server = small_server().await;
     let (mut peer, dispatch) = fill_memory(&server).await;
     send_async(&mut peer, 1).await;
     peer.request(FlushCommand::default()).await;
     server.clock.advance(SEND_TIMEOUT);
-    let (class, _) = peer.expect_error().await;
-    assert_eq!(class, "javax.jms.ResourceAllocationException");
+    assert!(peer.is_idle().await);
     peer.settle(&dispatch).await;
     peer.dispatch().await;
+    server.wait_until("the blocked send", |_| server.stats(&queue("orders")).enqueued == 4).await;
 }
 
 #[tokio::test]

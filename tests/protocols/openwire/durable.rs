@@ -122,7 +122,7 @@ async fn closing_a_session_marks_messages_as_delivered_up_to_the_given_sequence_
         let mut message = Message::text("x");
         message.headers_mut().message_id = Some(MessageId { producer: "ID:p:1:1".into(), sequence: number });
         let message = Arc::new(message);
-        Dispatch { subscription, number, epoch: 0, message, delivery_count: 1, token: None }
+        Dispatch { subscription, number, epoch: 0, message, delivery_count: 1 }
     };
     for (subscription, number) in [(audit, 1), (audit, 2), (plain, 1), (audit, 3)] {
         mock.deliver(dispatch(subscription, number));

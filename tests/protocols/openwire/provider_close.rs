@@ -23,14 +23,7 @@ async fn close_from_provider(mock: &MockProvider, peer: &mut Peer, consumer: &Co
 }
 
 fn dispatch(subscription: SubscriptionId) -> Dispatch {
-    Dispatch {
-        subscription,
-        number: 1,
-        epoch: 0,
-        message: Arc::new(Message::text("x")),
-        delivery_count: 1,
-        token: None,
-    }
+    Dispatch { subscription, number: 1, epoch: 0, message: Arc::new(Message::text("x")), delivery_count: 1 }
 }
 
 #[tokio::test]

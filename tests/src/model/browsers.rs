@@ -199,7 +199,7 @@ impl Model {
         if browser.granted == 0 {
             violation!("{name} exceeds the browser's credit");
         }
-        if dispatch.number != browser.delivered + 1 || dispatch.epoch != 0 || dispatch.token.is_some() {
+        if dispatch.number != browser.delivered + 1 || dispatch.epoch != 0 {
             violation!("{name}: unexpected {dispatch:?} after delivery {}", browser.delivered);
         }
         let Candidates { certain, possible } = self.candidates(browser, before);

@@ -280,7 +280,7 @@ impl Harness {
                 let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
                 self.command(connection, Command::Acknowledge(ack))?;
             }
-            self.command(connection, Command::MarkDelivered { subscription, number, token: None })?;
+            self.command(connection, Command::MarkDelivered { subscription, number })?;
             let has_crashed = self.has_crashed();
             let state = &mut self.clients.consumers[consumer];
             state.last_delivered = number;

@@ -40,7 +40,7 @@ async fn subscription_preserves_message_order_and_delivery_counts_across_a_resta
         let a = client.subscribe("a").await;
         assert_eq!(client.consume(a, 1).await, texts(1..=1), "{shutdown:?}");
         let (number, ..) = client.next().await;
-        client.submit_ok(Command::MarkDelivered { subscription: a, number, token: None }).await;
+        client.submit_ok(Command::MarkDelivered { subscription: a, number }).await;
 
         drop(sender);
         let broker = env.restart(broker, shutdown);

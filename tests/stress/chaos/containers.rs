@@ -49,6 +49,8 @@ struct Invocation {
     message_id: Option<MessageId>,
     count: u32,
     handle: DeliveryHandle,
+    /// Whether the listener acknowledges the message itself if it succeeds.
+    acknowledges: bool,
     transaction: Option<TransactionNumber>,
 }
 
@@ -89,7 +91,7 @@ pub(crate) fn start(
         subscription: subscription.map(Into::into),
         acknowledge: plan.acknowledge,
         concurrency: format!("{0}-{0}", plan.workers).parse::<Concurrency>().unwrap(),
-        prefetch: plan.prefetch,
+        prefetch: Some(plan.prefetch),
         beans: Arc::new(beans),
         observer: Some(Arc::clone(&context) as _),
         recovery_interval: Duration::from_millis(10),
@@ -118,8 +120,10 @@ impl ListenerContext {
         let handle =
             self.oracle().record_delivery(&link, self.plan.queue, delivery, AckState::Unsettled, transaction);
         let message_id = delivery.headers().message_id.clone();
-        let invocation = Invocation { message_id, count: delivery.delivery_count(), handle, transaction };
-        let (behaviour, sends, acknowledges, mut random) = {
+        let acknowledges = self.acknowledges(self.state().random.one_in(2));
+        let invocation =
+            Invocation { message_id, acknowledges, count: delivery.delivery_count(), handle, transaction };
+        let (behaviour, sends, mut random) = {
             let mut state = self.state();
             state.invocations.push(invocation);
             let behaviour = match state.random.between(1, 100) {
@@ -129,7 +133,7 @@ impl ListenerContext {
                 _ => Behaviour::Succeed,
             };
             let random = Random::new(state.random.next());
-            (behaviour, state.random.between(0, 2), state.random.one_in(2), random)
+            (behaviour, state.random.between(0, 2), random)
         };
         if let (Some(to), Some(_)) = (self.plan.forward_to, transaction) {
             for _ in 0..sends {
@@ -156,7 +160,7 @@ impl ListenerContext {
             None => self.oracle().update(&[handle], outcome),
         }
         match behaviour {
-            Behaviour::Succeed if self.acknowledges(acknowledges) => {
+            Behaviour::Succeed if acknowledges => {
                 delivery.acknowledge().await?;
                 self.oracle().update(&[handle], AckState::Settled);
                 Ok(())
@@ -176,16 +180,6 @@ impl ListenerContext {
             AckMode::Manual => true,
             AckMode::Client | AckMode::Individual => chance,
             AckMode::Auto | AckMode::DupsOk | AckMode::Transacted => false,
-        }
-    }
-
-    /// Returns the ack state to record after the container acknowledges a message. Batched acks are recorded
-    /// as `AutoAcked` instead of `Settled`, because the broker does not respond to them.
-    fn settled_state(&self) -> AckState {
-        match self.plan.acknowledge {
-            AckMode::Auto if self.plan.client.optimize_acks => AckState::AutoAcked,
-            AckMode::DupsOk => AckState::AutoAcked,
-            _ => AckState::Settled,
         }
     }
 
@@ -231,7 +225,10 @@ impl DeliveryObserver for ListenerContext {
             (DeliveryOutcome::Settled, Some(transaction)) => {
                 oracle.update_transaction(transaction, TransactionStatus::Committed);
             }
-            (DeliveryOutcome::Settled, None) => oracle.update(&handle, self.settled_state()),
+            // The broker does not respond to the container's pipelined ack.
+            (DeliveryOutcome::Settled, None) if !invocation.acknowledges => {
+                oracle.update(&handle, AckState::AutoAcked)
+            }
             (DeliveryOutcome::Redelivered, Some(transaction)) => {
                 oracle.update_transaction(transaction, TransactionStatus::RolledBack);
             }

@@ -144,7 +144,7 @@ impl Browser {
         self.credit.consume();
         self.last_number += 1;
         let (subscription, number) = (self.id, self.last_number);
-        BrowseStep::Deliver(Dispatch { subscription, number, epoch: 0, message, delivery_count, token: None })
+        BrowseStep::Deliver(Dispatch { subscription, number, epoch: 0, message, delivery_count })
     }
 
     fn finish(&mut self) -> BrowseStep {

@@ -324,7 +324,6 @@ impl Consumer {
             epoch: self.epoch,
             message,
             delivery_count: entry.delivery_count(),
-            token: None,
         })
     }
 

@@ -250,7 +250,7 @@ impl Harness {
     #[track_caller]
     pub(crate) fn mark_delivered(&mut self, consumer: Consumer, number: u64) {
         let subscription = consumer.subscription;
-        self.call_ok(consumer.connection, Command::MarkDelivered { subscription, number, token: None });
+        self.call_ok(consumer.connection, Command::MarkDelivered { subscription, number });
     }
 }
 

@@ -15,7 +15,7 @@ use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
 use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
-use crate::beans::{Bean, BeanInstance, Upcast, default_bean_name};
+use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
 use crate::listener::ListenerDef;
 use crate::listener_container::{ContainerSet, DeliveryObserver};
@@ -277,6 +277,7 @@ impl ApplicationBuilder {
         let Plan { factories, beans, mut listeners, .. } = plan;
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
+        report_asynchronous_failures(&factories, &beans);
         let launcher = Arc::new(Launcher {
             containers: ContainerSet::default(),
             document: self.document.clone(),
@@ -368,5 +369,20 @@ impl ApplicationBuilder {
         Monitor::check(&configuration.management, &mut problems);
         all_errors.add_later(problems);
         all_errors.into_result((configuration, plan))
+    }
+}
+
+/// Passes rejected asynchronous sends and acknowledgements to the application's error handler, if it has one.
+fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
+    let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
+    // The reference is weak because the handler may own a template, and thereby the factory.
+    let handler = Arc::downgrade(&handler.into_arc());
+    for named in factories {
+        let handler = handler.clone();
+        named.factory.set_exception_listener(move |error| {
+            if let Some(handler) = handler.upgrade() {
+                handler.on_container_error(None, error);
+            }
+        });
     }
 }

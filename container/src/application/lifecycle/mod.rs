@@ -261,6 +261,11 @@ impl Application {
             report.abandoned.extend(container.stop().await.abandoned);
         }
         self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
+        for template in self.beans.all::<JmsTemplate>().collect::<Vec<_>>() {
+            if let Err(error) = template.close().await {
+                tracing::warn!(%error, "failed to close the connection of a template");
+            }
+        }
         let Self { containers, launcher, listeners, beans, destinations: _, broker, monitor } = self;
         drop((containers, launcher, listeners, beans));
         if let Some(broker) = broker {

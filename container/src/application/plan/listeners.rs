@@ -48,6 +48,7 @@ impl fmt::Display for PlannedListener {
         let Self { listener, container, connection_factory, settings, .. } = self;
         let ContainerSettings { destination, acknowledge, concurrency, prefetch, .. } = settings;
         write!(f, "listener `{}` in `{}`: {destination}, ack {acknowledge}", listener.id, listener.module)?;
+        let prefetch = prefetch.map_or_else(|| "adaptive".to_owned(), |size| size.to_string());
         write!(f, ", concurrency {concurrency}, prefetch {prefetch}")?;
         if let Some(selector) = &settings.selector {
             write!(f, ", selector `{selector}`")?;
@@ -209,7 +210,7 @@ impl Planner<'_> {
         settings.destination_resolver = Arc::new(self.configuration.destinations.clone());
         settings.clock = self.inputs.clock.clone();
         settings.acknowledge = acknowledge.unwrap_or(settings.acknowledge);
-        settings.prefetch = prefetch?.unwrap_or(settings.prefetch);
+        settings.prefetch = prefetch?;
         settings.shutdown_timeout = table.shutdown_timeout.unwrap_or(settings.shutdown_timeout);
         settings.idle_timeout = table.idle_timeout.unwrap_or(settings.idle_timeout);
         settings.recovery_interval = table.recovery_interval.unwrap_or(settings.recovery_interval);

@@ -45,9 +45,8 @@ static SCHEMA: TableSchema = TableSchema {
             "prefetch",
             PREFETCH,
             "Number of messages prefetched by each worker. The destination's `consumer.prefetchSize` \
-             option overrides it.",
+             option overrides it. By default, each worker adapts its prefetch to the speed of the handler.",
         )
-        .default("10")
         .expecting(PREFETCH_EXPECTED)
         .equivalent("`consumer.prefetchSize`"),
         KeySchema::new(

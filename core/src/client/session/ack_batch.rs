@@ -1,4 +1,5 @@
-//! Batches acknowledgements into ranges. Used for `DupsOk` topic consumers and for `jms.optimizeAcknowledge`.
+//! Batches acknowledgements into ranges. Used for `DupsOk` topic consumers, for `jms.optimizeAcknowledge` and
+//! for pipelined acks.
 //!
 //! The application sees a message as settled once its ack is in the batch. The message is redelivered only if
 //! a crash or connection loss prevents the batch from reaching the broker.
@@ -8,10 +9,8 @@
 //! - A consumer flushes its batch before it sends any other ack and before it closes.
 //! - A range never includes an unsettled delivery.
 //! - The batch is flushed before the prefetch window fills up.
-//! - The ack for a redelivered message is sent immediately, unless the delivery has an attempt token (which
-//!   lets an in-process client record attempts directly in the store). If the ack were batched, repeated
-//!   crashes could lose it every time, and the broker would eventually dead-letter a successfully processed
-//!   message.
+//! - The ack for a redelivered message is sent immediately. If the ack were batched, repeated crashes could
+//!   lose it every time, and the broker would eventually dead-letter a successfully processed message.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,21 +21,21 @@ use tokio::task::AbortHandle;
 use super::settlement::DeliveryTracker;
 use super::{SessionInner, SessionState};
 use crate::id::SubscriptionId;
-use crate::provider::{AckKind, Receipt};
+use crate::provider::{Ack, AckKind, Command, Receipt};
 
 impl SessionInner {
     /// Flushes the batched acks of all consumers.
     pub(in crate::client) fn flush_acks(&self) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
         let subscriptions = state.subscriptions.iter_mut();
-        subscriptions.flat_map(|(id, tracker)| self.flush_batch(*id, tracker)).collect()
+        subscriptions.flat_map(|(id, tracker)| self.flush_with_receipts(*id, tracker)).collect()
     }
 
     /// Flushes the batched acks of one consumer.
     pub(in crate::client) fn flush_consumer_acks(&self, subscription: SubscriptionId) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
         let tracker = state.subscriptions.get_mut(&subscription);
-        tracker.map_or_else(Vec::new, |tracker| self.flush_batch(subscription, tracker))
+        tracker.map_or_else(Vec::new, |tracker| self.flush_with_receipts(subscription, tracker))
     }
 
     /// Sends any `MarkDelivered` commands and batched acks that are due. Called before a consumer waits for
@@ -80,13 +79,13 @@ impl SessionInner {
         tracker: &mut DeliveryTracker,
         number: u64,
     ) -> bool {
-        tracker.batched.insert(number);
+        tracker.batched.push(number);
         let Some(batching) = tracker.batching() else { return false };
-        let has_elapsed = |timeout| self.connection.clock().now().since(tracker.last_flush) >= timeout;
+        let has_elapsed = |timeout| self.time_since_flush(tracker) >= timeout;
         let is_full = tracker.batched.len() as u64 >= batching.batch_size;
         let is_due = tracker.has_redelivered || is_full || batching.timeout.is_some_and(has_elapsed);
         if is_due {
-            drop(self.flush_batch(subscription, tracker));
+            self.flush_batch(subscription, tracker);
         }
         is_due
     }
@@ -96,7 +95,7 @@ impl SessionInner {
     pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         let outstanding = tracker.batched.len() + tracker.unsettled.len();
         if tracker.batching().is_some_and(|batching| outstanding as u64 >= batching.batch_size) {
-            drop(self.flush_batch(subscription, tracker));
+            self.flush_batch(subscription, tracker);
         }
     }
 
@@ -104,37 +103,50 @@ impl SessionInner {
     /// redeliver processed messages.
     pub(super) fn flush_on_idle(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         if tracker.batching().is_some_and(|batching| batching.flush_on_idle) {
-            drop(self.flush_batch(subscription, tracker));
+            self.flush_batch(subscription, tracker);
         }
     }
 
-    /// Sends the batched acks as ranges of delivery numbers. Ranges are split where necessary, so that no
-    /// unsettled delivery is acknowledged.
-    pub(super) fn flush_batch(
+    pub(super) fn time_since_flush(&self, tracker: &DeliveryTracker) -> Duration {
+        self.connection.clock().monotonic().saturating_sub(tracker.last_flush)
+    }
+
+    /// Sends the batched acks without requesting a response, for which ActiveMQ would fsync every message.
+    pub(super) fn flush_batch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
+        self.drain_batch(subscription, tracker, |ack| self.connection.submit_oneway(ack));
+    }
+
+    pub(super) fn flush_with_receipts(
         &self,
         subscription: SubscriptionId,
         tracker: &mut DeliveryTracker,
     ) -> Vec<Receipt> {
+        let mut receipts = Vec::new();
+        self.drain_batch(subscription, tracker, |ack| receipts.push(self.connection.submit(ack)));
+        receipts
+    }
+
+    /// Passes the batched acks to `submit` as ranges of delivery numbers. Ranges are split where necessary, so
+    /// that no unsettled delivery is acknowledged.
+    fn drain_batch(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+        mut submit: impl FnMut(Command),
+    ) {
         // Keep the flag while unsettled deliveries remain, since one of them may be a redelivery.
         tracker.has_redelivered &= !tracker.unsettled.is_empty();
-        if tracker.batched.is_empty() {
-            return Vec::new();
+        tracker.batched.sort_unstable();
+        let Some(&highest) = tracker.batched.last() else { return };
+        // A range can span deliveries that are already settled.
+        for range in tracker.batched.chunk_by(|a, b| tracker.unsettled.range(a..b).next().is_none()) {
+            let (first, last) = (range[0], range[range.len() - 1]);
+            let ack = Ack { subscription, first, last, kind: AckKind::Standard, transaction: None };
+            submit(Command::Acknowledge(ack));
         }
-        tracker.last_flush = self.connection.clock().now();
-        let acknowledged = std::mem::take(&mut tracker.batched);
-        let unsettled = &tracker.unsettled;
-        let mut ranges: Vec<(u64, u64)> = Vec::new();
-        for number in acknowledged {
-            match ranges.last_mut() {
-                // Any deliveries in the gap are already settled, so the range can span them.
-                Some((_, last)) if unsettled.range(*last..number).next().is_none() => *last = number,
-                _ => ranges.push((number, number)),
-            }
-        }
-        let ranges = ranges.into_iter();
-        ranges
-            .map(|(first, last)| self.acknowledge(subscription, first, last, AckKind::Standard, None))
-            .collect()
+        tracker.batched.clear();
+        tracker.last_flush = self.connection.clock().monotonic();
+        tracker.on_acknowledged(highest);
     }
 }
 

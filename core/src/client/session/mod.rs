@@ -1,7 +1,9 @@
 //! Sessions, including their transactions and acknowledgement state.
 
 mod ack_batch;
+mod ack_pipeline;
 mod ack_policy;
+mod adaptive_prefetch;
 mod close;
 mod send;
 mod settlement;
@@ -66,6 +68,8 @@ struct SessionState {
     /// Subscriptions that have unsettled deliveries.
     unsettled: BTreeSet<SubscriptionId>,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
+    /// The producers for asynchronous sends, each with the destination that it was opened for.
+    async_producers: Vec<(Destination, Arc<ProducerIdentity>)>,
 }
 
 impl Session {
@@ -148,9 +152,21 @@ impl Session {
         message: &Message,
         options: &SendOptions,
     ) -> Result<MessageId, Error> {
-        self.inner.check_usable("send")?;
-        let identity = self.inner.anonymous_producer();
-        self.inner.send(&identity, destination, message, options).await
+        self.send_owned(destination, message.clone(), options).await
+    }
+
+    /// Sends a message like [`Session::send`], but without copying it.
+    ///
+    /// # Errors
+    /// See [`Producer::send`].
+    pub fn send_owned(
+        &self,
+        destination: &Destination,
+        message: Message,
+        options: &SendOptions,
+    ) -> impl Future<Output = Result<MessageId, Error>> {
+        // Not an `async fn`, whose state would store the message.
+        self.inner.send(None, destination, Arc::new(message), options)
     }
 
     /// Acknowledges all messages received by this session, including messages from consumers that are now

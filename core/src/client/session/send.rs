@@ -1,25 +1,23 @@
 //! The send path shared by all producers of a session.
 
-use std::cell::Cell;
+use std::fmt::Display;
 use std::sync::Arc;
 
-use tokio::task::yield_now;
+use tokio::task::coop::consume_budget;
 
 use super::super::SendOptions;
-use super::super::producer::{ProducerIdentity, with_send_headers};
-use super::{AcknowledgeMode, SessionInner};
+use super::super::handler::is_in_handler;
+use super::super::producer::{ProducerIdentity, set_send_headers};
+use super::{AcknowledgeMode, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
-use crate::message::Message;
-use crate::provider::{Command, ProviderError, Receipt, SendMessage};
+use crate::message::{DeliveryMode, Message};
+use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
 
-/// Number of sends after which a thread yields to the runtime.
-const SENDS_PER_YIELD: u32 = 8;
-
-thread_local! {
-    static SEND_COUNT: Cell<u32> = const { Cell::new(0) };
-}
+/// The number of producers that a session opens for asynchronous sends. Further destinations share the last
+/// producer.
+const MAX_ASYNC_PRODUCERS: usize = 16;
 
 impl SessionInner {
     pub(in crate::client) fn open_producer(
@@ -37,102 +35,148 @@ impl SessionInner {
         (Arc::new(ProducerIdentity::new(producer, name)), receipt)
     }
 
-    pub(super) fn anonymous_producer(&self) -> Arc<ProducerIdentity> {
-        let mut state = self.state.lock();
+    fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
         // The receipt can be ignored: if opening the producer fails, so does the send.
         Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
     }
 
-    /// Sends a copy of `message`. The sequence number is assigned and the command submitted under the same
-    /// lock, so a producer's messages reach the provider in sequence order.
+    /// Returns the producer for asynchronous sends to `destination`. The broker keeps a producer's sends in
+    /// order, so with a single producer, one full destination would block the session's sends to all others.
+    fn async_producer(&self, state: &mut SessionState, destination: &Destination) -> Arc<ProducerIdentity> {
+        let producers = &mut state.async_producers;
+        let dedicated = producers.iter().find(|(other, _)| other == destination);
+        if let Some((_, producer)) = dedicated.or(producers.get(MAX_ASYNC_PRODUCERS - 1)) {
+            return Arc::clone(producer);
+        }
+        let producer = self.open_producer(None).0;
+        producers.push((destination.clone(), Arc::clone(&producer)));
+        producer
+    }
+
+    /// Returns the size of the producer window, or `None` if the send must not be asynchronous.
+    fn window_size(
+        &self,
+        state: &SessionState,
+        destination: &Destination,
+        options: &SendOptions,
+    ) -> Option<usize> {
+        let factory = self.connection.factory();
+        let is_eligible = options.delivery_mode == Some(DeliveryMode::NonPersistent)
+&& self.connection.supports(Capability::AsyncSend)
+            && self.mode != AcknowledgeMode::Transacted
+            && options.timeout.or(factory.send_timeout()).is_none()
+&& !options.synchronous.unwrap_or(factory.always_sync_send())
+            && !destination.is_temporary()
+            // A received message must not be acknowledged before the broker has accepted the resulting sends.
+            && state.unsettled.is_empty()
+            && !is_in_handler();
+        is_eligible.then(|| factory.producer_window_bytes())
+    }
+
+    /// Sends `message` with `producer`, or else with one of the session's own producers.
     pub(in crate::client) async fn send(
         &self,
-        producer: &ProducerIdentity,
+        producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
-        message: &Message,
+        message: Arc<Message>,
         options: &SendOptions,
     ) -> Result<MessageId, Error> {
-        if self.mode != AcknowledgeMode::Transacted {
-            let (id, receipt) = {
-                let _guard = self.state.lock();
-                self.submit_send(producer, destination, message, options, None)
-            };
-            receipt.await?;
-            maybe_yield().await;
-            return Ok(id);
-        }
-        let (id, receipt, transaction) = {
-            let mut state = self.state.lock();
-            // Check again under the lock: a transaction begun after the close would never be completed.
-            self.check_usable("send")?;
-            let transaction = self.transaction(&mut state);
-            let (id, receipt) =
-                self.submit_send(producer, destination, message, options, Some(transaction.clone()));
-            (id, receipt, transaction)
-        };
-        let failure = Some(format!("a send to {destination} was dropped"));
-        let mut guard = SendGuard { session: self, transaction, failure };
-        match receipt.await {
-            Ok(_) => {
-                // Cancellation at this yield also marks the transaction rollback-only.
-                maybe_yield().await;
-                guard.failure = None;
-                Ok(id)
+        let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
+        match completion {
+            Completion::Plain => drop(receipt.await?),
+            Completion::OpensWindow(producer, bytes) => {
+                receipt.await?;
+                producer.window.open(bytes);
             }
-            Err(error) => {
-                // A deleted temporary destination has no consumers, so the transaction may still commit.
-                let is_deleted =
-                    destination.is_temporary() && matches!(error, ProviderError::InvalidDestination { .. });
-                guard.failure = (!is_deleted).then(|| error.to_string());
-                Err(error.into())
+            Completion::Transacted(transaction) => {
+                let mut guard = SendGuard { session: self, destination, transaction: Some(transaction) };
+                let outcome = receipt.await;
+                // Cancellation at this point also marks the transaction rollback-only.
+                consume_budget().await;
+                match &outcome {
+                    // A deleted temporary destination has no consumers, so the transaction may still commit.
+                    Err(ProviderError::InvalidDestination { .. }) if destination.is_temporary() => {}
+                    Err(error) => guard.mark_rollback_only(error),
+                    Ok(_) => {}
+                }
+                guard.transaction = None;
+                return Ok(outcome.map(|_| id)?);
             }
         }
+        // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
+        consume_budget().await;
+        Ok(id)
     }
 
-    pub(super) fn submit_send(
+    /// Assigns the sequence number and submits the command under the same lock, so that a producer's messages
+    /// reach the provider in sequence order.
+    fn submit_send(
         &self,
-        producer: &ProducerIdentity,
+        producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
-        message: &Message,
+        mut message: Arc<Message>,
         options: &SendOptions,
-        transaction: Option<TransactionId>,
-    ) -> (MessageId, Receipt) {
-        let id = producer.next_message_id();
-        let message = with_send_headers(message, destination, &id, options, self.connection.clock().now());
-        let receipt = self.connection.submit(Command::Send(SendMessage {
-            producer: producer.id(),
-            message: Arc::new(message),
-            transaction,
-            timeout: options.timeout.or(self.connection.factory().send_timeout()),
-        }));
-        (id, receipt)
+    ) -> Result<(MessageId, Receipt, Completion), Error> {
+        let state = &mut *self.state.lock();
+        // Check under the lock: a transaction begun after the close would never be completed.
+        self.check_usable("send")?;
+        let window_size = self.window_size(state, destination, options);
+        let identity = match producer {
+            Some(producer) => Arc::clone(producer),
+            None if window_size.is_some() => self.async_producer(state, destination),
+            None => self.anonymous_producer(state),
+        };
+        let (producer, id) = (identity.id(), identity.next_message_id());
+        set_send_headers(
+            Arc::make_mut(&mut message),
+            destination,
+            &id,
+            options,
+            self.connection.clock().now(),
+        );
+        let transaction = (self.mode == AcknowledgeMode::Transacted).then(|| self.transaction(state));
+        let mut timeout = options.timeout.or(self.connection.factory().send_timeout());
+        let completion = match window_size {
+            Some(_) if identity.window.try_reserve(message.size()) => {
+                timeout = Some(SendMessage::NO_TIMEOUT);
+                Completion::Plain
+            }
+            Some(bytes) => Completion::OpensWindow(identity, bytes),
+            None => transaction.clone().map_or(Completion::Plain, Completion::Transacted),
+        };
+        let send = SendMessage { producer, message, transaction, timeout };
+        Ok((id, self.connection.submit(Command::Send(send)), completion))
     }
 }
 
-/// Yields to the runtime every `SENDS_PER_YIELD` sends. A send can complete without suspending, so a tight
-/// send loop could otherwise starve other tasks on this thread.
-async fn maybe_yield() {
-    let sent = SEND_COUNT.get().wrapping_add(1);
-    SEND_COUNT.set(sent);
-    if sent.is_multiple_of(SENDS_PER_YIELD) {
-        yield_now().await;
-    }
+/// The work that remains when a send's receipt completes.
+enum Completion {
+    Plain,
+    /// A synchronous send whose confirmation opens the producer's window to the given number of bytes.
+    OpensWindow(Arc<ProducerIdentity>, usize),
+    Transacted(TransactionId),
 }
 
-/// Guard for a transacted send. Marks the transaction rollback-only if dropped with `failure` set.
+/// Guard for a transacted send. Marks the transaction rollback-only if dropped with `transaction` set.
 struct SendGuard<'a> {
     session: &'a SessionInner,
-    transaction: TransactionId,
-    failure: Option<String>,
+    destination: &'a Destination,
+    transaction: Option<TransactionId>,
+}
+
+impl SendGuard<'_> {
+    fn mark_rollback_only(&self, reason: impl Display) {
+        let mut state = self.session.state.lock();
+        if state.transaction == self.transaction {
+            state.rollback_only.get_or_insert_with(|| reason.to_string());
+        }
+    }
 }
 
 impl Drop for SendGuard<'_> {
     fn drop(&mut self) {
-        if let Some(failure) = self.failure.take() {
-            let mut state = self.session.state.lock();
-            if state.transaction.as_ref() == Some(&self.transaction) {
-                state.rollback_only.get_or_insert(failure);
-            }
+        if self.transaction.is_some() {
+            self.mark_rollback_only(format_args!("a send to {} was dropped", self.destination));
         }
     }
 }

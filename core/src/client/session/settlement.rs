@@ -3,20 +3,22 @@
 //! `receive` is cancel safe because there is no await point between taking a message from the prefetch buffer
 //! and returning the message.
 //!
-//! Before the application sees a message, the client sends `MarkDelivered` so that the provider records the
-//! delivery attempt. The command is omitted if the message is acknowledged immediately.
+//! Before the application sees a redelivered message, the client sends `MarkDelivered` so that the provider
+//! records the delivery attempt. First deliveries are not announced. After a crash, the broker flags them as
+//! redelivered, so a message that keeps crashing the application still reaches the redelivery limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::Duration;
 
 use super::super::buffer::{Buffer, CloseReason};
 use super::ack_batch::FlushTimer;
 use super::ack_policy::{AckBatching, AckPolicy};
+use super::adaptive_prefetch::AdaptivePrefetch;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
-use crate::time::Timestamp;
 
 /// The delivery and acknowledgement state of one consumer.
 #[derive(Debug)]
@@ -32,17 +34,20 @@ pub(super) struct DeliveryTracker {
     /// Bytes delivered since the last report that was due to their size.
     unreported_bytes: u64,
     /// Deliveries whose acks are batched and have not yet been sent to the broker.
-    pub(super) batched: BTreeSet<u64>,
-    /// Whether the consumer has received a redelivered message that has no [`Dispatch::token`]. While this
-    /// flag is set, acks are flushed immediately instead of being batched.
+    pub(super) batched: Vec<u64>,
+    /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
+    /// immediately instead of being batched.
     pub(super) has_redelivered: bool,
-    pub(super) last_flush: Timestamp,
+    pub(super) last_flush: Duration,
     /// The timer that flushes batched acks, if `jms.optimizedAckScheduledAckInterval` applies.
     pub(super) timer: Option<FlushTimer>,
+    /// The receipt of the `MarkDelivered` command for the latest redelivered message.
+    attempt: Option<Receipt>,
+    pub(super) adaptive_prefetch: Option<AdaptivePrefetch>,
 }
 
 impl DeliveryTracker {
-    pub(super) fn new(buffer: Arc<Buffer>, policy: AckPolicy, now: Timestamp) -> Self {
+    pub(super) fn new(buffer: Arc<Buffer>, policy: AckPolicy, now: Duration) -> Self {
         Self {
             buffer,
             policy,
@@ -51,10 +56,12 @@ impl DeliveryTracker {
             unsettled: BTreeSet::new(),
             unreported: 0,
             unreported_bytes: 0,
-            batched: BTreeSet::new(),
+            batched: Vec::new(),
             has_redelivered: false,
             last_flush: now,
             timer: None,
+            attempt: None,
+            adaptive_prefetch: None,
         }
     }
 
@@ -68,6 +75,17 @@ impl DeliveryTracker {
         self.buffer.len() == 0
     }
 
+    pub(super) fn is_half_window_batched(&self) -> bool {
+        self.batched.len() as u64 >= u64::from(self.buffer.prefetch().div_ceil(2))
+    }
+
+    /// Records that an ack for delivery `number` was sent, which also reports all deliveries up to it.
+    pub(super) fn on_acknowledged(&mut self, number: u64) {
+        if number == self.last_delivered {
+            (self.unreported, self.unreported_bytes) = (0, 0);
+        }
+    }
+
     pub(super) fn stop_delivery(&self) {
         self.buffer.close(CloseReason::Closed);
     }
@@ -78,34 +96,13 @@ impl DeliveryTracker {
         self.last_delivered = dispatch.number;
         self.unreported += 1;
         self.unreported_bytes += dispatch.message.size() as u64;
-        let is_due = self.must_record_attempt(dispatch)
-            || self.is_report_due()
-            || self.unreported_bytes >= PREFETCH_REPORT_BYTES;
+        let is_redelivered = dispatch.delivery_count > 1;
+        self.has_redelivered |= is_redelivered;
+        let is_due = is_redelivered || self.is_report_due() || self.unreported_bytes >= PREFETCH_REPORT_BYTES;
         if is_due {
             self.unreported = 0;
         }
         is_due
-    }
-
-    /// Returns whether the provider must record this delivery attempt before the application receives the
-    /// message.
-    ///
-    /// Normally, every attempt to deliver a persistent message is recorded. As an optimization, some first
-    /// deliveries are not recorded when the consumer batches its acks and `dispatch` has no attempt token.
-    /// Such a consumer records only:
-    ///
-    /// - the first message of each ack batch
-    /// - redelivered messages
-    ///
-    /// Because redeliveries are always recorded, a message that keeps crashing the application still reaches
-    /// the redelivery limit.
-    fn must_record_attempt(&mut self, dispatch: &Dispatch) -> bool {
-        if dispatch.token.is_some() || self.batching().is_none() {
-            return dispatch.message.headers().is_persistent();
-        }
-        let is_redelivered = dispatch.delivery_count > 1;
-        self.has_redelivered |= is_redelivered;
-        is_redelivered || (self.batched.is_empty() && self.unsettled.is_empty())
     }
 
     fn is_report_due(&self) -> bool {
@@ -134,6 +131,7 @@ impl SessionInner {
         let dispatch = loop {
             let Some(dispatch) = buffer.pop()? else {
                 self.flush_on_idle(subscription, tracker);
+                self.adapt_prefetch(subscription, tracker, false);
                 return Ok((None, expired));
             };
             let expiration = dispatch.message.headers().expiration;
@@ -141,10 +139,15 @@ impl SessionInner {
                 break dispatch;
             }
             expired += 1;
-            drop(self.flush_batch(subscription, tracker));
+            self.flush_batch(subscription, tracker);
             drop(self.acknowledge(subscription, dispatch.number, dispatch.number, AckKind::Expired, None));
         };
-        let number = dispatch.number;
+        self.adapt_prefetch(subscription, tracker, true);
+        let (number, is_redelivered) = (dispatch.number, dispatch.delivery_count > 1);
+        if is_redelivered {
+            // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
+            self.flush_batch(subscription, tracker);
+        }
         let batching = tracker.batching();
         if auto_ack && batching.is_none() {
             tracker.last_delivered = number;
@@ -155,7 +158,7 @@ impl SessionInner {
         if tracker.unreported_bytes >= PREFETCH_REPORT_BYTES {
             // A batch of large messages could otherwise hold all of the broker's memory.
             tracker.unreported_bytes = 0;
-            drop(self.flush_batch(subscription, tracker));
+            self.flush_batch(subscription, tracker);
         }
         if !auto_ack {
             tracker.unsettled.insert(number);
@@ -163,13 +166,27 @@ impl SessionInner {
         }
         let flushed = auto_ack && self.batch_ack(subscription, tracker, number);
         if is_due && !flushed {
-            self.connection.submit_oneway(Command::MarkDelivered {
-                subscription,
-                number,
-                token: dispatch.token,
-            });
+            let mark = Command::MarkDelivered { subscription, number };
+            if is_redelivered {
+                tracker.attempt = Some(self.connection.submit(mark));
+            } else {
+                self.connection.submit_oneway(mark);
+            }
         }
         Ok((Some(dispatch), expired))
+    }
+
+    /// Returns the receipt that completes when the provider has recorded the consumer's latest redelivery.
+    pub(in crate::client) fn take_attempt(&self, subscription: SubscriptionId) -> Option<Receipt> {
+        self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
+    }
+
+    fn adapt_prefetch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, has_message: bool) {
+        let Some(adaptive) = &mut tracker.adaptive_prefetch else { return };
+        let now = self.connection.clock().monotonic();
+        if let Some(prefetch) = adaptive.on_request(now, has_message, tracker.buffer.prefetch()) {
+            drop(self.resize_window(subscription, tracker, prefetch));
+        }
     }
 
     /// Frees space in the prefetch window so that the provider can keep dispatching. Sends `MarkDelivered` if
@@ -177,11 +194,8 @@ impl SessionInner {
     pub(super) fn replenish_credit(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         if tracker.is_report_due() {
             tracker.unreported = 0;
-            self.connection.submit_oneway(Command::MarkDelivered {
-                subscription,
-                number: tracker.last_delivered,
-                token: None,
-            });
+            self.connection
+                .submit_oneway(Command::MarkDelivered { subscription, number: tracker.last_delivered });
         }
         self.flush_if_full(subscription, tracker);
     }
@@ -203,7 +217,7 @@ impl SessionInner {
         if std::mem::take(&mut tracker.unreported) > 0 && tracker.is_open && last < tracker.last_delivered {
             // Report the later deliveries that the application holds, or the provider would recall them too.
             let number = tracker.last_delivered;
-            self.connection.submit_oneway(Command::MarkDelivered { subscription, number, token: None });
+            self.connection.submit_oneway(Command::MarkDelivered { subscription, number });
         }
     }
 
@@ -237,25 +251,11 @@ impl SessionInner {
         number: u64,
     ) -> Option<Receipt> {
         let state = &mut *self.state.lock();
-        if self.try_batch_ack(state, subscription, number) {
+        let is_redelivered = state.subscriptions.get(&subscription)?.has_redelivered;
+        if !is_redelivered && self.try_batch_ack(state, subscription, number) {
             return None;
         }
         self.settle_one_locked(state, subscription, number, AckKind::Standard)
-    }
-
-    /// Acknowledges like [`SessionInner::auto_acknowledge`], but without requesting a receipt.
-    pub(in crate::client) fn auto_acknowledge_oneway(&self, subscription: SubscriptionId, number: u64) {
-        let state = &mut *self.state.lock();
-        if self.try_batch_ack(state, subscription, number) {
-            return;
-        }
-        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
-        if tracker.unsettled.remove(&number) {
-            let (kind, transaction) = (AckKind::Standard, None);
-            let ack = Ack { subscription, first: number, last: number, kind, transaction };
-            self.connection.submit_oneway(Command::Acknowledge(ack));
-            remove_if_settled(state, subscription);
-        }
     }
 
     pub(super) fn settle_one_locked(
@@ -269,7 +269,7 @@ impl SessionInner {
         if !tracker.unsettled.remove(&number) {
             return None;
         }
-        drop(self.flush_batch(subscription, tracker));
+        self.flush_batch(subscription, tracker);
         if matches!(kind, AckKind::Redelivered { .. }) {
             self.recall(subscription, tracker, number);
         }
@@ -308,7 +308,7 @@ impl SessionInner {
         let mut ranges = Vec::new();
         for subscription in subscriptions {
             let Some(tracker) = state.subscriptions.get_mut(&subscription) else { continue };
-            receipts.extend(self.flush_batch(subscription, tracker));
+            receipts.extend(self.flush_with_receipts(subscription, tracker));
             let numbers = std::mem::take(&mut tracker.unsettled);
             if let (Some(first), Some(last)) = (numbers.first().copied(), numbers.last().copied()) {
                 if matches!(kind, AckKind::Redelivered { .. }) {
@@ -345,9 +345,19 @@ impl SessionInner {
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else {
             return Receipt::ready(Err(ProviderError::NotFound { resource: format!("{subscription:?}") }));
         };
+        tracker.adaptive_prefetch = None;
+        self.resize_window(subscription, tracker, prefetch)
+    }
+
+    fn resize_window(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+        prefetch: u32,
+    ) -> Receipt {
         tracker.buffer.override_prefetch(prefetch);
         // Flush first, because messages with batched acks might fill a reduced prefetch window.
-        drop(self.flush_batch(subscription, tracker));
+        self.flush_batch(subscription, tracker);
         self.replenish_credit(subscription, tracker);
         let extension = tracker.policy.extension(prefetch);
         self.connection.submit(Command::SetPrefetch { subscription, prefetch, extension })
@@ -362,7 +372,7 @@ impl SessionInner {
             return None;
         }
         tracker.timer = None;
-        drop(self.flush_batch(subscription, tracker));
+        self.flush_batch(subscription, tracker);
         tracker.buffer.close(CloseReason::Closed);
         self.connection.sink().remove(subscription);
         let last_delivered = tracker.last_delivered;

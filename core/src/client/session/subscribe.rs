@@ -7,6 +7,7 @@ use super::super::{Consumer, QueueBrowser, TemporaryDestination, validate_name};
 use super::Session;
 use super::ack_batch::FlushTimer;
 use super::ack_policy::AckPolicy;
+use super::adaptive_prefetch::AdaptivePrefetch;
 use super::settlement::DeliveryTracker;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
@@ -16,12 +17,19 @@ use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::text::sanitize;
 
+/// The smallest adaptive prefetch size if the client itself performs non-blocking redelivery. Failed messages
+/// then occupy the prefetch window during their delay, and a smaller window would block the consumer.
+const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
+
 /// Options for creating a [`Consumer`].
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerOptions {
     /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
     /// `None` selects the default described at [`Session::create_consumer`].
     pub prefetch: Option<u32>,
+    /// Whether the consumer adapts its prefetch size, between 1 and 1,000, so that it buffers about 100 ms of
+    /// work. Ignored if `prefetch` or the destination specifies a size. Default: `false`.
+    pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,
     /// The JMS message selector, or `None` to receive all messages.
@@ -161,6 +169,14 @@ impl Session {
         let factory = inner.connection.factory();
         let is_durable = durable_name.is_some();
         let configured = options.prefetch.or(destination.consumer_prefetch());
+        let adaptive = (options.adaptive_prefetch && configured.is_none()).then(|| {
+            let holds_failed_messages =
+                options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)
+                    == Some(true)
+                    && self.check_supported(Capability::BrokerRedelivery).is_err();
+            AdaptivePrefetch::new(if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 })
+        });
+        let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial));
         let configured = configured.or_else(|| factory.configured_prefetch(destination, is_durable));
         let default = if is_durable { factory.durable_prefetch() } else { factory.prefetch(destination) };
         let prefetch = configured.unwrap_or(default);
@@ -170,7 +186,7 @@ impl Session {
             is_bounded: factory.has_bounded_extension(),
             optimize: factory.optimize_acknowledge(),
         };
-        let (id, buffer) = self.new_subscription(policy, prefetch);
+        let (id, buffer) = self.new_subscription(policy, prefetch, adaptive);
         let consumer = Consumer::new(self.clone(), id, buffer, prefetch == 0);
         let subscribe = Subscribe {
             subscription: id,
@@ -220,7 +236,7 @@ impl Session {
         }
         self.check_supported(Capability::Browse)?;
         let connection = &self.inner.connection;
-        let (subscription, buffer) = self.new_subscription(AckPolicy::for_browser(), 0);
+        let (subscription, buffer) = self.new_subscription(AckPolicy::for_browser(), 0, None);
         let credit = queue.consumer_prefetch().filter(|prefetch| *prefetch > 0);
         let credit = credit.unwrap_or_else(|| connection.factory().browser_prefetch());
         let browser = QueueBrowser::new(self.clone(), subscription, buffer, credit);
@@ -280,11 +296,18 @@ impl Session {
     }
 
     /// Allocates a subscription id and registers a buffer for its deliveries.
-    fn new_subscription(&self, policy: AckPolicy, prefetch: u32) -> (SubscriptionId, Arc<Buffer>) {
+    fn new_subscription(
+        &self,
+        policy: AckPolicy,
+        prefetch: u32,
+        adaptive: Option<AdaptivePrefetch>,
+    ) -> (SubscriptionId, Arc<Buffer>) {
         let inner = &self.inner;
         let id = SubscriptionId(inner.connection.next_number());
         let buffer = Arc::new(Buffer::new(prefetch));
-        let mut tracker = DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().now());
+        let mut tracker =
+            DeliveryTracker::new(Arc::clone(&buffer), policy, inner.connection.clock().monotonic());
+        tracker.adaptive_prefetch = adaptive;
         tracker.timer = policy.interval(prefetch).and_then(|interval| FlushTimer::start(interval, inner, id));
         inner.state.lock().subscriptions.insert(id, tracker);
         inner.connection.sink().add(id, Arc::clone(&buffer));

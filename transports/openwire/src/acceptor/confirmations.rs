@@ -87,6 +87,12 @@ impl PendingCommand {
     pub(super) fn new(receipt: Receipt, action: PendingAction, usage: MemoryUsage) -> Self {
         Self { receipt, pending: Some((action, usage)) }
     }
+
+    /// Returns whether this is a non-transacted asynchronous send, which flow control may block indefinitely.
+    pub(super) fn has_no_timeout(&self) -> bool {
+        let Some((PendingAction::Sent { responder, send_info, .. }, _)) = &self.pending else { return false };
+        !responder.is_required && send_info.transaction.is_none()
+    }
 }
 
 impl Future for PendingCommand {

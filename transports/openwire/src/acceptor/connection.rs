@@ -7,8 +7,8 @@ use std::sync::Arc;
 use corriere_core::provider::{Command, Confirmation, ProviderConnection, ProviderError, Receipt};
 use corriere_core::{ProducerId, SessionId, SubscriptionId};
 use corriere_net::{Client, ReadHalf, Registration, Stream, shutdown_requested};
-use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
@@ -190,7 +190,11 @@ impl Connection {
     ) -> CloseReason {
         let eviction = self.client.eviction();
         let limits = self.shared.options.limits;
+        let (clock, mut stall_deadline) = (self.shared.provider.clock(), None);
         loop {
+            if stall_deadline.is_none() && !self.in_flight.has_capacity(limits) {
+                stall_deadline = Some(clock.now().saturating_add(limits.stall_timeout));
+            }
             let has_capacity =
                 self.in_flight.has_capacity(limits) && self.deliveries.write_backlog.has_capacity(limits);
             // Always finish reading a large frame, because it holds part of the memory budget that all
@@ -202,13 +206,22 @@ impl Connection {
                 () = eviction.notified() => Err(CloseReason::Evicted),
                 Some(event) = events.recv() => self.handle_event(event),
                 Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    self.on_completed(completed)
+                    self.on_completed(completed);
+                    while let Some(Some(completed)) = self.pending_commands.next().now_or_never() {
+                        self.on_completed(completed);
+                    }
+                    stall_deadline = None;
+                    Ok(())
                 }
                 Some(written) = writer.join_next(), if !writer.is_empty() => Err(CloseReason::from_writer_result(written)),
                 () = self.deliveries.write_backlog.changed(), if !has_capacity => Ok(()),
                 Some(subscription) = self.pull_timers.next(), if !self.pull_timers.is_empty() => {
                     self.on_pull_timeout(subscription);
                     Ok(())
+                }
+                () = clock.sleep_until(stall_deadline.unwrap_or_default()), if stall_deadline.is_some() => {
+                    stall_deadline = None;
+                    self.on_stall_timeout()
                 }
                 read = reader.next(), if may_read => match read {
                     Ok(structure) => self.handle_commands(structure, reader).await,
@@ -219,6 +232,23 @@ impl Connection {
                 return close_reason;
             }
         }
+    }
+
+    /// Closes a connection that the acceptor has stopped reading, if the unread input may contain acks.
+    fn on_stall_timeout(&self) -> Result<(), CloseReason> {
+        let state = self.deliveries.lock();
+        let awaits_acks = state.consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some());
+        // Other commands have their own timeout, after which reading resumes.
+        if !awaits_acks || !self.pending_commands.iter().any(PendingCommand::has_no_timeout) {
+            return Ok(());
+        }
+        let reason = format!(
+            "asynchronous sends have been blocked by flow control for {:?} and prevent this connection's \
+             acknowledgements from being read; use a separate connection for producers or set \
+             `jms.producerWindowSize`",
+            self.shared.options.limits.stall_timeout
+        );
+        Err(CloseReason::Rejected(Rejection::new(wire::JavaException::ResourceAllocation, reason)))
     }
 
     /// Handles the command `first`, followed by a batch of the commands that are already in the read buffer.
@@ -307,34 +337,33 @@ impl Connection {
 
     pub(super) fn track_receipt_with_usage(
         &mut self,
-        receipt: Receipt,
+        mut receipt: Receipt,
         action: PendingAction,
         usage: MemoryUsage,
     ) {
+        // Most non-persistent sends complete at once. Earlier commands must get their responses first.
+        if matches!(action, PendingAction::Sent { .. })
+            && self.pending_commands.is_empty()
+            && let Some(outcome) = (&mut receipt).now_or_never()
+        {
+            return self.run_action(action, outcome);
+        }
         self.in_flight.acquire(usage);
         self.close_blockers += usize::from(action.delays_close());
         self.pending_commands.push(PendingCommand::new(receipt, action, usage));
     }
 
-    pub(super) fn on_completed(&mut self, on_completed: CompletedCommand) -> Result<(), CloseReason> {
-        let CompletedCommand { action, usage, outcome } = on_completed;
-        let was_over_async_limit = self.in_flight.is_over_async_limit(self.shared.options.limits);
+    pub(super) fn on_completed(&mut self, completed: CompletedCommand) {
+        let CompletedCommand { action, usage, outcome } = completed;
         self.in_flight.release(usage);
         self.close_blockers -= usize::from(action.delays_close());
-        let result = self.run_action(action, usage, outcome, was_over_async_limit);
+        self.run_action(action, outcome);
         if self.close_blockers == 0 {
             self.finish_closing();
         }
-        result
     }
 
-    fn run_action(
-        &mut self,
-        action: PendingAction,
-        usage: MemoryUsage,
-        outcome: Result<Confirmation, ProviderError>,
-        was_over_async_limit: bool,
-    ) -> Result<(), CloseReason> {
+    fn run_action(&mut self, action: PendingAction, outcome: Result<Confirmation, ProviderError>) {
         let outcome = outcome.map(drop);
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
@@ -364,14 +393,7 @@ impl Connection {
                     if !responder.is_required {
                         self.lost_sends.record(&send_info, error);
                     }
-                    return Ok(());
-                }
-                if let Err(error) = &outcome
-                    && error.is_resource_exhausted()
-                    && was_over_async_limit
-                    && matches!(usage, MemoryUsage::AsyncSend(_))
-                {
-                    return Err(CloseReason::Rejected(error.clone().into()));
+                    return;
                 }
                 if let Err(error) = &outcome
                     && !responder.is_required
@@ -403,7 +425,6 @@ impl Connection {
                 self.deliveries.lock().advisory_consumers = Default::default();
             }
         }
-        Ok(())
     }
 
     /// Reports a command's outcome to the client.

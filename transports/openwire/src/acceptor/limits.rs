@@ -3,10 +3,13 @@
 //! Each connection has limits on its in-flight asynchronous sends, its other in-flight commands and its
 //! queued responses. The acceptor stops reading from the socket while any limit is exceeded.
 //!
-//! If an asynchronous send times out while `max_async_send_bytes` is exceeded, the acceptor closes the
-//! connection. Before closing, it processes the acks that the client has already sent.
+//! A non-transacted asynchronous send never times out, so TCP backpressure slows its producer. However, the
+//! client's acks then cannot be read either, and they may be needed to unblock the sends. The acceptor therefore
+//! closes a connection that makes no progress for `stall_timeout` while it has unacknowledged messages. Before
+//! closing, it processes the acks that the client has already sent.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use corriere_net::SMALL_FRAME_BYTES;
 use tokio::sync::Notify;
@@ -18,15 +21,18 @@ pub(super) const MAX_HANDSHAKE_FRAME_BYTES: usize = SMALL_FRAME_BYTES;
 /// Per-connection limits on in-flight commands, queued responses and pulled messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct ConnectionLimits {
-    /// Maximum total size of in-flight asynchronous sends. Default: 1 MiB.
+    /// Maximum total size of in-flight asynchronous sends from a third-party client. Default: 1 MiB.
     pub max_async_send_bytes: usize,
-    /// Maximum total size of in-flight commands other than asynchronous sends. Default: 16 MiB.
+    /// Maximum total size of all other in-flight commands. Default: 16 MiB.
     pub max_request_bytes: usize,
     /// Maximum number of responses and advisories waiting to be written. Default: 4096.
     pub max_queued_responses: usize,
     /// Maximum total number of messages in flight to zero-prefetch consumers, even if they have requested
     /// more. Every consumer is allowed one message in flight regardless of this limit. Default: 512.
     pub max_pulled_messages: usize,
+    /// How long blocked asynchronous sends may make no progress if they prevent the client's acknowledgements
+    /// from being read, or if the client has disconnected. Default: 30 s.
+    pub stall_timeout: Duration,
 }
 
 impl Default for ConnectionLimits {
@@ -36,6 +42,7 @@ impl Default for ConnectionLimits {
             max_request_bytes: 16 * 1024 * 1024,
             max_queued_responses: 4_096,
             max_pulled_messages: 512,
+            stall_timeout: Duration::from_secs(30),
         }
     }
 }
@@ -75,7 +82,7 @@ impl InFlight {
         self.async_send_bytes + self.request_bytes
     }
 
-    pub(super) fn is_over_async_limit(&self, limits: ConnectionLimits) -> bool {
+    fn is_over_async_limit(&self, limits: ConnectionLimits) -> bool {
         self.async_send_bytes > limits.max_async_send_bytes
     }
 
@@ -129,8 +136,7 @@ mod tests {
         let limits = ConnectionLimits {
             max_async_send_bytes: 100,
             max_request_bytes: 1_000,
-            max_queued_responses: 1,
-            max_pulled_messages: 1,
+            ..ConnectionLimits::default()
         };
         let mut in_flight = InFlight::default();
         in_flight.acquire(MemoryUsage::AsyncSend(100));

@@ -215,7 +215,8 @@ impl Connection {
             let result = tokio::select! {
                 biased;
                 Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    self.on_completed(completed)
+                    self.on_completed(completed);
+                    Ok(())
                 }
                 read = reader.next(), if has_capacity => match read {
                     Ok(structure) if filter(&structure) => self.handle_command(structure).await,
@@ -243,8 +244,7 @@ impl Connection {
             let next = tokio::select! {
                 biased;
                 Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    // The connection is already closing, so ignore further close reasons.
-                    let _ = self.on_completed(completed);
+                    self.on_completed(completed);
                     continue;
                 }
                 next = timeout_at(deadline, reader.next()) => next,
@@ -296,11 +296,7 @@ impl Connection {
         {
             commands.extend(consumer.unacked.flag_up_to(subscription, LAST_DELIVERED_UNKNOWN));
             let oldest = consumer.unacked.oldest().filter(|_| !self.is_corriere);
-            commands.extend(oldest.map(|number| Command::MarkDelivered {
-                subscription,
-                number,
-                token: None,
-            }));
+            commands.extend(oldest.map(|number| Command::MarkDelivered { subscription, number }));
         }
         if let Some(upstream) = &self.upstream {
             commands.into_iter().for_each(|command| upstream.provider.submit_oneway(command));
@@ -332,12 +328,16 @@ impl Connection {
         let _ = timeout(self.shared.options.flush_timeout, self.await_send_outcomes()).await;
     }
 
+    /// Waits for the pending sends as long as they make progress. The wait is limited because the provider
+    /// connection holds the client id, which the client needs in order to connect again.
     async fn await_send_outcomes(&mut self) {
-        while self.close_blockers > 0
-            && let Some(completed) = self.pending_commands.next().await
-        {
-            // The connection is already closing, so ignore further close reasons.
-            let _ = self.on_completed(completed);
+        let clock = self.shared.provider.clock();
+        while self.close_blockers > 0 {
+            tokio::select! {
+                biased;
+                Some(completed) = self.pending_commands.next() => self.on_completed(completed),
+                () = clock.sleep(self.shared.options.limits.stall_timeout) => return,
+            }
         }
     }
 }

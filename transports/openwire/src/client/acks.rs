@@ -73,7 +73,7 @@ impl State {
                     self.send_poison_acks(id, &released.exhausted, &cause, wants_response)
                 }
             }
-            AckKind::Delivered => self.mark_delivered(id, last)?,
+            AckKind::Delivered => self.mark_delivered(id, last, false)?,
             // OpenWire has no equivalent ack. The remote broker flags the messages as redelivered when it
             // loses the connection.
             AckKind::PossiblyDelivered => done(),

@@ -23,7 +23,7 @@ const BROWSER_PREFETCH: i32 = 500;
 
 impl State {
     /// Translates a provider command to OpenWire and queues it for sending. `wants_response` applies only to
-    /// acks and controls whether the broker is asked to respond.
+    /// acks and `MarkDelivered`, and controls whether the broker is asked to respond.
     pub(super) fn submit(&mut self, command: Command, wants_response: bool) -> Receipt {
         if let Some(error) = self.terminal_error() {
             return Receipt::ready(Err(error));
@@ -49,8 +49,8 @@ impl State {
             }
             Command::Send(send) => self.send(send),
             Command::Acknowledge(ack) => self.acknowledge(ack, wants_response),
-            Command::MarkDelivered { subscription, number, token: _ } => {
-                self.mark_delivered(subscription, number)
+            Command::MarkDelivered { subscription, number } => {
+                self.mark_delivered(subscription, number, wants_response)
             }
             Command::GrantCredit { subscription, credit } => self.grant(subscription, credit),
             Command::Drain { subscription } => self.drain(subscription),

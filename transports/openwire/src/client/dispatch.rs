@@ -1,5 +1,7 @@
 //! Applies consumer flow control and passes received messages to the connection's `DeliverySink`.
 
+use std::cell::LazyCell;
+
 use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Confirmation, Event, ProviderError, Receipt};
 use tokio::time::Instant;
@@ -16,16 +18,24 @@ impl State {
         &mut self,
         id: SubscriptionId,
         number: u64,
+        wants_response: bool,
     ) -> Result<Receipt, ProviderError> {
         let subscription = self.subscription(id)?;
         let count = subscription.mark_delivered(number);
         // A Corriere broker counts delivery attempts, so report each one.
         let last = subscription.last_in_progress().filter(|_| count > 0 && subscription.broker_redelivers());
-        match last {
-            Some(last) => self.send_delivered_ack(id, last, count),
-            None => self.extend_window(id),
+        if let Some(last) = last {
+            return Ok(self.send_delivered_ack(id, last, count, wants_response));
         }
-        Ok(done())
+        self.extend_window(id);
+        // ActiveMQ counts a crash against every unacknowledged message, so earlier acks must reach it first.
+        Ok(if wants_response { self.round_trip() } else { done() })
+    }
+
+    /// Returns a receipt that completes when the broker has read all earlier commands.
+    fn round_trip(&mut self) -> Receipt {
+        let flush = FlushCommand { response_required: true, ..FlushCommand::default() };
+        self.request(flush, RequestContext::Other, PendingAction::Confirm(Confirmation::Done))
     }
 
     pub(super) fn grant(&mut self, id: SubscriptionId, granted: u32) -> Result<Receipt, ProviderError> {
@@ -51,13 +61,19 @@ impl State {
 
     fn extend_window(&mut self, id: SubscriptionId) {
         if let Some((last, count)) = self.subscriptions.get_mut(&id).and_then(Subscription::extend_window) {
-            self.send_delivered_ack(id, last, count);
+            drop(self.send_delivered_ack(id, last, count, false));
         }
     }
 
-    fn send_delivered_ack(&mut self, id: SubscriptionId, last: MessageId, count: usize) {
+    fn send_delivered_ack(
+        &mut self,
+        id: SubscriptionId,
+        last: MessageId,
+        count: usize,
+        wants_response: bool,
+    ) -> Receipt {
         let range = AckRange { first: last.clone(), last, count };
-        drop(self.send_acks(id, &[range], &AckTemplate::new(AckType::Delivered), false));
+        self.send_acks(id, &[range], &AckTemplate::new(AckType::Delivered), wants_response)
     }
 
     /// Asks the broker to dispatch the messages that are currently available. The returned receipt completes
@@ -74,10 +90,7 @@ impl State {
                 self.deliver(id);
                 Ok(receipt)
             }
-            Flow::Window { .. } => {
-                let flush = FlushCommand { response_required: true, ..FlushCommand::default() };
-                Ok(self.request(flush, RequestContext::Other, PendingAction::Confirm(Confirmation::Done)))
-            }
+            Flow::Window { .. } => Ok(self.round_trip()),
             Flow::BrokerManaged { is_browser: false, drains } => {
                 let (confirmer, receipt) = Receipt::pending();
                 drains.push_back(confirmer);
@@ -92,9 +105,10 @@ impl State {
     /// Queues a subscription's ready messages for the delivery sink. If a pull consumer still has credit,
     /// requests more messages from the broker.
     pub(super) fn deliver(&mut self, id: SubscriptionId) {
-        let now = Instant::now();
+        // Only a delayed redelivery needs the time.
+        let now = LazyCell::new(Instant::now);
         while let Some(dispatch) =
-            self.subscriptions.get_mut(&id).and_then(|subscription| subscription.next(now))
+            self.subscriptions.get_mut(&id).and_then(|subscription| subscription.next(|| *now))
         {
             // The application never acknowledges browsed messages, so stop tracking them now.
             let browser = self.subscriptions.get_mut(&id).filter(|subscription| subscription.is_browser());

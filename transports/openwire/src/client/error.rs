@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, MessageId};
 
 use crate::codec::structures::{JavaException, Throwable};
 use crate::durable;
@@ -14,8 +15,8 @@ pub(super) enum RequestContext {
     /// The request opens a connection with the given client id.
     Connection(Arc<str>),
     Send {
-        message_id: String,
-        destination: String,
+        message_id: Option<MessageId>,
+        destination: Option<Destination>,
     },
     /// The request uses, creates or deletes the named destination.
     Destination(String),
@@ -57,21 +58,23 @@ pub(super) fn to_provider_error(
         }
         (Some(JavaException::ResourceAllocation), RequestContext::Send { message_id, destination }) => {
             ProviderError::ResourceExhausted {
-                message_id: message_id.clone(),
-                destination: destination.clone(),
+                message_id: to_text(message_id.as_ref()),
+                destination: to_text(destination.as_ref()),
                 reason,
             }
         }
         (
             Some(JavaException::InvalidDestination),
             RequestContext::Destination(destination)
-            | RequestContext::Send { destination, .. }
             | RequestContext::Durable { destination: Some(destination), .. },
         ) => ProviderError::InvalidDestination { destination: destination.clone(), reason },
-        (_, RequestContext::Destination(destination) | RequestContext::Send { destination, .. })
-            if &*class == NO_DESTINATION =>
-        {
+        (_, RequestContext::Destination(destination)) if &*class == NO_DESTINATION => {
             ProviderError::InvalidDestination { destination: destination.clone(), reason }
+        }
+        (_, RequestContext::Send { destination, .. })
+            if kind == Some(JavaException::InvalidDestination) || &*class == NO_DESTINATION =>
+        {
+            ProviderError::InvalidDestination { destination: to_text(destination.as_ref()), reason }
         }
         // ActiveMQ throws `XAException` for local transactions too.
         (
@@ -80,6 +83,10 @@ pub(super) fn to_provider_error(
         ) => ProviderError::RolledBack { transaction: transaction.clone(), reason },
         _ => ProviderError::Remote { exception: class.to_string(), reason },
     }
+}
+
+fn to_text(value: Option<&impl ToString>) -> String {
+    value.map(ToString::to_string).unwrap_or_default()
 }
 
 #[cfg(test)]
@@ -111,7 +118,7 @@ mod tests {
         let in_use = map_exception("javax.jms.JMSException", "Durable consumer is in use", &durable);
         assert!(matches!(in_use, ProviderError::SubscriptionInUse { .. }), "{in_use}");
         let send =
-            RequestContext::Send { message_id: "ID:a:1".to_owned(), destination: "queue://q".to_owned() };
+            RequestContext::Send { message_id: "ID:a:1".parse().ok(), destination: "queue://q".parse().ok() };
         assert!(
             map_exception("javax.jms.ResourceAllocationException", "full", &send).is_resource_exhausted()
         );

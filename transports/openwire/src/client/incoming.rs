@@ -32,10 +32,12 @@ impl State {
             }
             Structure::ConnectionError(failed) => {
                 let error = to_provider_error(failed.exception, &RequestContext::Other, &self.peer.url);
-                tracing::warn!(peer = self.peer.url, %error, "broker reported an asynchronous error");
                 if error.ends_connection() {
+                    tracing::warn!(peer = self.peer.url, %error, "broker reported an asynchronous error");
                     // The broker is about to close the socket. Keep this error as the cause.
                     self.terminate(error);
+                } else {
+                    self.effects.events.push(Event::CommandFailed { error });
                 }
             }
             Structure::ConsumerControl(control) => self.control(&control),

@@ -3,16 +3,20 @@
 
 use std::future::pending;
 use std::iter;
+use std::pin::{Pin, pin};
 use std::sync::Arc;
+use std::task::{Context, Waker};
 use std::time::Duration;
 
-use corriere_core::provider::{Confirmation, DeliverySink, ProviderError};
+use corriere_core::provider::{DeliverySink, ProviderError};
 use corriere_net::{ReadHalf, WriteHalf};
+use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::connect::Link;
 use super::connection::Shared;
-use super::state::{Effects, Outgoing};
+use super::state::Effects;
+use crate::codec::Structure;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
 /// How long to wait for the broker to close the socket after the client's last write.
@@ -27,16 +31,18 @@ pub(super) const MAX_READ_BATCH: usize = 256;
 /// Aborting the task closes the socket.
 pub(super) async fn run(
     shared: Arc<Shared>,
-    outbox: Arc<Outbox<Outgoing>>,
+    outbox: Arc<Outbox<Structure>>,
     link: Link,
     sink: Arc<dyn DeliverySink>,
 ) {
     let Link { mut reader, writer, negotiated } = link;
     // Send three keep-alives per inactivity period.
     let keep_alive = negotiated.maximum_inactivity.map(|limit| limit / 3);
+    let write_loop = pin!(write_loop(&shared, &outbox, writer, keep_alive));
+    let mut guard = FinalWrite { shared: &shared, write_loop };
     let cause = tokio::select! {
         cause = read_loop(&shared, &mut reader, &*sink) => cause,
-        cause = write_loop(&shared, &outbox, writer, keep_alive) => cause,
+        cause = &mut guard.write_loop => cause,
         cause = close_timeout(&shared) => cause,
     };
     let mut state = shared.state();
@@ -126,14 +132,11 @@ async fn close_timeout(shared: &Shared) -> LinkError {
 /// Writes queued commands until the outbox is closed, then waits for the broker to disconnect.
 async fn write_loop(
     shared: &Shared,
-    outbox: &Outbox<Outgoing>,
+    outbox: &Outbox<Structure>,
     mut writer: CommandWriter<WriteHalf>,
     keep_alive: Option<Duration>,
 ) -> LinkError {
-    let put = |outgoing, writer: &mut CommandWriter<WriteHalf>| {
-        encode(shared, outgoing, writer);
-        Ok(())
-    };
+    let put = |structure, writer: &mut CommandWriter<_>| encode(shared, &structure, writer);
     let written = match drain_outbox(outbox, &mut writer, keep_alive, put).await {
         Ok(()) => writer.shutdown().await,
         Err(error) => Err(error),
@@ -145,18 +148,40 @@ async fn write_loop(
     LinkError::Closed
 }
 
-/// Encodes a command. An encoding error fails only that command, not the connection.
-fn encode(shared: &Shared, outgoing: Outgoing, writer: &mut CommandWriter<WriteHalf>) {
-    let Outgoing { structure, written } = outgoing;
-    let outcome = writer.put(&structure).map(|()| Confirmation::Done).map_err(|error| {
-        ProviderError::Remote { exception: "client-side error".to_owned(), reason: error.to_string() }
-    });
-    match (written, outcome) {
-        (Some(confirmer), outcome) => confirmer.confirm(outcome),
-        (None, Ok(_)) => {}
-        (None, Err(error)) => {
-            shared.state().on_encode_error(structure.command_id().unwrap_or_default(), error);
-            shared.changed.notify_one();
+/// Encodes a command. An encoding error fails only that command, unless the command is an asynchronous send in
+/// a transaction. The connection then ends, so that a commit that is already queued cannot succeed.
+fn encode(
+    shared: &Shared,
+    structure: &Structure,
+    writer: &mut CommandWriter<WriteHalf>,
+) -> Result<(), LinkError> {
+    let Err(error) = writer.put(structure) else { return Ok(()) };
+    if matches!(structure, Structure::Message(it) if it.transaction_id.is_some() && !it.response_required) {
+        return Err(error.into());
+    }
+    let error =
+        ProviderError::Remote { exception: "client-side error".to_owned(), reason: error.to_string() };
+    shared.state().on_encode_error(structure, error);
+    shared.changed.notify_one();
+    Ok(())
+}
+
+/// Polls the write loop once more when the runtime shuts down. A program that returns from `main` straight
+/// after asynchronous sends would otherwise lose the messages that are still queued.
+struct FinalWrite<'a, F: Future> {
+    shared: &'a Shared,
+    write_loop: Pin<&'a mut F>,
+}
+
+impl<F: Future> Drop for FinalWrite<'_, F> {
+    fn drop(&mut self) {
+        let state = self.shared.state();
+        let is_interrupted =
+            state.terminal_error().is_none() && (state.is_closing || state.has_unconfirmed_send);
+        drop(state);
+        // The write loop creates timers, which requires a runtime context.
+        if is_interrupted && Handle::try_current().is_ok() && !std::thread::panicking() {
+            let _ = self.write_loop.as_mut().poll(&mut Context::from_waker(Waker::noop()));
         }
     }
 }

@@ -10,10 +10,11 @@
 //! | set prefetch | `ConsumerControl` (Corriere: `ConsumerInfo`) | on response |
 //! | unsubscribe | `RemoveSubscriptionInfo` | on response |
 //! | close subscription | `RemoveInfo` (ActiveMQ: deferred until delivered messages are settled) | on response, or immediately if deferred |
-//! | persistent, non-transacted send | synchronous message | on response |
-//! | other send | asynchronous message, periodically synchronous | when written, or on response |
+//! | non-persistent send without a timeout (`SendMessage::NO_TIMEOUT`) | asynchronous message | immediately |
+//! | transacted send | asynchronous message, periodically synchronous | immediately, or on response |
+//! | other send | synchronous message | on response |
 //! | acknowledge | one `MessageAck` per contiguous range | on response, or immediately in a transaction |
-//! | mark delivered | DELIVERED ack when the window needs it (Corriere: always) | immediately |
+//! | mark delivered | DELIVERED ack when the window needs it (Corriere: always) | on response (ActiveMQ: to a `FlushCommand`) |
 //! | begin, commit, rollback | `TransactionInfo` | on response (begin: immediately) |
 //! | grant credit | one `MessagePull` per message (Corriere: per grant) | immediately |
 //! | drain | no-wait `MessagePull` (ActiveMQ with prefetch: `FlushCommand`) | on an empty dispatch (`FlushCommand`: on response; messages may still be in flight) |

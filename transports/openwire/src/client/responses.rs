@@ -1,11 +1,12 @@
 //! Handles the broker's responses.
 
 use corriere_core::id::SubscriptionId;
-use corriere_core::provider::{Confirmation, Confirmer, ProviderError};
+use corriere_core::provider::{Confirmation, Confirmer, Event, ProviderError};
 
 use super::error::{RequestContext, to_provider_error};
 use super::state::{PendingAction, PendingRequest, State, TransactedAcks};
 use super::subscription::Flow;
+use crate::codec::Structure;
 use crate::codec::structures::{FlushCommand, Throwable};
 
 #[derive(Debug)]
@@ -26,13 +27,12 @@ impl State {
         self.complete(confirmer, action, outcome);
     }
 
-    /// Fails a request that could not be encoded.
-    pub(super) fn on_encode_error(&mut self, command: i32, error: ProviderError) {
-        let Some(PendingRequest { confirmer, action, .. }) = self.take_pending(command) else {
-            tracing::error!(peer = self.peer.url, %error, "failed to encode command");
-            return;
-        };
-        self.complete(confirmer, action, Err(error));
+    /// Fails a command that could not be encoded.
+    pub(super) fn on_encode_error(&mut self, command: &Structure, error: ProviderError) {
+        match command.command_id().and_then(|id| self.take_pending(id)) {
+            Some(PendingRequest { confirmer, action, .. }) => self.complete(confirmer, action, Err(error)),
+            None => self.effects.events.push(Event::CommandFailed { error }),
+        }
     }
 
     fn complete(

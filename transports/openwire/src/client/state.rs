@@ -42,6 +42,7 @@ impl Peer {
             Capability::TemporaryDestinations,
             Capability::DurableSubscriptions,
             Capability::Events,
+            Capability::AsyncSend,
             Capability::Authentication,
         ];
         capabilities.extend(self.is_corriere.then_some(Capability::BrokerRedelivery));
@@ -49,18 +50,10 @@ impl Peer {
     }
 }
 
-/// A command that is queued to be sent to the broker.
-#[derive(Debug)]
-pub(super) struct Outgoing {
-    pub(super) structure: Structure,
-    /// Completes the command's receipt once the writer has encoded the command.
-    pub(super) written: Option<Confirmer>,
-}
-
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) peer: Peer,
-    outbox: Arc<Outbox<Outgoing>>,
+    outbox: Arc<Outbox<Structure>>,
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
     pending: HashMap<i32, PendingRequest>,
@@ -71,10 +64,13 @@ pub(super) struct State {
     pub(super) transactions: HashMap<TransactionId, Vec<TransactedAcks>>,
     /// The times at which delayed redeliveries are due, each paired with its subscription.
     timers: BTreeSet<(Instant, SubscriptionId)>,
-    /// The number of bytes sent asynchronously since the last synchronous send.
+    /// The number of bytes sent in transactions since the last send window ended.
     pub(super) async_send_bytes: usize,
     /// The number of pending [`PendingAction::SendWindowEnded`] requests.
     pub(super) unconfirmed_send_windows: usize,
+    /// Whether the connection has made an asynchronous send since the last request. If the connection is lost
+    /// in this state, no receipt fails, although the message may not have reached the broker.
+    pub(super) has_unconfirmed_send: bool,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
     terminal_error: Option<ProviderError>,
@@ -138,7 +134,7 @@ impl Effects {
 }
 
 impl State {
-    pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Outgoing>>, last_command_id: i32) -> Self {
+    pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Structure>>, last_command_id: i32) -> Self {
         Self {
             peer,
             outbox,
@@ -151,6 +147,7 @@ impl State {
             timers: BTreeSet::new(),
             async_send_bytes: 0,
             unconfirmed_send_windows: 0,
+            has_unconfirmed_send: false,
             effects: Effects::default(),
             terminal_error: None,
             is_closing: false,
@@ -159,14 +156,7 @@ impl State {
 
     /// Sends a command without requesting a response from the broker.
     pub(super) fn send_oneway(&mut self, structure: impl Into<Structure>) {
-        self.enqueue(structure.into(), None);
-    }
-
-    /// Sends a command and returns a receipt that completes when the command is written.
-    pub(super) fn write(&mut self, structure: impl Into<Structure>) -> Receipt {
-        let (confirmer, receipt) = Receipt::pending();
-        self.enqueue(structure.into(), Some(confirmer));
-        receipt
+        self.enqueue(structure.into());
     }
 
     /// Sends a command and returns a receipt that completes when the broker responds.
@@ -191,15 +181,16 @@ impl State {
     ) {
         let structure = structure.into();
         debug_assert!(structure.response_required(), "{} must set response_required", structure.name());
-        let id = self.enqueue(structure, None);
+        let id = self.enqueue(structure);
+        self.has_unconfirmed_send = false;
         self.pending.insert(id, PendingRequest { confirmer, context, action });
     }
 
-    fn enqueue(&mut self, mut structure: Structure, written: Option<Confirmer>) -> i32 {
+    fn enqueue(&mut self, mut structure: Structure) -> i32 {
         self.last_command_id = self.last_command_id.wrapping_add(1);
         structure.set_command_id(self.last_command_id);
         // A closed outbox drops the command. Its request fails when the connection terminates.
-        self.outbox.push(Outgoing { structure, written });
+        self.outbox.push(structure);
         self.last_command_id
     }
 
@@ -247,7 +238,6 @@ impl State {
         let is_closing = self.is_closing;
         let cause = if is_closing { ProviderError::ConnectionLost } else { error };
         self.terminal_error = Some(cause.clone());
-        // Dropping the queued commands fails the receipts that wait for a write.
         self.outbox.abandon();
         for (_, PendingRequest { confirmer, action, .. }) in std::mem::take(&mut self.pending) {
             let Some(confirmer) = confirmer else { continue };
@@ -261,6 +251,9 @@ impl State {
             self.effects
                 .confirmations
                 .extend(drains.into_iter().map(|confirmer| (confirmer, Err(cause.clone()))));
+        }
+        if self.has_unconfirmed_send {
+            self.effects.events.push(Event::CommandFailed { error: cause.clone() });
         }
         if !is_closing {
             self.effects.events.push(Event::ConnectionLost { error: cause });

@@ -299,7 +299,7 @@ async fn redelivery_timer_does_not_reset_inactivity_timeout() {
 }
 
 #[tokio::test]
-async fn client_periodically_waits_for_a_broker_response_when_sending_asynchronously() {
+async fn client_periodically_waits_for_a_broker_response_when_sending_in_a_transaction() {
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     client.open_session(&mut peer).await;
@@ -315,6 +315,9 @@ async fn client_periodically_waits_for_a_broker_response_when_sending_asynchrono
     let info = peer.next().await;
     peer.respond_ok(&info).await;
     opened.await.unwrap();
+    let transaction = corriere_core::TransactionId::Local(4);
+    client.connection.submit_oneway(Command::Begin { transaction: transaction.clone() });
+    assert_eq!(peer.next().await.name(), "TransactionInfo");
     for (confirmed, sequence) in (1..=1_000).enumerate() {
         let mut message = CoreMessage::bytes(vec![0; 1_000]);
         message.headers_mut().destination = Some(Destination::queue("q").unwrap());
@@ -323,7 +326,7 @@ async fn client_periodically_waits_for_a_broker_response_when_sending_asynchrono
         let send = corriere_core::provider::SendMessage {
             producer,
             message: message.into(),
-            transaction: None,
+            transaction: Some(transaction.clone()),
             timeout: None,
         };
         let sent = client.connection.submit(Command::Send(send));
@@ -331,7 +334,7 @@ async fn client_periodically_waits_for_a_broker_response_when_sending_asynchrono
         if wire_message.response_required {
             peer.respond_ok(&Structure::Message(wire_message)).await;
             sent.await.unwrap();
-            assert!((40..=64).contains(&confirmed), "{confirmed} sends were asynchronous");
+            assert!((160..=256).contains(&confirmed), "{confirmed} sends were asynchronous");
             return;
         }
         sent.await.unwrap();

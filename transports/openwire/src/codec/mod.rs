@@ -5,6 +5,7 @@ mod error;
 mod format;
 mod frame;
 mod loose;
+mod memo;
 pub mod negotiation;
 pub mod primitive;
 mod structure;

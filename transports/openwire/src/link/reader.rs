@@ -10,9 +10,11 @@ use tokio::time::{Instant, timeout_at};
 use super::LinkError;
 use crate::codec::{FrameDecoder, Structure, WireFormat};
 
-/// The minimum buffer space to reserve before each socket read. The value is kept small because decoded
-/// messages hold slices of the buffer, and a single slice keeps the whole allocation alive.
-const MIN_READ_BYTES: usize = 16 * 1024;
+/// The buffer space reserved for the first socket read. It is small so that idle connections are cheap.
+const MIN_READ_BYTES: usize = 1024;
+/// The size to which the reserved space grows on a busy connection. Large message bodies are slices of the
+/// buffer, and a single slice keeps the whole allocation alive.
+const MAX_READ_BYTES: usize = 64 * 1024;
 
 /// The read half of a connection.
 #[derive(Debug)]
@@ -22,6 +24,8 @@ pub(crate) struct CommandReader<R> {
     format: WireFormat,
     inactivity_timeout: Option<Duration>,
     last_read: Instant,
+    /// The buffer space to reserve before the next socket read, which follows the size of the previous read.
+    read_bytes: usize,
     /// The memory reserved for the frame being read, or `None` if this reader has no shared memory budget.
     reservation: Option<FrameReservation>,
 }
@@ -35,6 +39,7 @@ impl<R: AsyncRead + Unpin> CommandReader<R> {
             format: WireFormat::default(),
             inactivity_timeout: None,
             last_read: Instant::now(),
+            read_bytes: MIN_READ_BYTES,
             reservation: None,
         }
     }
@@ -88,7 +93,7 @@ impl<R: AsyncRead + Unpin> CommandReader<R> {
                 .reservation
                 .as_ref()
                 .map_or(usize::MAX, |reservation| reservation.readable_bytes(received));
-            self.frames.reserve(MIN_READ_BYTES);
+            self.frames.reserve(self.read_bytes);
             let mut buffer = self.frames.buffer_mut().limit(max_bytes);
             let read = self.stream.read_buf(&mut buffer);
             let count = match deadline {
@@ -99,6 +104,7 @@ impl<R: AsyncRead + Unpin> CommandReader<R> {
                 let is_truncated = self.frames.has_partial_frame();
                 return Err(if is_truncated { LinkError::Truncated } else { LinkError::Closed });
             }
+            self.read_bytes = count.saturating_mul(2).clamp(MIN_READ_BYTES, MAX_READ_BYTES);
             self.last_read = Instant::now();
         }
     }

@@ -44,7 +44,8 @@ impl<W: AsyncWrite + Unpin> CommandWriter<W> {
     pub(crate) async fn flush(&mut self) -> Result<(), LinkError> {
         self.stream.write_all(&self.bytes).await?;
         self.bytes.clear();
-        self.bytes.shrink_to(FLUSH_THRESHOLD_BYTES);
+        // A full batch exceeds the threshold, so a tighter limit would reallocate for every batch.
+        self.bytes.shrink_to(4 * FLUSH_THRESHOLD_BYTES);
         self.stream.flush().await?;
         Ok(())
     }

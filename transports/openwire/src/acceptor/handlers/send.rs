@@ -45,15 +45,21 @@ impl Connection {
         let size = size(message);
         let limits = ConversionLimits { memory: self.maximum_frame_size };
         let message = Arc::new(message.to_core(limits)?);
-        let usage =
-            if responder.is_required { MemoryUsage::Request(size) } else { MemoryUsage::AsyncSend(size) };
+        // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
+        let usage = if responder.is_required || self.is_corriere {
+            MemoryUsage::Request(size)
+        } else {
+            MemoryUsage::AsyncSend(size)
+        };
         let headers = message.headers();
         let send_info = SendInfo {
             id: headers.message_id.clone(),
             destination: headers.destination.clone(),
             transaction: transaction.clone(),
         };
-        let send = SendMessage { producer, message, transaction, timeout: None };
+        // A timeout would lose the message, unless the response or the commit reports it to the sender.
+        let timeout = (!responder.is_required && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        let send = SendMessage { producer, message, transaction, timeout };
         let receipt = provider.submit(Command::Send(send));
         self.track_receipt_with_usage(
             receipt,

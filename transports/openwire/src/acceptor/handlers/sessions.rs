@@ -110,8 +110,7 @@ impl Connection {
     }
 
     /// Handles a client's request to close the connection. All further commands except `ShutdownInfo` are
-    /// rejected. As in ActiveMQ, the close is deferred until any sends blocked by flow control have completed
-    /// or timed out.
+    /// rejected. As in ActiveMQ, the close is deferred until any sends blocked by flow control have completed.
     pub(crate) fn close_connection(
         &mut self,
         id: &wire::ConnectionId,

@@ -161,7 +161,7 @@ impl Subscription {
     }
 
     /// Returns the next delivery, if a message is due and the consumer has credit.
-    pub(super) fn next(&mut self, now: Instant) -> Option<Dispatch> {
+    pub(super) fn next(&mut self, now: impl Fn() -> Instant) -> Option<Dispatch> {
         if self.is_closed || !self.flow.has_credit() {
             return None;
         }
@@ -179,15 +179,14 @@ impl Subscription {
             epoch: self.epoch,
             message: Arc::clone(&entry.message),
             delivery_count: entry.failures.saturating_add(1),
-            token: None,
         })
     }
 
-    fn next_ready(&self, now: Instant) -> Option<u64> {
+    fn next_ready(&self, now: impl Fn() -> Instant) -> Option<u64> {
         let is_due = |arrival: &u64| {
             self.unacked
                 .get(arrival)
-                .is_some_and(|entry| entry.not_before.is_none_or(|deadline| deadline <= now))
+                .is_some_and(|entry| entry.not_before.is_none_or(|deadline| deadline <= now()))
         };
         if self.is_non_blocking() {
             self.ready.iter().find(|arrival| is_due(arrival)).copied()
@@ -408,23 +407,13 @@ impl Subscription {
 
     /// Groups messages into ranges that are contiguous in the broker's dispatch list.
     fn ranges(&self, arrivals: &[u64]) -> Vec<AckRange> {
-        let mut ranges: Vec<AckRange> = Vec::new();
-        let mut previous = None;
-        for arrival in arrivals {
-            let Some(entry) = self.unacked.get(arrival) else { continue };
-            let is_next = previous.is_some_and(|previous: u64| {
-                previous < *arrival && self.unacked.range(previous + 1..*arrival).next().is_none()
-            });
-            match ranges.last_mut().filter(|_| is_next) {
-                Some(range) => {
-                    range.last = entry.id.clone();
-                    range.count += 1;
-                }
-                None => ranges.push(AckRange { first: entry.id.clone(), last: entry.id.clone(), count: 1 }),
-            }
-            previous = Some(*arrival);
-        }
-        ranges
+        let is_next =
+            |a: &u64, b: &u64| a + 1 == *b || (a < b && self.unacked.range(a + 1..*b).next().is_none());
+        let id_of = |arrival: Option<&u64>| Some(self.unacked.get(arrival?)?.id.clone());
+        let to_range = |run: &[u64]| {
+            Some(AckRange { first: id_of(run.first())?, last: id_of(run.last())?, count: run.len() })
+        };
+        arrivals.chunk_by(is_next).filter_map(to_range).collect()
     }
 }
 

@@ -1,12 +1,21 @@
 //! Converts ids and destinations between their OpenWire and core forms.
 
+use std::sync::Arc;
+
 use corriere_core::id::Xid;
 use corriere_core::{DestinationError, DestinationKind};
 
 use super::ConversionError;
+use crate::codec::memo::Memo;
 use crate::codec::structures::{
     ConnectionId, Destination, LocalTransactionId, MessageId, ProducerId, TransactionId, XaTransactionId,
 };
+
+thread_local! {
+    static CORE_PRODUCERS: Memo<ProducerId, Arc<str>> = const { Memo::new() };
+    static WIRE_PRODUCERS: Memo<Arc<str>, ProducerId> = const { Memo::new() };
+    static DESTINATIONS: Memo<Destination, corriere_core::Destination> = const { Memo::new() };
+}
 
 impl MessageId {
     /// Converts to a core message id. Uses `text_view` if that field holds a valid id. Otherwise builds the
@@ -22,7 +31,9 @@ impl MessageId {
         let number = self.producer_sequence_id;
         let sequence = u64::try_from(number)
             .map_err(|_| ConversionError::Number { number: number.into(), object: "message" })?;
-        Ok(corriere_core::MessageId { producer: producer.to_string().into(), sequence })
+        let format = || Ok(producer.to_string().into());
+        let producer = CORE_PRODUCERS.with(|memo| memo.get(producer, producer.connection_id.len(), format));
+        producer.map(|producer| corriere_core::MessageId { producer, sequence })
     }
 
     /// Converts from a core message id. An id that is not in ActiveMQ's format is preserved as a string in
@@ -33,7 +44,9 @@ impl MessageId {
     pub fn from_core(id: &corriere_core::MessageId) -> Result<Self, ConversionError> {
         let producer_sequence_id = i64::try_from(id.sequence)
             .map_err(|_| ConversionError::Number { number: id.sequence.into(), object: "message" })?;
-        let (text_view, producer_id) = id.producer.parse::<ProducerId>().map_or_else(
+        let parsed =
+            WIRE_PRODUCERS.with(|memo| memo.get(&id.producer, id.producer.len(), || id.producer.parse()));
+        let (text_view, producer_id) = parsed.map_or_else(
             |_| {
                 let connection_id = id.producer.clone();
                 (Some(id.to_string().into()), ProducerId { connection_id, ..ProducerId::default() })
@@ -111,13 +124,14 @@ impl Destination {
     /// # Errors
     /// Fails for composite destinations, wildcards and invalid names.
     pub fn to_core(&self) -> Result<corriere_core::Destination, DestinationError> {
-        match self.kind {
+        let parse = || match self.kind {
             DestinationKind::Queue => corriere_core::Destination::queue(&self.physical_name),
             DestinationKind::Topic => corriere_core::Destination::topic(&self.physical_name),
             kind @ (DestinationKind::TemporaryQueue | DestinationKind::TemporaryTopic) => {
                 corriere_core::Destination::temporary(kind, &self.physical_name)
             }
-        }
+        };
+        DESTINATIONS.with(|memo| memo.get(self, self.physical_name.len(), parse))
     }
 }
 

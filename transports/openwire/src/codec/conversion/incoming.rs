@@ -1,10 +1,12 @@
 //! Converts OpenWire messages to core messages.
 
+use bytes::Bytes;
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::message::{Headers, Priority};
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
 use super::{ConversionError, ConversionLimits, USER_ID, body, value};
+use crate::codec::memo::Memo;
 use crate::codec::primitive::{PrimitiveLimits, PrimitiveMap};
 use crate::codec::structures::{Destination, Message, MessageDispatch, MessageId};
 
@@ -74,11 +76,9 @@ impl Message {
         limits: ConversionLimits,
     ) -> Result<(), ConversionError> {
         if let Some(marshalled) = self.marshalled_properties.as_ref().filter(|bytes| !bytes.is_empty()) {
-            let map = PrimitiveMap::decode(marshalled, PrimitiveLimits::with_memory(limits.memory));
-            for (name, property) in map.map_err(ConversionError::Properties)?.unwrap_or_default().0 {
-                let property = value::to_core(property).map_err(ConversionError::WriteProperties)?;
-                properties.set_unchecked(name, property);
-            }
+            thread_local!(static PROPERTIES: Memo<Vec<u8>, Properties> = const { Memo::new() });
+            let decode = || decode_properties(marshalled, limits);
+            *properties = PROPERTIES.with(|memo| memo.get(&marshalled[..], marshalled.len(), decode))?;
         }
         if let Some(group) = &self.group_id {
             properties.set_unchecked(GROUP_ID, Value::String(group.clone()));
@@ -112,6 +112,15 @@ impl MessageDispatch {
         let message = self.message.as_ref().map(|message| message.to_core(limits)).transpose()?;
         Ok(message.map(|message| message.received(redeliveries + 1)))
     }
+}
+
+fn decode_properties(marshalled: &Bytes, limits: ConversionLimits) -> Result<Properties, ConversionError> {
+    let mut properties = Properties::default();
+    let map = PrimitiveMap::decode(marshalled, PrimitiveLimits::with_memory(limits.memory));
+    for (name, property) in map.map_err(ConversionError::Properties)?.unwrap_or_default().0 {
+        properties.set_unchecked(name, value::to_core(property).map_err(ConversionError::WriteProperties)?);
+    }
+    Ok(properties)
 }
 
 fn to_core(

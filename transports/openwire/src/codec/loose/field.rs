@@ -65,7 +65,7 @@ impl Field for Option<Arc<str>> {
 /// Encodes a string field that must not be null.
 impl Field for Arc<str> {
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Option::<Self>::read(reader)?.ok_or_else(|| reader.error_at(1, DecodeErrorKind::Null))
+        if reader.flag()? { reader.name() } else { Err(reader.error_at(1, DecodeErrorKind::Null)) }
     }
 
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {

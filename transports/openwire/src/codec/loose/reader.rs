@@ -8,6 +8,7 @@ use corriere_core::message::modified_utf8;
 use super::MAXIMUM_DEPTH;
 use crate::codec::error::{DecodeError, DecodeErrorKind};
 use crate::codec::format::WireFormat;
+use crate::codec::memo::Memo;
 use crate::codec::version::Version;
 
 /// A cursor over encoded bytes. Its position is unspecified after an error.
@@ -45,10 +46,12 @@ impl<'a> Reader<'a> {
     }
 
     /// Creates a decode error whose offset is `back` bytes before the current read position.
+    #[cold]
     pub(crate) fn error_at(&self, back: usize, kind: DecodeErrorKind) -> DecodeError {
         DecodeError::new(self.offset.saturating_sub(back), kind)
     }
 
+    #[inline]
     fn take(&mut self, length: usize) -> Result<&'a [u8], DecodeError> {
         let rest = self.bytes.get(self.offset..).unwrap_or_default();
         let taken = rest.get(..length);
@@ -66,12 +69,14 @@ impl<'a> Reader<'a> {
         Ok(self.bytes.slice(start..self.offset))
     }
 
+    #[inline]
     pub(crate) fn array<const N: usize>(&mut self) -> Result<[u8; N], DecodeError> {
         let mut array = [0; N];
         array.copy_from_slice(self.take(N)?);
         Ok(array)
     }
 
+    #[inline]
     pub(crate) fn u8(&mut self) -> Result<u8, DecodeError> {
         self.array().map(u8::from_be_bytes)
     }
@@ -80,6 +85,7 @@ impl<'a> Reader<'a> {
         self.array().map(i8::from_be_bytes)
     }
 
+    #[inline]
     pub(crate) fn u16(&mut self) -> Result<u16, DecodeError> {
         self.array().map(u16::from_be_bytes)
     }
@@ -88,14 +94,17 @@ impl<'a> Reader<'a> {
         self.array().map(i16::from_be_bytes)
     }
 
+    #[inline]
     pub(crate) fn i32(&mut self) -> Result<i32, DecodeError> {
         self.array().map(i32::from_be_bytes)
     }
 
+    #[inline]
     pub(crate) fn i64(&mut self) -> Result<i64, DecodeError> {
         self.array().map(i64::from_be_bytes)
     }
 
+    #[inline]
     pub(crate) fn flag(&mut self) -> Result<bool, DecodeError> {
         match self.u8()? {
             0 => Ok(false),
@@ -134,6 +143,15 @@ impl<'a> Reader<'a> {
     pub(crate) fn short_text(&mut self) -> Result<Arc<str>, DecodeError> {
         let length = self.u16()?;
         self.text(length.into())
+    }
+
+    /// Like [`Reader::short_text`], but shares the string with recent frames that contained it too.
+    pub(crate) fn name(&mut self) -> Result<Arc<str>, DecodeError> {
+        thread_local!(static NAMES: Memo<Vec<u8>, Arc<str>> = const { Memo::new() });
+        let length = self.u16()?.into();
+        let bytes = self.take(length)?;
+        let name = NAMES.with(|memo| memo.get(bytes, length, || modified_utf8::decode(bytes).map(Arc::from)));
+        name.map_err(|_| self.error_at(length, DecodeErrorKind::Text))
     }
 
     /// Calls `read` to decode a nested structure. Fails if the maximum nesting depth would be exceeded.

@@ -78,15 +78,24 @@ impl<'a> Writer<'a> {
     pub(crate) fn short_text(&mut self, text: &str) -> Result<(), EncodeError> {
         let length = modified_utf8::encoded_len(text);
         self.u16(u16::try_from(length).map_err(|_| EncodeError::new(EncodeErrorKind::Text { length }))?);
-        modified_utf8::encode(text, self.target);
+        self.text(text, length);
         Ok(())
     }
 
     /// Writes a string with a 32-bit length prefix.
     pub(crate) fn long_text(&mut self, text: &str) -> Result<(), EncodeError> {
-        self.length(modified_utf8::encoded_len(text))?;
-        modified_utf8::encode(text, self.target);
+        let length = modified_utf8::encoded_len(text);
+        self.length(length)?;
+        self.text(text, length);
         Ok(())
+    }
+
+    fn text(&mut self, text: &str, encoded_length: usize) {
+        if encoded_length == text.len() {
+            self.bytes(text.as_bytes());
+        } else {
+            modified_utf8::encode(text, self.target);
+        }
     }
 
     /// Calls `write` to encode a nested structure. Fails if the maximum nesting depth would be exceeded.

@@ -18,7 +18,8 @@ pub(crate) fn map(
     count: usize,
     entries: impl IntoIterator<Item = (impl AsRef<str>, impl Borrow<Primitive>)>,
 ) -> Result<Bytes, EncodeError> {
-    let mut bytes = Vec::new();
+    const TYPICAL_BYTES: usize = 128;
+    let mut bytes = Vec::with_capacity(TYPICAL_BYTES);
     write_map(count, entries, &mut Writer::new(&mut bytes, WireFormat::default()), 1)?;
     Ok(bytes.into())
 }

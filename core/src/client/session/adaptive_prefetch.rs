@@ -1,0 +1,84 @@
+//! Adapts a consumer's prefetch size to the speed of its application.
+//!
+//! A fast consumer needs a large prefetch to hide the round trip to the broker. A slow consumer needs a small
+//! one, so that messages do not wait in its buffer while other consumers are idle.
+
+use std::time::Duration;
+
+/// The processing time that a full prefetch buffer should represent.
+const BUFFERED_WORK: Duration = Duration::from_millis(100);
+/// The largest prefetch size, which is ActiveMQ's default for queues.
+const MAX_MESSAGES: u32 = 1_000;
+/// The largest factor by which one sample changes the size, which limits the effect of an outlier.
+const MAX_STEP_FACTOR: u32 = 4;
+
+/// Samples the time that the application spends between receiving a message and requesting the next.
+#[derive(Debug)]
+pub(super) struct AdaptivePrefetch {
+    minimum: u32,
+    /// The time at which the application received the message that it is processing.
+    busy_since: Option<Duration>,
+    sample_time: Duration,
+    sample_messages: u32,
+}
+
+impl AdaptivePrefetch {
+    pub(super) fn new(minimum: u32) -> Self {
+        Self { minimum, busy_since: None, sample_time: Duration::ZERO, sample_messages: 0 }
+    }
+
+    /// Returns the size to use until the application's speed is known.
+    pub(super) fn initial(&self) -> u32 {
+        self.minimum.max(2)
+    }
+
+    /// Records that the application has requested a message, and whether one was available. Returns the new
+    /// prefetch size if it should change from `current`.
+    pub(super) fn on_request(&mut self, now: Duration, has_message: bool, current: u32) -> Option<u32> {
+        let since = std::mem::replace(&mut self.busy_since, has_message.then_some(now))?;
+        self.sample_time += now.saturating_sub(since);
+        self.sample_messages += 1;
+        if self.sample_messages < current && self.sample_time < BUFFERED_WORK {
+            return None;
+        }
+        let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
+        let ideal =
+            u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
+        let target = ideal
+            .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
+            .clamp(self.minimum, MAX_MESSAGES);
+        // Each change is a command to the broker, so small changes are skipped.
+        let is_significant = target <= current / 2 || target / 2 >= current || target == MAX_MESSAGES;
+        (is_significant && target != current).then_some(target)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Processes messages that arrive one second apart, and returns the changes of the prefetch size.
+    fn changes(initial: u32, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
+        let (mut adaptive, mut now, mut changes) = (AdaptivePrefetch::new(1), Duration::ZERO, Vec::new());
+        for micros in durations_micros {
+            let current = changes.last().copied().unwrap_or(initial);
+            now += Duration::from_secs(1);
+            changes.extend(adaptive.on_request(now, true, current));
+            now += Duration::from_micros(micros);
+            changes.extend(adaptive.on_request(now, false, current));
+        }
+        changes
+    }
+
+    #[test]
+    fn prefetch_follows_the_processing_time_and_ignores_idle_time() {
+        assert_eq!(changes(2, [5; 3_000]), [8, 32, 128, 512, 1_000]);
+        assert_eq!(changes(2, [5_000; 200]), [8, 20]);
+        assert_eq!(changes(1_000, [500_000; 10]), [250, 62, 15, 3, 1]);
+    }
+
+    #[test]
+    fn prefetch_recovers_after_one_slow_message() {
+        assert_eq!(changes(1_000, [9_000_000].into_iter().chain([5; 250])), [250, 1_000]);
+    }
+}

@@ -1,0 +1,122 @@
+//! Tests asynchronous sends of non-persistent messages.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_broker::BrokerConfig;
+use corriere_broker::store::MemoryStore;
+use corriere_core::AcknowledgeMode::Auto;
+use corriere_core::client::with_session;
+use corriere_core::{
+    Clock, ConnectionFactory, DeliveryMode, Destination, Error, Message, SendOptions, Session,
+};
+use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
+use corriere_tests::client_helpers::{next, queue, run_other_tasks};
+use tokio::sync::mpsc::unbounded_channel;
+
+use crate::peer::{Peer, first_deliveries, or_timeout};
+
+over_each_peer! {
+    asynchronous_sends_arrive_in_order_before_the_connection_closes,
+}
+
+const NON_PERSISTENT: SendOptions = SendOptions {
+    delivery_mode: Some(DeliveryMode::NonPersistent),
+    priority: None,
+    time_to_live: None,
+    timeout: None,
+    synchronous: None,
+};
+
+async fn send_numbered(session: &Session, destination: &Destination, count: usize) {
+    for number in 1..=count {
+        let message = Message::text(format!("m{number}"));
+        or_timeout(session.send(destination, &message, &NON_PERSISTENT)).await.unwrap();
+    }
+}
+
+/// Returns a message that Corriere rejects, because scheduled delivery is not supported.
+fn rejected_message() -> Message {
+    let mut message = Message::text("later");
+    message.set_property("AMQ_SCHEDULED_DELAY", 1_000_i64).unwrap();
+    message
+}
+
+async fn asynchronous_sends_arrive_in_order_before_the_connection_closes(peer: &Peer) {
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    send_numbered(&session, &q, 600).await;
+    or_timeout(session.connection().close()).await.unwrap();
+    assert_eq!(peer.drain(&q, 600).await, first_deliveries(1..=600));
+}
+
+#[tokio::test]
+async fn rejected_asynchronous_send_is_reported_to_the_exception_listener() {
+    let peer = Peer::corriere().await;
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    let (sender, mut errors) = unbounded_channel();
+    session.connection().factory().set_exception_listener(move |error| drop(sender.send(error.clone())));
+    send_numbered(&session, &q, 1).await;
+    session.send(&q, &rejected_message(), &NON_PERSISTENT).await.unwrap();
+    let error = or_timeout(errors.recv()).await.unwrap();
+    assert!(error.to_string().contains("scheduled delivery"), "{error}");
+}
+
+#[tokio::test]
+async fn rejection_is_returned_to_a_handler_and_to_a_caller_that_opted_out() {
+    let peer = Peer::corriere().await;
+    let (q, message) = (peer.queue("q"), rejected_message());
+    for options in ["jms.alwaysSyncSend=true", "jms.sendTimeout=5000", "jms.producerWindowSize=1"] {
+        let session = peer.connect(options).await.create_session(Auto).await.unwrap();
+        send_numbered(&session, &q, 1).await;
+        session.send(&q, &message, &NON_PERSISTENT).await.expect_err(options);
+    }
+    let (session, handler_session) = (peer.session(Auto).await, peer.session(Auto).await);
+    send_numbered(&session, &q, 1).await;
+    with_session(handler_session, session.send(&q, &message, &NON_PERSISTENT)).await.unwrap_err();
+}
+
+#[tokio::test]
+async fn queued_sends_are_written_when_the_runtime_shuts_down() {
+    let peer = Peer::corriere().await;
+    let (q, factory) = (peer.queue("q"), peer.factory(""));
+    let program = tokio::task::spawn_blocking(move || {
+        tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap().block_on(async {
+            let connection = factory.create_connection().await.unwrap();
+            send_numbered(&connection.create_session(Auto).await.unwrap(), &q, 20).await;
+        });
+    });
+    program.await.unwrap();
+    assert_eq!(peer.drain(&peer.queue("q"), 20).await, first_deliveries(1..=20));
+}
+
+#[tokio::test]
+async fn full_broker_fails_the_send_that_exceeds_the_window_and_keeps_the_earlier_sends() {
+    let config = BrokerConfig { memory_limit: 400_000, send_timeout: Duration::ZERO, ..broker_config() };
+    let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
+    let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), AcceptorOptions::default())
+        .await
+        .unwrap();
+    let factory =
+        ConnectionFactory::from_url(&format!("{}?jms.producerWindowSize=650000", acceptor.url())).unwrap();
+    let connection = factory.create_connection().await.unwrap();
+    let (q, session) = (queue("q"), connection.create_session(Auto).await.unwrap());
+    let message = Message::bytes(vec![0; 100_000]);
+    // The first send opens the window for six more, although the broker has memory for only three.
+    for _ in 0..7 {
+        or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap();
+    }
+    let error = or_timeout(session.send(&q, &message, &NON_PERSISTENT)).await.unwrap_err();
+    assert!(matches!(error, Error::Provider(error) if error.is_resource_exhausted()));
+    let other = queue("other");
+    or_timeout(session.send(&other, &Message::text("not blocked"), &NON_PERSISTENT)).await.unwrap();
+
+    let closing = tokio::spawn(async move { connection.close().await });
+    run_other_tasks().await;
+    let session = vm_connection(&broker, "").await.create_session(Auto).await.unwrap();
+    let consumer = session.create_consumer(&q).await.unwrap();
+    for _ in 0..7 {
+        next(&consumer).await;
+    }
+    or_timeout(closing).await.unwrap().unwrap();
+}

@@ -1,0 +1,39 @@
+//! Caches conversions whose input is the same in consecutive messages, such as ids and destination names.
+
+use std::cell::RefCell;
+
+/// The longest input that is cached, which bounds the memory of a cache.
+const MAX_KEY_BYTES: usize = 256;
+const CAPACITY: usize = 4;
+
+/// The most recent results of a pure conversion. Each thread has its own caches, so a lookup takes no lock.
+pub(super) struct Memo<K, V>(RefCell<Vec<(K, V)>>);
+
+impl<K, V: Clone> Memo<K, V> {
+    pub(super) const fn new() -> Self {
+        Self(RefCell::new(Vec::new()))
+    }
+
+    /// Returns the cached result for `key`, or else calls `convert`. `key_bytes` is the size of the key.
+    pub(super) fn get<Q, E>(
+        &self,
+        key: &Q,
+        key_bytes: usize,
+        convert: impl FnOnce() -> Result<V, E>,
+    ) -> Result<V, E>
+    where
+        Q: ToOwned<Owned = K> + ?Sized,
+        K: PartialEq<Q> + std::borrow::Borrow<Q>,
+    {
+        if let Some((_, value)) = self.0.borrow().iter().find(|(other, _)| *other == *key) {
+            return Ok(value.clone());
+        }
+        let value = convert()?;
+        if key_bytes <= MAX_KEY_BYTES {
+            let mut entries = self.0.borrow_mut();
+            entries.truncate(CAPACITY - 1);
+            entries.insert(0, (key.to_owned(), value.clone()));
+        }
+        Ok(value)
+    }
+}
