@@ -32,12 +32,6 @@ use crate::data::DataDir;
 use crate::reader::Input;
 use crate::run::RunError;
 
-/// Uses mimalloc because messages are allocated on one thread and freed on another. The glibc allocator is
-/// slower for this pattern.
-#[cfg(feature = "mimalloc")]
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 #[corriere::main]
 async fn main() -> ExitCode {
     match run(&Arguments::parse()).await {

@@ -114,7 +114,7 @@ pub enum OpenError {
 
 fn repair_hint(directory: &Path) -> String {
     format!(
-        "run `corriere-store repair {} DEST` to copy the readable data to a new directory",
+        "run `corriere store repair {} DEST` to copy the readable data to a new directory",
         directory.display()
     )
 }

@@ -118,6 +118,14 @@ impl Document {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
     }
 
+    /// Returns whether a file, an environment variable or [`Document::set`] sets the key with the given path,
+    /// such as `["broker", "listen"]`.
+    #[must_use]
+    pub fn contains(&self, path: &[&str]) -> bool {
+        let (_, tree, _) = self.read_with(&[], |reader, _| Value::from(reader.tree().clone()));
+        path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
+    }
+
     /// Returns a copy of the document that also contains the settings of the given listener definitions.
     pub(crate) fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
         Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }

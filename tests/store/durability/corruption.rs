@@ -52,7 +52,7 @@ async fn startup_error_names_the_corrupt_file_after_a_bit_flip() {
     let (path, _) = env.corrupt("m20.");
     let file = path.file_name().unwrap().to_str().unwrap().to_owned();
     let is_corrupt = |error: &OpenError| matches!(error, OpenError::Corrupt { .. });
-    assert_open_fails(&env, is_corrupt, &[&file, "corriere-store repair"]);
+    assert_open_fails(&env, is_corrupt, &[&file, "corriere store repair"]);
     // Flipping the bit back restores all messages.
     env.corrupt("i20.");
     let broker = env.start();

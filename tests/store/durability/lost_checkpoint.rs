@@ -42,7 +42,7 @@ async fn broker_without_a_checkpoint_fails_to_start_but_its_messages_can_be_salv
     let error = env.open().unwrap_err();
     assert!(matches!(error, OpenError::Missing { .. }), "{error:?}");
     let message = error.to_string();
-    for fragment in [state.to_str().unwrap(), "checkpoint", "corriere-store repair"] {
+    for fragment in [state.to_str().unwrap(), "checkpoint", "corriere store repair"] {
         assert!(message.contains(fragment), "`{fragment}` should be in: {message}");
     }
     assert!(env.journal_contents() == before, "the failed open modified the journal");

@@ -10,7 +10,7 @@ fn corrupt_record_after_checkpoint_fails_startup_and_is_skipped_by_repair() {
     let before = journal_checksums(&files);
     let error = open(&files, DIRECTORY).map(drop).unwrap_err().to_string();
     assert!(error.starts_with(&format!("{}, offset ", third.display())), "{error}");
-    assert!(error.contains("corriere-store repair data/local DEST"), "{error}");
+    assert!(error.contains("corriere store repair data/local DEST"), "{error}");
     assert_eq!(journal_checksums(&files), before, "the journal should be unchanged");
 
     let verification = verify(&as_dyn(&files), Path::new(DIRECTORY)).unwrap();
@@ -163,7 +163,7 @@ fn repair_restores_live_messages_when_checkpoint_is_missing() {
     let before = journal_checksums(&files);
     let error = open(&files, DIRECTORY).map(drop).unwrap_err().to_string();
     assert!(error.starts_with("data/local/kr-store/state: cannot open the journal's checkpoint"), "{error}");
-    assert!(error.contains("corriere-store repair data/local DEST"), "{error}");
+    assert!(error.contains("corriere store repair data/local DEST"), "{error}");
     assert_eq!(journal_checksums(&files), before, "the journal should be unchanged");
     let verification = verify(&as_dyn(&files), Path::new(DIRECTORY)).unwrap();
     assert_eq!(verification.findings.len(), 1, "{verification:?}");

@@ -198,7 +198,7 @@ fn resized_segment_never_causes_silent_message_loss() {
                         "segment {segment}, {length} bytes: {error}"
                     );
                     assert!(
-                        error.contains("corriere-store repair")
+                        error.contains("corriere store repair")
                             || error.contains("move it out of the journal directory"),
                         "{error}"
                     );
@@ -251,7 +251,7 @@ fn corrupt_checkpoint_is_reported_without_panic() {
             Err(error) => {
                 let error = error.to_string();
                 assert!(error.starts_with(&path.display().to_string()), "round {round}: {error}");
-                assert!(error.contains("corriere-store repair"), "round {round}: {error}");
+                assert!(error.contains("corriere store repair"), "round {round}: {error}");
             }
         }
     }

@@ -337,7 +337,7 @@ fn large_message_file_is_kept_until_its_message_is_removed() {
         .expect("open should fail without the large message file")
         .to_string();
     assert!(error.starts_with("data/broker/journal/0000000000000003.large: file is missing"), "{error}");
-    assert!(error.contains("`corriere-store repair data/broker DEST`"), "{error}");
+    assert!(error.contains("`corriere store repair data/broker DEST`"), "{error}");
 }
 
 #[test]
@@ -382,7 +382,7 @@ fn error_for_a_missing_checkpoint_suggests_running_repair() {
             error.starts_with("data/broker/kr-store/state: cannot open the journal's checkpoint"),
             "{error}"
         );
-        assert!(error.contains("`corriere-store repair data/broker DEST`"), "{error}");
+        assert!(error.contains("`corriere store repair data/broker DEST`"), "{error}");
         assert_eq!(files.contents(path("journal/0000000000000000.journal")), before);
     }
 }

@@ -1,9 +1,6 @@
-//! End-to-end tests of `corriere-store` on a real file system.
-
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+//! End-to-end tests of `corriere store` on a real file system.
 
 use std::path::Path;
-use std::process::{Command, Output};
 use std::sync::{Arc, mpsc};
 
 use corriere_broker::fs::Disk;
@@ -11,15 +8,10 @@ use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 use corriere_core::{Destination, Message};
 
-fn corriere_store(arguments: &[&Path]) -> Output {
-    Command::new(env!("CARGO_BIN_EXE_corriere-store")).args(arguments).output().unwrap()
-}
+use crate::support::{corriere, finish};
 
 fn run(arguments: &[&Path], code: i32) -> String {
-    let output = corriere_store(arguments);
-    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
-    assert_eq!(output.status.code(), Some(code), "{arguments:?}: {text}");
-    text
+    finish(corriere(".".as_ref(), "store").args(arguments), "", code)
 }
 
 fn open(directory: &Path) -> JournalStore {
@@ -118,11 +110,11 @@ fn store_tool_prints_a_usage_error_for_invalid_arguments() {
     let directory = tempfile::tempdir().unwrap();
     let typo = run(&["verfy".as_ref(), directory.path()], 2);
     assert!(typo.contains("unrecognized subcommand 'verfy'") && typo.contains("'verify'"), "{typo}");
-    assert!(run(&[], 2).contains("Usage: corriere-store <COMMAND>"));
+    assert!(run(&[], 2).contains("Usage: corriere store [OPTIONS] <COMMAND>"));
     assert!(run(&["repair".as_ref(), directory.path()], 2).contains("not provided:\n  <DEST>"));
     assert!(run(&["segments".as_ref()], 2).contains("not provided:\n  <DIR>"));
     let empty = run(&["dump".as_ref(), directory.path()], 2);
     assert!(empty.contains("is not a broker directory"), "{empty}");
     assert_eq!(std::fs::read_dir(directory.path()).unwrap().count(), 0, "the tool must not create files");
-    assert!(run(&["repair".as_ref(), "--help".as_ref()], 0).contains("repair <SOURCE> <DEST>"));
+    assert!(run(&["repair".as_ref(), "--help".as_ref()], 0).contains("repair [OPTIONS] <SOURCE> <DEST>"));
 }

@@ -1,0 +1,16 @@
+# Build from the repository root: docker build -f server/deploy/Dockerfile -t corriere .
+FROM rust:1.95-bookworm AS build
+WORKDIR /src
+COPY . .
+RUN cargo install --locked --profile dist --path server --root /out
+
+FROM debian:bookworm-slim
+RUN useradd --uid 10001 corriere && install -d -o corriere /var/lib/corriere
+COPY --from=build /out/bin/corriere /usr/local/bin/corriere
+USER 10001
+WORKDIR /var/lib/corriere
+VOLUME /var/lib/corriere
+EXPOSE 61616 8161
+ENTRYPOINT ["corriere"]
+# These addresses are not loopback addresses, so the broker starts only if users are configured.
+CMD ["broker", "--json", "--listen", "tcp://0.0.0.0:61616", "--admin", "0.0.0.0:8161"]

@@ -1,0 +1,154 @@
+//! A blocking client for the broker's admin API.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use anyhow::{Context, Result, bail, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere_admin::model::ErrorResponse;
+use percent_encoding::{NON_ALPHANUMERIC, utf8_percent_encode};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use ureq::http::{Method, Request};
+use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::{Agent, AsSendBody, Body};
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long the broker may take to start its response to a read-only request. Other requests have no limit,
+/// because the time to purge or import depends on the number of messages.
+const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Login {
+    /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal.
+    #[arg(long, short, global = true, env = "CORRIERE_USER", help_heading = "Connection")]
+    user: Option<String>,
+}
+
+impl Login {
+    /// Returns the user name and password. There is no password option, because other users of the machine can
+    /// read a command line.
+    pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
+        let Some(user) = &self.user else { return Ok(None) };
+        let password = std::env::var("CORRIERE_PASSWORD").or_else(|_| {
+            ensure!(io::stderr().is_terminal(), "user `{user}` needs a password: set CORRIERE_PASSWORD");
+            Ok(rpassword::prompt_password(format!("Password for {user}: "))?)
+        })?;
+        Ok(Some((user.clone(), password)))
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Endpoint {
+    /// URL of the broker's admin API.
+    #[arg(
+        long,
+        global = true,
+        env = "CORRIERE_ADMIN",
+        value_name = "URL",
+        default_value = "http://127.0.0.1:8161",
+        help_heading = "Connection"
+    )]
+    admin: String,
+    /// PEM file with the certificate authorities to trust for https. Default: the public web authorities.
+    #[arg(long, global = true, env = "CORRIERE_CA", value_name = "FILE", help_heading = "Connection")]
+    ca: Option<PathBuf>,
+    #[command(flatten)]
+    login: Login,
+}
+
+impl Endpoint {
+    pub(crate) fn client(&self) -> Result<Api> {
+        let (scheme, address) = self.admin.split_once("://").unwrap_or(("http", &self.admin));
+        ensure!(
+            matches!(scheme, "http" | "https") && !address.contains('@'),
+            "invalid --admin URL: expected `http://HOST:PORT` or `https://HOST:PORT` without credentials"
+        );
+        let mut tls = TlsConfig::builder();
+        if let Some(path) = &self.ca {
+            let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+            let certificate = |item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None };
+            let roots: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
+            ensure!(!roots.is_empty(), "{} contains no PEM certificate", path.display());
+            tls = tls.root_certs(RootCerts::new_with_certs(&roots));
+        }
+        let config = Agent::config_builder()
+            .http_status_as_error(false)
+            .proxy(None)
+            .timeout_connect(Some(CONNECT_TIMEOUT))
+            .tls_config(tls.build());
+        let basic =
+            |(user, password)| format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
+        Ok(Api {
+            agent: config.build().into(),
+            url: format!("{scheme}://{}", address.trim_end_matches('/')),
+            authorization: self.login.credentials()?.map(basic),
+        })
+    }
+}
+
+pub(crate) struct Api {
+    agent: Agent,
+    url: String,
+    authorization: Option<String>,
+}
+
+impl Api {
+    pub(crate) fn get<T: DeserializeOwned>(&self, path: &str) -> Result<T> {
+        parse(self.request(Method::GET, path, ())?)
+    }
+
+    pub(crate) fn post<T: DeserializeOwned>(&self, path: &str, body: &impl Serialize) -> Result<T> {
+        parse(self.request(Method::POST, path, serde_json::to_vec(body)?)?)
+    }
+
+    /// Sends a request and returns the body of a successful response. `path` is relative to `/api/v1/`.
+    pub(crate) fn request(&self, method: Method, path: &str, body: impl AsSendBody) -> Result<Body> {
+        let timeout = (method == Method::GET).then_some(QUERY_TIMEOUT);
+        let mut request = Request::builder().method(method).uri(format!("{}/api/v1/{path}", self.url));
+        if let Some(authorization) = &self.authorization {
+            request = request.header("Authorization", authorization);
+        }
+        let request =
+            request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
+        let request = self.agent.configure_request(request).timeout_recv_response(timeout).build();
+        let response = self.agent.run(request).with_context(|| {
+            format!(
+                "no response from the admin API at {} (check that the broker is running, or set --admin)",
+                self.url
+            )
+        })?;
+        let status = response.status();
+        if status.is_success() {
+            return Ok(response.into_body());
+        }
+        ensure!(status != 401 || self.authorization.is_some(), "the broker requires a login: pass --user");
+        match parse(response.into_body()) {
+            Ok(ErrorResponse { error }) => bail!(error),
+            Err(_) => bail!("{} responded with HTTP {status}", self.url),
+        }
+    }
+}
+
+pub(crate) fn parse<T: DeserializeOwned>(body: Body) -> Result<T> {
+    serde_json::from_reader(io::BufReader::new(body.into_reader()))
+        .context("invalid response from the admin API")
+}
+
+/// Percent-encodes a path segment or a query value.
+pub(crate) fn encode(text: &str) -> String {
+    utf8_percent_encode(text, NON_ALPHANUMERIC).to_string()
+}
+
+/// Builds a query string from the parameters that have a value.
+pub(crate) fn query(parameters: &[(&str, Option<&str>)]) -> String {
+    let pairs = parameters.iter().filter_map(|(name, value)| Some(format!("{name}={}", encode((*value)?))));
+    pairs.collect::<Vec<_>>().join("&")
+}
+
+/// Returns the API path of a queue, whose name may have the `queue://` prefix.
+pub(crate) fn queue_path(name: &str) -> Result<String> {
+    ensure!(!name.starts_with("topic://"), "`{name}` is a topic, but this command requires a queue");
+    Ok(format!("queues/{}", encode(name.strip_prefix("queue://").unwrap_or(name))))
+}

@@ -1,0 +1,94 @@
+//! `corriere broker` and `corriere check`. The server is an ordinary [`Application`] without listeners.
+
+use std::io::{self, IsTerminal};
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use corriere::config::Document;
+use corriere::{Application, ApplicationBuilder};
+use serde_json::json;
+use tracing_subscriber::prelude::*;
+
+use crate::memory;
+use crate::terminal::Terminal;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Options {
+    /// Configuration file. `CORRIERE__*` variables override the file, and the other options override both.
+    #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
+    config: Option<PathBuf>,
+    /// URL on which to accept clients; may be repeated. Default: `tcp://127.0.0.1:61616`.
+    #[arg(long, value_name = "URL")]
+    listen: Vec<String>,
+    /// Directory for persistent messages. Default: `data` in the current directory.
+    #[arg(long, value_name = "DIR")]
+    data: Option<String>,
+    /// Keep all messages in memory. The messages are lost when the broker stops.
+    #[arg(long, conflicts_with = "data")]
+    in_memory: bool,
+    /// Address of the admin API and web console. Default: `127.0.0.1:8161`.
+    #[arg(long, value_name = "ADDR|off")]
+    admin: Option<String>,
+}
+
+impl Options {
+    #[tokio::main]
+    pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
+        let log = tracing_subscriber::fmt::layer().with_writer(io::stderr).log_internal_errors(false);
+        let log = if terminal.json {
+            log.json().flatten_event(true).boxed()
+        } else {
+            log.with_ansi(io::stderr().is_terminal()).boxed()
+        };
+        tracing_subscriber::registry().with(log).with(corriere::observability::log_filter()).init();
+        let app = self.application()?.start().await?;
+        tokio::spawn(memory::release_periodically());
+        let (listen, admin) = (app.listen_urls(), app.admin_url());
+        let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
+            .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
+            .collect();
+        // The first future installs the signal handlers, so a script may send SIGTERM as soon as it has read the
+        // URLs. A closed standard output does not stop the broker.
+        let announce =
+            async { terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")) };
+        Ok(tokio::join!(biased; app.run_until_shutdown(), announce).0?)
+    }
+
+    pub(crate) fn check(self, terminal: Terminal) -> Result<()> {
+        let report = self.application()?.check()?;
+        let notices: Vec<_> = report.notices.iter().map(ToString::to_string).collect();
+        let settings = report.configuration.to_string();
+        let comments = notices.iter().fold(String::new(), |text, notice| text + "# " + notice + "\n");
+        terminal.print(
+            &json!({ "valid": true, "configuration": settings, "notices": notices }),
+            format!("{settings}\n{comments}# The configuration is valid."),
+        )
+    }
+
+    fn application(self) -> Result<ApplicationBuilder> {
+        // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
+        let mut document = match &self.config {
+            Some(path) => Document::from_file(path)?,
+            None => Document::new().with_environment(std::env::vars_os().filter_map(|(name, value)| {
+                Some((name.into_string().ok()?, value.to_string_lossy().into_owned()))
+            })),
+        };
+        if !self.listen.is_empty() {
+            document.set("broker.listen", self.listen);
+        } else if !document.contains(&["broker", "listen"]) {
+            document.set("broker.listen", vec!["tcp://127.0.0.1:61616"]);
+        }
+        if self.admin.is_some() || !document.contains(&["broker", "admin"]) {
+            document.set("broker.admin", self.admin.as_deref().unwrap_or("127.0.0.1:8161"));
+        }
+        let has_directory = document.contains(&["broker", "data_directory"])
+            || document.contains(&["broker", "store", "directory"]);
+        if self.in_memory {
+            ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
+        } else if self.data.is_some() || !has_directory {
+            let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
+            return Ok(Application::from_document(document).data_directory(directory));
+        }
+        Ok(Application::from_document(document))
+    }
+}

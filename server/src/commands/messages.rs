@@ -1,0 +1,244 @@
+//! `corriere send`, `corriere receive` and `corriere browse`.
+
+use std::io::{self, BufRead, BufReader, Read};
+use std::path::PathBuf;
+
+use anyhow::{Context, Result, ensure};
+use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere_admin::model::{
+    BodyData, BrowsePage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse, TypedValue,
+};
+use serde_json::json;
+use ureq::http::Method;
+
+use super::Incomplete;
+use crate::api::{Endpoint, encode, query, queue_path};
+use crate::terminal::{Terminal, progress};
+
+/// The maximum number of messages in one request.
+const BATCH_MESSAGES: u64 = 500;
+/// The total body size at which a batch is sent even though it has fewer than `BATCH_MESSAGES` messages.
+const BATCH_BYTES: usize = 256 * 1024;
+const PREVIEW_CHARS: usize = 60;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Send {
+    /// Queue name, or `topic://NAME`.
+    destination: String,
+    /// Message text. Default: the standard input.
+    body: Option<String>,
+    /// Read the body from this file.
+    #[arg(long, short, conflicts_with = "body")]
+    file: Option<PathBuf>,
+    /// Send each line of the input as a separate message.
+    #[arg(long)]
+    lines: bool,
+    /// Send a bytes message instead of a text message.
+    #[arg(long, conflicts_with = "lines")]
+    bytes: bool,
+    /// Number of copies to send.
+    #[arg(long, short = 'n', default_value_t = 1, conflicts_with = "lines")]
+    count: usize,
+    /// Message property; may be repeated. `NAME=VALUE` sets a string, and `NAME:=VALUE` sets a number or boolean.
+    #[arg(long = "property", short, value_name = "NAME=VALUE", value_parser = parse_property)]
+    properties: Vec<(String, TypedValue)>,
+    /// Priority from 0 to 9. Default: 4.
+    #[arg(long)]
+    priority: Option<u8>,
+    /// Lifetime of the message in seconds. Default: unlimited.
+    #[arg(long, value_name = "SECONDS")]
+    ttl: Option<u32>,
+    /// Do not write the message to disk.
+    #[arg(long)]
+    non_persistent: bool,
+    /// Correlation id of the message.
+    #[arg(long, value_name = "ID")]
+    correlation_id: Option<String>,
+    /// Destination for replies.
+    #[arg(long, value_name = "DESTINATION")]
+    reply_to: Option<String>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+fn parse_property(text: &str) -> Result<(String, TypedValue)> {
+    let (name, value) = text.split_once('=').context("expected NAME=VALUE or NAME:=VALUE")?;
+    Ok(match name.strip_suffix(':') {
+        Some(name) => {
+            (name.to_owned(), serde_json::from_str(value).context("expected a JSON value after `:=`")?)
+        }
+        None => (name.to_owned(), TypedValue(value.into())),
+    })
+}
+
+impl Send {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let mut ids = Vec::new();
+        match self.send_batches(&mut ids) {
+            Err(error) if ids.is_empty() => return Err(error),
+            result => {
+                result.with_context(|| format!("only the first {} messages were confirmed", ids.len()))?
+            }
+        }
+        let text = format!("Sent {} message(s) to {}.", ids.len(), self.destination);
+        terminal.print(&SendResponse { ids }, text)
+    }
+
+    fn send_batches(&self, ids: &mut Vec<String>) -> Result<()> {
+        let api = self.endpoint.client()?;
+        let path = match self.destination.strip_prefix("topic://") {
+            Some(topic) => format!("topics/{}", encode(topic)),
+            None => queue_path(&self.destination)?,
+        };
+        let mut bodies = self.bodies()?.peekable();
+        let bar = progress("Sending", (!self.lines).then_some(self.count as u64));
+        let time_to_live_ms = self.ttl.map(|seconds| u64::from(seconds) * 1_000);
+        while bodies.peek().is_some() {
+            let (mut messages, mut size) = (Vec::new(), 0);
+            while (messages.len() as u64) < BATCH_MESSAGES
+                && size < BATCH_BYTES
+                && let Some(body) = bodies.next().transpose().context("cannot read the input")?
+            {
+                size += body.len();
+                messages.push(self.message(body));
+            }
+            let response: SendResponse =
+                api.post(&format!("{path}/messages"), &SendRequest { messages, time_to_live_ms })?;
+            ids.extend(response.ids);
+            bar.set_position(ids.len() as u64);
+        }
+        Ok(())
+    }
+
+    /// Returns the message bodies. With `--bytes`, they are encoded in Base64.
+    fn bodies(&self) -> Result<Box<dyn Iterator<Item = io::Result<String>> + '_>> {
+        let mut input: Box<dyn Read> = match (&self.body, &self.file) {
+            (Some(body), _) => Box::new(body.as_bytes()),
+            (_, Some(path)) => Box::new(
+                std::fs::File::open(path).with_context(|| format!("cannot read {}", path.display()))?,
+            ),
+            _ => Box::new(io::stdin()),
+        };
+        if self.lines {
+            return Ok(Box::new(BufReader::new(input).lines()));
+        }
+        let mut content = Vec::new();
+        input.read_to_end(&mut content).context("cannot read the input")?;
+        let body = if self.bytes {
+            BASE64_STANDARD.encode(content)
+        } else {
+            String::from_utf8(content)
+                .ok()
+                .context("the input is not UTF-8 text; pass --bytes to send binary data")?
+        };
+        Ok(Box::new(std::iter::repeat_n(body, self.count).map(Ok)))
+    }
+
+    fn message(&self, body: String) -> MessageData {
+        MessageData {
+            persistent: Some(!self.non_persistent),
+            priority: self.priority,
+            correlation_id: self.correlation_id.clone(),
+            reply_to: self.reply_to.clone(),
+            properties: self.properties.iter().cloned().collect(),
+            body: if self.bytes { BodyData::Bytes(body) } else { BodyData::Text(Some(body)) },
+            ..MessageData::default()
+        }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Receive {
+    /// Queue name.
+    queue: String,
+    /// Receive only the messages that match this JMS selector.
+    #[arg(long, short)]
+    selector: Option<String>,
+    /// Number of messages to receive.
+    #[arg(long, short = 'n', default_value_t = 1)]
+    count: u64,
+    /// Time to wait for each message, in seconds (at most 60).
+    #[arg(long, value_name = "SECONDS", default_value_t = 5, value_parser = clap::value_parser!(u64).range(..=60))]
+    timeout: u64,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Receive {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)? + "/receive");
+        let timeout_ms = Some(self.timeout * 1_000);
+        let request = ReceiveRequest { selector: self.selector, timeout_ms, ..ReceiveRequest::default() };
+        for received in 0..self.count {
+            let ReceiveResponse { lease, messages } = api.post(&path, &request)?;
+            let lease = lease.ok_or_else(|| {
+                Incomplete(format!("timed out after receiving {received} of {} message(s)", self.count))
+            })?;
+            // Acknowledge only after printing, so that a full disk or a closed pipe does not lose the message.
+            if let Err(error) =
+                messages.iter().try_for_each(|message| terminal.print(message, body_text(message)))
+            {
+                // If this request fails, the broker releases the message when the lease expires.
+                _ = api.request(Method::DELETE, &format!("leases/{lease}"), ());
+                return Err(error.context("cannot print the message, so it was not acknowledged"));
+            }
+            api.request(Method::POST, &format!("leases/{lease}/ack"), "")?;
+        }
+        Ok(())
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Browse {
+    /// Queue name.
+    queue: String,
+    /// Show only the messages that match this JMS selector.
+    #[arg(long, short)]
+    selector: Option<String>,
+    /// Maximum number of messages to show.
+    #[arg(long, short = 'n', default_value_t = 50)]
+    limit: u64,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Browse {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)?);
+        let (mut messages, mut unreadable, mut cursor) = (Vec::new(), 0, None);
+        let spinner = progress("Browsing", None);
+        while let remaining @ 1.. = self.limit.saturating_sub(messages.len() as u64) {
+            let query = query(&[
+                ("limit", Some(&remaining.min(BATCH_MESSAGES).to_string())),
+                ("selector", self.selector.as_deref()),
+                ("cursor", cursor.as_deref()),
+            ]);
+            let page: BrowsePage = api.get(&format!("{path}/messages?{query}"))?;
+            messages.extend(page.messages);
+            unreadable += page.unreadable;
+            let Some(next) = page.next else { break };
+            cursor = Some(next);
+        }
+        drop(spinner);
+        terminal.table(&messages, &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"], |entry| {
+            vec![
+                entry.message.id.clone().unwrap_or_default(),
+                json!(entry.state).as_str().unwrap_or_default().to_owned(),
+                entry.message.priority.unwrap_or_default().to_string(),
+                entry.failed_deliveries.to_string(),
+                entry.size.to_string(),
+                format!("{:.PREVIEW_CHARS$}", body_text(&entry.message)).replace(char::is_whitespace, " "),
+            ]
+        })?;
+        ensure!(unreadable == 0, Incomplete(format!("the store could not read {unreadable} message(s)")));
+        Ok(())
+    }
+}
+
+/// Returns the text of a text message, or the JSON representation of any other body.
+fn body_text(message: &MessageData) -> String {
+    match &message.body {
+        BodyData::Text(Some(text)) => text.clone(),
+        body => json!(body).to_string(),
+    }
+}

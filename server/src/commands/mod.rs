@@ -1,0 +1,15 @@
+//! The subcommands of the `corriere` program.
+
+pub(crate) mod backup;
+pub(crate) mod broker;
+pub(crate) mod messages;
+pub(crate) mod operations;
+pub(crate) mod perf;
+pub(crate) mod resources;
+pub(crate) mod store;
+pub(crate) mod user;
+
+/// The error of a command that ran to its end but achieved only part of its goal. The exit code is 1.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub(crate) struct Incomplete(String);

@@ -1,0 +1,102 @@
+//! `corriere purge`, `corriere move` and `corriere retry`.
+
+use anyhow::{Result, ensure};
+use corriere_admin::model::{MessageFilter, MoveRequest, OperationResult};
+use serde::Serialize;
+
+use super::Incomplete;
+use crate::api::{Endpoint, queue_path};
+use crate::terminal::{Terminal, progress};
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Selection {
+    /// The queue that holds the messages.
+    queue: String,
+    /// Include only the messages that match this JMS selector.
+    #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    selector: Option<String>,
+    /// Include only the message with this id; may be repeated.
+    #[arg(long = "id", value_name = "ID")]
+    ids: Option<Vec<String>>,
+    /// Include at most this many messages.
+    #[arg(long, short = 'n')]
+    limit: Option<u64>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Selection {
+    pub(crate) fn purge(self, terminal: Terminal) -> Result<()> {
+        terminal.confirm(&format!("delete {}", self.describe()))?;
+        self.execute("purge", &self.filter(), "Deleted", terminal)
+    }
+
+    pub(crate) fn retry(self, terminal: Terminal) -> Result<()> {
+        self.execute("retry", &self.filter(), "Retried", terminal)
+    }
+
+    fn filter(&self) -> MessageFilter {
+        MessageFilter {
+            selector: self.selector.clone(),
+            ids: self.ids.clone(),
+            limit: self.limit,
+            ..MessageFilter::default()
+        }
+    }
+
+    fn describe(&self) -> String {
+        let scope = if self.filter() == MessageFilter::default() { "all" } else { "the selected" };
+        format!("{scope} messages in queue {}", self.queue)
+    }
+
+    fn execute(
+        &self,
+        operation: &str,
+        request: &impl Serialize,
+        verb: &str,
+        terminal: Terminal,
+    ) -> Result<()> {
+        let api = self.endpoint.client()?;
+        let spinner = progress("Waiting for the broker", None);
+        let result: OperationResult =
+            api.post(&format!("{}/{operation}", queue_path(&self.queue)?), request)?;
+        drop(spinner);
+        terminal
+            .print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
+        let reasons: Vec<_> = [
+            (result.skipped, "were in flight or already consumed"),
+            (result.without_destination, "had no original destination or no subscriber"),
+            (result.rejected_full, "were rejected because the destination or the store is full"),
+            (result.denied, "were rejected because you lack write permission on their destination"),
+            (result.unreadable, "could not be read from the store"),
+        ]
+        .iter()
+        .filter(|(count, _)| *count > 0)
+        .map(|(count, reason)| format!("{count} message(s) {reason}"))
+        .collect();
+        ensure!(reasons.is_empty(), Incomplete(reasons.join("; ")));
+        Ok(())
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Move {
+    #[command(flatten)]
+    selection: Selection,
+    /// The target queue, or `topic://NAME`.
+    to: String,
+    /// Keep the messages in the source queue.
+    #[arg(long)]
+    copy: bool,
+}
+
+impl Move {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let Self { selection, to, copy } = self;
+        if !copy {
+            terminal.confirm(&format!("move {} to {to}", selection.describe()))?;
+        }
+        let request = MoveRequest { to, copy, filter: selection.filter() };
+        selection.execute("move", &request, if copy { "Copied" } else { "Moved" }, terminal)
+    }
+}

@@ -1,0 +1,106 @@
+//! `corriere store`: offline inspection and repair of a broker's message store.
+
+use std::io::{self, BufWriter, Write};
+use std::path::PathBuf;
+use std::sync::Arc;
+
+use anyhow::{Result, ensure};
+use corriere_broker::fs::{Disk, FileSystem};
+use corriere_broker::journal::inspect::{self, Finding};
+use serde_json::json;
+
+use super::Incomplete;
+use crate::terminal::{Terminal, progress};
+
+pub(crate) const AFTER_HELP: &str = "\
+A broker's store directory is <data directory>/<broker name>, by default data/local. Stop the broker first.
+No command modifies the store that it reads.";
+
+#[derive(Debug, clap::Subcommand)]
+pub(crate) enum Command {
+    /// Check every batch, record and live message for corruption.
+    Verify {
+        /// Store directory.
+        dir: PathBuf,
+    },
+    /// Print the live messages as JSON, one per line.
+    Dump {
+        /// Store directory.
+        dir: PathBuf,
+    },
+    /// List the journal segments and the reason each is retained.
+    Segments {
+        /// Store directory.
+        dir: PathBuf,
+    },
+    /// Copy all recoverable data into a new store.
+    Repair {
+        /// Store directory to read.
+        source: PathBuf,
+        /// New or empty directory for the repaired store.
+        dest: PathBuf,
+    },
+}
+
+impl Command {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let files: Arc<dyn FileSystem> = Arc::new(Disk);
+        match self {
+            Self::Verify { dir } => {
+                let spinner = progress("Verifying", None);
+                let report = inspect::verify(&files, &dir)?;
+                drop(spinner);
+                let (segments, records, messages) = (report.segments, report.records, report.messages);
+                let (corrupt, torn) = (describe(&report.findings), describe(report.torn.as_slice()));
+                let result = if corrupt.is_empty() {
+                    "no errors".to_owned()
+                } else {
+                    format!("{} error(s)", corrupt.len())
+                };
+                let details = lines("corrupt", &corrupt) + &lines("torn write", &torn);
+                terminal.print(
+                    &json!({ "segments": segments, "messages": messages, "corrupt": corrupt, "torn": torn }),
+                    format!(
+                        "{details}{segments} segments, {records} records, {messages} live messages: {result}"
+                    ),
+                )?;
+                ensure!(corrupt.is_empty(), Incomplete("the store is corrupt".to_owned()));
+            }
+            Self::Dump { dir } => {
+                let mut out = BufWriter::new(io::stdout().lock());
+                let report = inspect::dump(&files, &dir, &mut out)?;
+                out.flush()?;
+                let (unreadable, total) = (report.unreadable, report.messages);
+                ensure!(
+                    unreadable == 0,
+                    Incomplete(format!("{unreadable} of {total} messages could not be read"))
+                );
+            }
+            Self::Segments { dir } => {
+                ensure!(!terminal.json, "`corriere store segments` does not support --json");
+                inspect::explain(&files, &dir, &mut io::stdout().lock())?;
+            }
+            Self::Repair { source, dest } => {
+                let spinner = progress("Repairing", None);
+                let report = inspect::repair(&files, &source, &dest)?;
+                drop(spinner);
+                let (lost, notes) = (describe(&report.lost), describe(&report.notes));
+                let details = lines("lost", &lost) + &lines("note", &notes);
+                terminal.print(
+                    &json!({ "messages": report.messages, "lost": lost, "notes": notes }),
+                    format!("{details}{} live messages recovered to {}", report.messages, dest.display()),
+                )?;
+                ensure!(lost.is_empty(), Incomplete("some data could not be recovered".to_owned()));
+            }
+        }
+        Ok(())
+    }
+}
+
+fn describe(findings: &[Finding]) -> Vec<String> {
+    findings.iter().map(ToString::to_string).collect()
+}
+
+fn lines(label: &str, findings: &[String]) -> String {
+    findings.iter().fold(String::new(), |text, finding| text + label + ": " + finding + "\n")
+}

@@ -1,0 +1,108 @@
+//! The `corriere` program: a standalone broker and the commands that operate it.
+
+mod api;
+mod commands;
+mod memory;
+mod terminal;
+
+use std::io::{self, Write};
+use std::process::ExitCode;
+
+use anyhow::Result;
+use clap::{CommandFactory, Parser, Subcommand};
+
+use crate::commands::{Incomplete, backup, broker, messages, operations, perf, resources, store, user};
+use crate::terminal::Terminal;
+
+const AFTER_HELP: &str = "\
+Exit codes: 0 on success, 1 if the command ran but its result is incomplete (for example, no message arrived or
+the store is corrupt), 2 on any other error.";
+
+/// Run and operate a Corriere message broker.
+#[derive(Debug, Parser)]
+#[command(name = "corriere", version, after_help = AFTER_HELP)]
+struct Arguments {
+    #[command(subcommand)]
+    command: Command,
+    #[command(flatten)]
+    terminal: Terminal,
+}
+
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Run the broker until it receives Ctrl-C or SIGTERM.
+    Broker(broker::Options),
+    /// Validate the broker's configuration and print the effective settings.
+    Check(broker::Options),
+    /// Send messages to a queue or topic.
+    Send(messages::Send),
+    /// Remove messages from a queue and print them.
+    Receive(messages::Receive),
+    /// Print the messages of a queue without removing them.
+    Browse(messages::Browse),
+    /// List or delete queues.
+    Queues(resources::Manage<resources::DestinationName>),
+    /// List or delete topics.
+    Topics(resources::Manage<resources::DestinationName>),
+    /// List or delete durable subscriptions.
+    Subscriptions(resources::Manage<resources::SubscriptionName>),
+    /// List or close client connections.
+    Connections(resources::Manage<resources::ConnectionNumber>),
+    /// Delete messages from a queue.
+    Purge(operations::Selection),
+    /// Move or copy messages to another destination.
+    Move(operations::Move),
+    /// Return dead letters to their original destinations.
+    Retry(operations::Selection),
+    /// Write the queues and durable subscriptions of a running broker to a file.
+    Export(backup::Export),
+    /// Add the contents of an exported file to a running broker.
+    Import(backup::Import),
+    /// Inspect or repair the message store of a stopped broker.
+    #[command(subcommand, after_help = store::AFTER_HELP)]
+    Store(store::Command),
+    /// Edit the broker's users file.
+    User(user::Options),
+    /// Measure the throughput and latency of an OpenWire broker.
+    Perf(perf::Options),
+    /// Print a shell completion script.
+    Completions {
+        /// The shell that will load the script.
+        shell: clap_complete::Shell,
+    },
+}
+
+fn main() -> ExitCode {
+    let Arguments { command, terminal } = Arguments::parse();
+    let Err(error) = run(command, terminal) else { return ExitCode::SUCCESS };
+    terminal.report(&error);
+    ExitCode::from(if error.is::<Incomplete>() { 1 } else { 2 })
+}
+
+fn run(command: Command, terminal: Terminal) -> Result<()> {
+    match command {
+        Command::Broker(options) => options.run(terminal),
+        Command::Check(options) => options.check(terminal),
+        Command::Send(command) => command.run(terminal),
+        Command::Receive(command) => command.run(terminal),
+        Command::Browse(command) => command.run(terminal),
+        Command::Queues(command) => command.run("queue", terminal),
+        Command::Topics(command) => command.run("topic", terminal),
+        Command::Subscriptions(command) => command.run("subscription", terminal),
+        Command::Connections(command) => command.run("connection", terminal),
+        Command::Purge(selection) => selection.purge(terminal),
+        Command::Move(command) => command.run(terminal),
+        Command::Retry(selection) => selection.retry(terminal),
+        Command::Export(command) => command.run(terminal),
+        Command::Import(command) => command.run(terminal),
+        Command::Store(command) => command.run(terminal),
+        Command::User(options) => options.run(terminal),
+        Command::Perf(options) => options.run(terminal),
+        Command::Completions { shell } => {
+            // The generator panics on a write error, so it writes to memory first.
+            let mut script = Vec::new();
+            clap_complete::generate(shell, &mut Arguments::command(), "corriere", &mut script);
+            Ok(io::stdout().write_all(&script)?)
+        }
+    }
+}

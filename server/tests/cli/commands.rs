@@ -1,0 +1,82 @@
+//! Tests of the commands that operate a running broker.
+
+use corriere::listener::ListenerDef;
+use corriere::prelude::*;
+use serde_json::json;
+use tempfile::tempdir;
+
+use crate::support::{Server, finish};
+
+#[test]
+fn messages_can_be_sent_browsed_moved_and_received() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    finish(&mut server.command("send orders --lines -p total:=5"), "first\nsecond\n", 0);
+    server.run("send orders bulk -n 600 -p total:=50", 0);
+    assert_eq!(server.json("browse orders -n 1000 -s total>10").as_array().unwrap().len(), 600);
+    assert_eq!(server.json("move orders small/eu -s total<10 --yes")["done"], 2);
+    assert!(server.run("browse small/eu", 0).contains("second"));
+    assert_eq!(server.run("receive small/eu -n 2", 0), "first\nsecond\n");
+    assert!(server.run("receive small/eu --timeout 0", 1).contains("0 of 1"));
+}
+
+#[test]
+fn destructive_commands_require_confirmation() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send orders hello", 0);
+    for command in ["purge orders", "move orders other", "queues delete orders"] {
+        assert!(server.run(command, 2).contains("pass --yes"));
+    }
+    assert_eq!(server.json("purge orders --yes")["done"], 1);
+    server.run("queues delete orders --yes", 0);
+    assert_eq!(server.json("queues list"), json!([]));
+}
+
+#[test]
+#[cfg(target_os = "linux")]
+fn message_stays_in_the_queue_if_receive_cannot_print_it() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send orders hello", 0);
+    finish(server.command("receive orders").stdout(std::fs::File::create("/dev/full").unwrap()), "", 2);
+    assert_eq!(server.run("receive orders --timeout 60", 0), "hello\n");
+}
+
+#[test]
+fn dead_letter_can_be_retried() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send orders expires --ttl 1", 0);
+    let is_retried = (0..600).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        server.command("retry DLQ.orders").output().unwrap().stdout.starts_with(b"Retried 1 ")
+    });
+    assert!(is_retried);
+    assert_eq!(server.run("receive orders", 0), "expires\n");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn export_restores_queues_and_subscriptions_on_another_broker() {
+    let directory = tempdir().unwrap();
+    let source = Server::start(directory.path(), "--in-memory");
+    let listener = ListenerDef::new("audit", async |_: Message| {}).topic("prices");
+    let listener = listener.set("client_id", "shop").set("subscription", "audit");
+    let app = Application::builder().url(&source.url).add_listener(listener).start().await.unwrap();
+    source.run(&format!("connections delete {} --yes", source.json("connections")[0]["id"]), 0);
+    app.stop().await;
+    source.run("send topic://prices 42", 0);
+    source.run("send orders binary --bytes -n 3 --priority 7", 0);
+    assert_eq!(source.json("export backup.jsonl")["messages"], 4);
+
+    let target = Server::start(directory.path(), "--in-memory");
+    let export = std::fs::read_to_string(directory.path().join("backup.jsonl")).unwrap();
+    std::fs::write(directory.path().join("cut.jsonl"), export.trim_end().rsplit_once('\n').unwrap().0)
+        .unwrap();
+    assert!(target.run("import cut.jsonl", 2).contains("truncated"));
+    target.run("import backup.jsonl", 0);
+    assert_eq!(target.json("browse orders"), source.json("browse orders"));
+    assert_eq!(target.json("subscriptions")[0]["counts"]["pending"], 1);
+    target.run("subscriptions delete shop audit --yes", 0);
+    assert_eq!(target.json("subscriptions"), json!([]));
+}

@@ -1,0 +1,9 @@
+//! End-to-end tests of the `corriere` program.
+
+#![cfg(unix)]
+#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+
+mod commands;
+mod server;
+mod store;
+mod support;

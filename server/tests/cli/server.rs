@@ -1,0 +1,67 @@
+//! Tests of the broker's startup, configuration and shutdown.
+
+use serde_json::Value;
+use tempfile::tempdir;
+
+use crate::support::{Server, corriere, finish};
+
+#[test]
+fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
+    let directory = tempdir().unwrap();
+    Server::start(directory.path(), "").run("send orders before-kill", 0);
+    let server = Server::start(directory.path(), "");
+    assert_eq!(server.run("receive orders", 0), "before-kill\n");
+    let log: Vec<Value> =
+        server.terminate().lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    assert_eq!(log.last().unwrap()["message"], "application stopped");
+    let report = finish(&mut corriere(directory.path(), "store verify data/local"), "", 0);
+    assert!(report.contains(" 0 live messages"), "{report}");
+}
+
+#[test]
+fn options_override_the_configuration_file_which_overrides_the_defaults() {
+    let directory = tempdir().unwrap();
+    let check = |options: &str| finish(&mut corriere(directory.path(), &format!("check {options}")), "", 0);
+    std::fs::write(directory.path().join("config.toml"), "[broker]\nlisten = ['tcp://127.0.0.1:7001']")
+        .unwrap();
+    for (options, expected) in [
+        ("", "tcp://127.0.0.1:61616"),
+        ("", "127.0.0.1:8161"),
+        ("--config config.toml", ":7001"),
+        ("--config config.toml --listen tcp://127.0.0.1:7002", ":7002"),
+    ] {
+        assert!(check(options).contains(expected), "{}", check(options));
+    }
+    assert!(!directory.path().join("data").exists());
+}
+
+#[test]
+fn user_added_with_the_user_command_can_log_in() {
+    let directory = tempdir().unwrap();
+    let user = |arguments: &str, input| {
+        finish(&mut corriere(directory.path(), &format!("user {arguments}")), input, 0)
+    };
+    user("add ada --group admins", "old secret\n");
+    user("add bob", "bob's secret\n");
+    user("passwd ada", "new secret\n");
+    user("remove bob --yes", "");
+    assert_eq!(user("list", ""), "NAME  GROUPS\nada   admins\n");
+
+    std::fs::write(directory.path().join("broker.toml"), "[broker]\nusers_file = 'users.toml'").unwrap();
+    let server = Server::start(directory.path(), "--in-memory --config broker.toml");
+    assert!(server.run("queues", 2).contains("pass --user"));
+    for command in ["send orders hello", &format!("perf -n 100 --url {}", server.url)] {
+        for (password, code) in [("new secret", 0), ("old secret", 2)] {
+            finish(
+                server.command(command).args(["--user", "ada"]).env("CORRIERE_PASSWORD", password),
+                "",
+                code,
+            );
+        }
+    }
+}
+
+#[test]
+fn completion_script_covers_the_subcommands() {
+    assert!(finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions"));
+}

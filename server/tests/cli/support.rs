@@ -1,0 +1,80 @@
+//! Runs the `corriere` program in a temporary directory.
+
+use std::io::{BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use serde_json::Value;
+
+/// Returns a command that runs the program in `directory` with the whitespace-separated `arguments`.
+pub(crate) fn corriere(directory: &Path, arguments: &str) -> Command {
+    let mut command = Command::new(env!("CARGO_BIN_EXE_corriere"));
+    command.args(arguments.split_whitespace()).current_dir(directory).env_clear();
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    command
+}
+
+/// Runs `command` with the given standard input, checks its exit code, and returns its combined output.
+#[track_caller]
+pub(crate) fn finish(command: &mut Command, input: &str, code: i32) -> String {
+    let mut child = command.spawn().unwrap();
+    child.stdin.take().unwrap().write_all(input.as_bytes()).unwrap();
+    let output = child.wait_with_output().unwrap();
+    let text = String::from_utf8([output.stdout, output.stderr].concat()).unwrap();
+    assert_eq!(output.status.code(), Some(code), "{command:?}: {text}");
+    text
+}
+
+/// A `corriere broker` process that is killed with SIGKILL on drop.
+pub(crate) struct Server {
+    process: Child,
+    directory: PathBuf,
+    pub(crate) url: String,
+    admin: String,
+}
+
+impl Server {
+    pub(crate) fn start(directory: &Path, options: &str) -> Self {
+        let log = directory.join("broker.log");
+        let mut command = corriere(directory, &format!("broker --json --listen tcp://127.0.0.1:0 {options}"));
+        command.env("CORRIERE__BROKER__ADMIN", "127.0.0.1:0").stderr(std::fs::File::create(&log).unwrap());
+        let mut process = command.spawn().unwrap();
+        let line = BufReader::new(process.stdout.take().unwrap()).lines().next();
+        let line = line.unwrap_or_else(|| panic!("{}", std::fs::read_to_string(log).unwrap())).unwrap();
+        let urls: Value = serde_json::from_str(&line).unwrap();
+        let [url, admin] = [&urls["listen"][0], &urls["admin"]].map(|url| url.as_str().unwrap().to_owned());
+        Self { process, directory: directory.to_owned(), url, admin }
+    }
+
+    pub(crate) fn command(&self, arguments: &str) -> Command {
+        let mut command = corriere(&self.directory, arguments);
+        command.env("CORRIERE_ADMIN", &self.admin);
+        command
+    }
+
+    #[track_caller]
+    pub(crate) fn run(&self, arguments: &str, code: i32) -> String {
+        finish(&mut self.command(arguments), "", code)
+    }
+
+    #[track_caller]
+    pub(crate) fn json(&self, arguments: &str) -> Value {
+        serde_json::from_str(&self.run(&format!("{arguments} --json"), 0)).unwrap()
+    }
+
+    /// Sends SIGTERM, checks that the broker exits successfully, and returns its log.
+    pub(crate) fn terminate(mut self) -> String {
+        kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM).unwrap();
+        assert!(self.process.wait().unwrap().success());
+        std::fs::read_to_string(self.directory.join("broker.log")).unwrap()
+    }
+}
+
+impl Drop for Server {
+    fn drop(&mut self) {
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
