@@ -5,6 +5,10 @@ mod disk;
 mod driver;
 mod measure;
 mod process;
+mod report;
+mod results;
+mod runner;
+mod suite;
 
 use std::path::PathBuf;
 
@@ -12,21 +16,39 @@ use anyhow::Result;
 use clap::Parser;
 
 use crate::measure::Workload;
+use crate::runner::Runner;
 
 /// Run the benchmark suite, or a single workload if one is given.
 #[derive(Debug, Parser)]
-#[command(name = "corriere-bench")]
+#[command(name = "corriere-bench", args_conflicts_with_subcommands = true)]
 struct Arguments {
     /// Directory for temporary files. It must be on the disk under test.
     #[arg(long, global = true, value_name = "DIR", default_value = "target/benches")]
     directory: PathBuf,
     #[command(subcommand)]
-    workload: Workload,
+    workload: Option<Workload>,
+    #[command(flatten)]
+    runner: Runner,
 }
 
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
     let directory = directory::create_temp(&arguments.directory)?;
-    println!("{}", arguments.workload.run(directory.path())?);
+    let Some(workload) = arguments.workload else { return arguments.runner.run(directory.path()) };
+    println!("{}", workload.run(directory.path())?);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::suite::{Section, Suite};
+
+    #[test]
+    fn every_command_in_the_suite_has_valid_arguments() {
+        for command in Suite::load().unwrap().sections.iter().flat_map(Section::commands) {
+            let parsed = Arguments::try_parse_from(["bench"].into_iter().chain(command.split(' ')));
+            assert!(parsed.is_ok_and(|arguments| arguments.workload.is_some()), "{command}");
+        }
+    }
 }

@@ -28,8 +28,20 @@ const NODE_DIRECTORY: &str = "tests/interop/node";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
+    install_missing(shell, |_| true)?;
+    install_node_packages(shell)?;
+    Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
+}
+
+/// Installs the JDK, ActiveMQ and Spring if they are missing.
+pub(crate) fn install_java(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| package.ends_with("-java") || package.contains("-jdk"))
+}
+
+fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {
     let missing: Vec<_> = PACKAGES
         .iter()
+        .filter(|(package, _)| is_needed(package))
         .filter(|(_, probe)| !succeeds(&cmd!(shell, "sh -c {probe}")))
         .map(|(package, _)| *package)
         .collect();
@@ -37,8 +49,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
         install(shell, &missing)
             .with_context(|| format!("install these Debian packages and try again: {}", missing.join(" ")))?;
     }
-    install_node_packages(shell)?;
-    Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
+    Ok(())
 }
 
 fn install(shell: &Shell, packages: &[&str]) -> Result<()> {

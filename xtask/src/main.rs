@@ -24,7 +24,7 @@ enum Task {
     Interop,
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
-    /// Build the benchmarks with the `dist` profile and run them.
+    /// Install ActiveMQ and the other peers, then run the benchmarks.
     #[command(disable_help_flag = true)]
     Bench {
         /// Arguments passed to the benchmark runner.
@@ -52,12 +52,12 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    // Build the benchmark runner and the `order_pipeline` example together, so that their dependencies are
-    // compiled only once.
-    let build = "build --profile dist -p corriere-benches --bins -p corriere-examples --example order_pipeline \
-                 --features corriere-examples/mimalloc";
+    interop::install_java(&workspace.shell)?;
+    // Build all programs together, so that their dependencies are compiled only once.
+    let build = "build --profile bench -p corriere-benches -p corriere-server --bins -p corriere-examples \
+                 --example order_pipeline";
     workspace.cargo(build).run()?;
-    let runner = workspace.metadata.target_directory.join("dist/corriere-bench");
+    let runner = workspace.metadata.target_directory.join("release/corriere-bench");
     Ok(workspace.shell.cmd(runner).args(args).run()?)
 }
 

@@ -41,8 +41,7 @@ import org.springframework.jms.listener.SessionAwareMessageListener;
  */
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
-            "payload", "batch", "rate", "subscribers", "selectors", "connections");
-    private static final double WARM_UP_SECONDS = 4;
+            "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections");
     /** Maximum number of deliveries in flight. */
     private static final int WINDOW = 10_000;
     private static final int TIMESTAMP_DIGITS = 20;
@@ -97,7 +96,7 @@ public final class Bench {
         while (templates.size() < number("connections", 1)) templates.add(template(factory));
         if (batch > 1) startTransactedConsumer(factory);
         else for (int index = 0; index < Math.max(fanOut, selectors); index++) startListener(factory, index);
-        runPhase(templates, WARM_UP_SECONDS);
+        runPhase(templates, number("warm-up", 4));
         System.out.println(runPhase(templates, number("seconds", 3)));
     }
 

@@ -8,8 +8,6 @@ use tokio::sync::Semaphore;
 
 use super::payload::{Order, Stamp};
 
-/// Maximum number of deliveries in flight.
-const WINDOW: usize = 10_000;
 /// If no message arrives for this long, the outstanding messages are considered lost.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -38,12 +36,12 @@ struct Received {
 
 impl Meter {
     /// Creates a meter for messages of `payload` bytes. The meter lives until the process exits.
-    pub(crate) fn leak(payload: usize, fan_out: u32) -> &'static Self {
+    pub(crate) fn leak(payload: usize, window: usize, fan_out: u32) -> &'static Self {
         Box::leak(Box::new(Self {
             padding: ('a'..='z').cycle().take(payload.saturating_sub(Stamp::TEXT_BYTES)).collect(),
             fan_out,
             origin: Instant::now(),
-            window: Semaphore::new(WINDOW),
+            window: Semaphore::new(window),
             received: Mutex::default(),
         }))
     }
@@ -110,7 +108,7 @@ mod tests {
     #[tokio::test]
     async fn verification_detects_duplicated_and_truncated_messages() {
         for (sequences, length, is_valid) in [([0, 1], 64, true), ([0, 0], 64, false), ([0, 1], 63, false)] {
-            let meter = Meter::leak(64, 1);
+            let meter = Meter::leak(64, 2, 1);
             for sequence in sequences {
                 meter.record_text(&Stamp { sequence, ..Stamp::default() }.to_text(&meter.padding)[..length]);
             }

@@ -14,20 +14,24 @@ use tokio::task::JoinSet;
 pub(crate) use meter::Meter;
 pub(crate) use payload::{Order, Stamp};
 
-const WARM_UP: Duration = Duration::from_millis(500);
-
 /// The load options that every client supports.
 #[derive(Clone, Debug, clap::Parser)]
 pub(crate) struct Shape {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 3.0, env = "BENCH_SECONDS")]
     pub(crate) seconds: f64,
+    /// Duration of the warm-up, in seconds. It is at least 4 s if a JVM takes part.
+    #[arg(long, default_value_t = 0.5)]
+    pub(crate) warm_up: f64,
     /// Send persistent messages. The broker fsyncs each message before it confirms the send.
     #[arg(long)]
     pub(crate) persistent: bool,
     /// Number of concurrent producers.
     #[arg(long, default_value_t = 1)]
     pub(crate) producers: u32,
+    /// Maximum number of deliveries in flight.
+    #[arg(skip = 10_000_usize)]
+    pub(crate) window: usize,
     /// Message size in bytes.
     #[arg(long, default_value_t = 1024)]
     pub(crate) payload: usize,
@@ -56,7 +60,7 @@ pub(crate) async fn run<P: Producer>(
 ) -> Result<Value> {
     let first = |producer| Stamp { producer, sequence: 0, sent_ns: 0 };
     let mut producers = producers.into_iter().zip((0..).map(first)).collect();
-    run_phase(shape, meter, &mut producers, WARM_UP).await?;
+    run_phase(shape, meter, &mut producers, Duration::from_secs_f64(shape.warm_up)).await?;
     run_phase(shape, meter, &mut producers, Duration::from_secs_f64(shape.seconds)).await
 }
 

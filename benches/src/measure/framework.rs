@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Result;
 use corriere::config::Document;
-use corriere::core::{AcknowledgeMode, Destination, SendOptions};
+use corriere::core::Destination;
 use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use serde_json::{Value, json};
@@ -30,6 +30,13 @@ async fn on_slow_job(text: String, meter: Bean<&'static Meter>) {
     meter.record_text(&text);
 }
 
+#[jms_listener(queue = "bench.0", ack = "transacted", batch(size = 100))]
+async fn on_batch(texts: Batch<String>, meter: Bean<&'static Meter>) {
+    for text in texts {
+        meter.record_text(&text);
+    }
+}
+
 struct TemplateProducer {
     template: JmsTemplate,
     /// The destinations, which receive messages in turn.
@@ -45,16 +52,10 @@ impl Producer for TemplateProducer {
         let turn = stamp.sequence as usize * self.load.shape.producers as usize + stamp.producer as usize;
         let destination = &self.destinations[turn % self.destinations.len()];
         if batch > 1 {
-            let texts = (stamp.sequence..stamp.sequence + batch)
-                .map(move |sequence| Stamp { sequence, ..stamp }.to_text(padding));
-            self.template
-                .execute(|session| async move {
-                    for text in texts {
-                        session.send(destination, &Message::text(text), &SendOptions::default()).await?;
-                    }
-                    Ok(())
-                })
-                .await?;
+            let texts: Vec<_> = (stamp.sequence..stamp.sequence + batch)
+                .map(|sequence| Stamp { sequence, ..stamp }.to_text(padding))
+                .collect();
+            self.template.to(destination.clone()).convert_and_send_batch(&texts).await?;
             return Ok(());
         }
         let mut send = self.template.to(destination.clone());
@@ -73,26 +74,9 @@ impl Producer for TemplateProducer {
 
 /// Measures throughput and latency.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
-    let meter = Meter::leak(load.shape.payload, load.subscribers.unwrap_or(1));
-    let app = start(load, directory, meter, if load.shape.batch > 1 { Vec::new() } else { listeners(load) })
-        .await?;
+    let meter = Meter::leak(load.shape.payload, load.shape.window, load.subscribers.unwrap_or(1));
+    let app = start(load, directory, meter, listeners(load)).await?;
     let producers = producers(&app, load, meter)?;
-    if load.shape.batch > 1 {
-        let connection = producers[0].template.connection_factory().create_connection().await?;
-        let batch = load.shape.batch;
-        tokio::spawn(async move {
-            connection.start()?;
-            let session = connection.create_session(AcknowledgeMode::Transacted).await?;
-            let consumer = session.create_consumer(&Destination::queue("bench.0")?).await?;
-            loop {
-                for _ in 0..batch {
-                    let Some(delivery) = consumer.receive().await? else { return anyhow::Ok(()) };
-                    meter.record_text(delivery.message().as_text()?.unwrap_or_default());
-                }
-                session.commit().await?;
-            }
-        });
-    }
     let result = driver::run(&load.shape, meter, producers).await;
     app.stop().await;
     result
@@ -100,7 +84,7 @@ pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
 
 /// Fills a queue with `messages` messages, restarts the application and drains the queue with one listener.
 pub(super) async fn drain(load: &Load, directory: &Path, messages: u32) -> Result<Value> {
-    let meter = Meter::leak(load.shape.payload, 1);
+    let meter = Meter::leak(load.shape.payload, load.shape.window, 1);
     let app = start(load, directory, meter, Vec::new()).await?;
     let mut producer = producers(&app, load, meter)?.remove(0);
     let begin = Instant::now();
@@ -160,6 +144,7 @@ fn listeners(load: &Load) -> Vec<ListenerDef> {
     let base = match load {
         Load { json: true, .. } => on_order::DEF,
         Load { slow_handler: true, .. } => on_slow_job::DEF,
+        _ if load.shape.batch > 1 => on_batch::DEF.set("batch.size", load.shape.batch.to_string()),
         _ => on_text::DEF,
     };
     let listener = |number| {

@@ -6,14 +6,23 @@ use anyhow::Result;
 use serde_json::Value;
 
 use super::framework;
-use super::options::{Client, Load};
+use super::options::{Client, Load, ServerKind};
 use super::programs::{self, Server};
 use crate::process::run_for_json;
+
+const JVM_WARM_UP_SECONDS: f64 = 4.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let server = load.server.map(|kind| Server::start(kind, directory)).transpose()?;
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
+    }
+    if load.client == Client::Spring || load.server == Some(ServerKind::Activemq) {
+        load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
+    }
+    if load.slow_handler {
+        // A full window would take much longer to drain than the measurement takes.
+        load.shape.window = 100 * load.workers as usize;
     }
     let mut command = match load.client {
         Client::Corriere => return framework::measure(&load, directory).await,
@@ -26,6 +35,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let shape = load.shape;
     command
         .arg(format!("--seconds={}", shape.seconds))
+        .arg(format!("--warm-up={}", shape.warm_up))
         .arg(format!("--producers={}", shape.producers))
         .arg(format!("--payload={}", shape.payload))
         .arg(format!("--batch={}", shape.batch))

@@ -6,6 +6,7 @@ mod framework;
 mod load;
 mod options;
 mod programs;
+mod server;
 mod start;
 
 use std::path::{Path, PathBuf};
@@ -19,7 +20,7 @@ use serde_json::Value;
 use crate::disk::{self, WriterMode};
 use crate::driver::{Shape, summarize};
 use crate::process::run_for_json;
-use options::Load;
+use options::{Load, ServerKind};
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Workload {
@@ -57,8 +58,16 @@ pub(crate) enum Workload {
         #[arg(long, env = "CORRIERE_ORDERS_DIR")]
         input: Option<PathBuf>,
     },
-    /// Run a broker until the process is killed.
-    Serve { url: String },
+    /// Measure the startup time and the idle memory of a broker process.
+    Idle { server: ServerKind },
+    /// Measure the server's memory use with idle connections.
+    Connections { count: u32 },
+    /// Measure the memory that the server retains after a burst of large messages.
+    Burst,
+    /// Measure the cost of an open web console.
+    Console,
+    /// Measure the server's recovery time after `kill -9`.
+    Crash,
 }
 
 impl Workload {
@@ -86,13 +95,11 @@ impl Workload {
             Self::QueueDuringCompaction => backlog::compaction(directory).await,
             Self::Start => start::measure().await,
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
-            Self::Serve { url } => {
-                let config =
-                    format!("[broker]\nlisten = ['{url}']\ndata_directory = '{}'", directory.display());
-                let document = corriere::config::Document::from_text("config.toml", &config)?;
-                let _app = corriere::Application::from_document(document).listeners([]).start().await?;
-                std::future::pending().await
-            }
+            Self::Idle { server } => server::idle(server, directory).await,
+            Self::Connections { count } => server::connections(count, directory).await,
+            Self::Burst => server::burst(directory).await,
+            Self::Console => server::console(directory).await,
+            Self::Crash => server::crash(directory).await,
         }
     }
 }

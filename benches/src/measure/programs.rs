@@ -24,21 +24,25 @@ const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store active
 pub(super) struct Server {
     pub(super) process: Background,
     pub(super) url: String,
+    /// The address of the admin API, if the broker is Corriere.
+    pub(super) admin: SocketAddr,
     /// The time from the start of the process until it accepted a connection.
     pub(super) startup: Duration,
 }
 
 impl Server {
     pub(super) fn start(kind: ServerKind, directory: &Path) -> Result<Self> {
-        let address = free_address()?;
+        let (address, admin) = (free_address()?, free_address()?);
         let url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { "tcp" });
         let mut command = match kind {
-            ServerKind::Corriere => Command::new(std::env::current_exe()?),
+            ServerKind::Corriere => Command::new(built("corriere")?),
             ServerKind::Activemq => java(directory)?,
             ServerKind::Ramqp => ramqp_broker()?,
         };
         match kind {
-            ServerKind::Corriere => command.args(["serve", &url, "--directory"]).arg(directory),
+            ServerKind::Corriere => command
+                .args(["broker", "--listen", &url, "--admin", &admin.to_string(), "--data"])
+                .arg(directory),
             ServerKind::Activemq => command.args(["--persistent", &format!("--serve={url}")]),
             ServerKind::Ramqp => {
                 command.args(["--listen", &address.to_string(), "--data-dir"]).arg(directory)
@@ -51,7 +55,7 @@ impl Server {
             ensure!(is_starting, "{command:?} did not start listening on {address}");
             std::thread::sleep(Duration::from_millis(1));
         }
-        Ok(Self { process, url, startup: start.elapsed() })
+        Ok(Self { process, url, admin, startup: start.elapsed() })
     }
 }
 

@@ -48,7 +48,7 @@ async fn main() -> Result<()> {
     ensure!(shape.batch == 1, "this driver does not support transactions");
     let url = shape.url.as_deref().context("--url is required")?;
     let address = if shape.persistent { "/durable/bench" } else { "/queues/bench" };
-    let meter = Meter::leak(shape.payload, 1);
+    let meter = Meter::leak(shape.payload, shape.window, 1);
 
     let (receiving, sending) = (Connection::open(url).await?, Connection::open(url).await?);
     let session = receiving.begin_session().await?;

@@ -43,7 +43,7 @@ async fn main() -> anyhow::Result<()> {
         !shape.persistent && shape.batch == 1 && shape.url.is_none(),
         "this driver supports only non-persistent messages on the in-memory broker"
     );
-    let (broker, meter) = (MemoryBroker::new(), Meter::leak(shape.payload, 1));
+    let (broker, meter) = (MemoryBroker::new(), Meter::leak(shape.payload, shape.window, 1));
     let app = RustStream::new(AppInfo::new("bench", "0.0.0"))
         .on_startup(async move |()| Ok::<_, Infallible>(meter))
         .with_broker(broker.clone(), |scope| {

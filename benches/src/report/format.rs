@@ -1,0 +1,21 @@
+//! Number formatting for tables and charts.
+
+/// Formats `value` with three significant digits and thousands separators.
+pub(super) fn number(value: f64) -> String {
+    match value.abs() {
+        ..10.0 => format!("{value:.2}"),
+        10.0..100.0 => format!("{value:.1}"),
+        100.0..1_000.0 => format!("{value:.0}"),
+        magnitude => {
+            let step = 10_f64.powf(magnitude.log10().floor() - 2.0);
+            let rounded = indicatif::HumanCount(((magnitude / step).round() * step) as u64);
+            format!("{}{rounded}", if value < 0.0 { "-" } else { "" })
+        }
+    }
+}
+
+/// Returns the unit of a result field, which the suffix of its name determines.
+pub(super) fn unit(field: &str) -> &'static str {
+    let units = [("_per_s", "/s"), ("_us", " µs"), ("_ms", " ms"), ("_kib", " KiB"), ("_mib", " MiB")];
+    units.into_iter().find(|(suffix, _)| field.ends_with(suffix)).map_or("", |(_, unit)| unit)
+}

@@ -1,0 +1,100 @@
+//! Generates the Markdown report and its charts.
+
+mod charts;
+mod format;
+mod score;
+
+use std::fmt::Write;
+use std::fs;
+use std::path::Path;
+
+use anyhow::Result;
+
+use crate::results::Results;
+use crate::suite::{Chart, Row, Section, THROUGHPUT};
+use format::{number, unit};
+use score::{Comparison, Spread};
+
+/// The subdirectory for the charts and the raw results.
+pub(crate) const ASSETS: &str = "performance";
+
+/// Writes `performance.md` and its charts to `directory`, and returns the text of the sections.
+pub(crate) fn write(directory: &Path, sections: &[Section], results: &Results) -> Result<String> {
+    let headlines = sections.iter().flat_map(|section| &section.rows).filter(|row| row.headline);
+    let headlines: Vec<_> = headlines.filter_map(|row| Some((row, Comparison::new(row, results)?))).collect();
+    charts::summary(&directory.join(ASSETS).join("summary.svg"), &headlines)?;
+
+    let mut text = String::new();
+    for section in sections {
+        writeln!(text, "\n## {}\n\n{}\n", section.title, section.text)?;
+        writeln!(
+            text,
+            "| Scenario | Corriere | Baseline | Score (range) | Rounds | Target |\n|{}",
+            " --- |".repeat(6)
+        )?;
+        for row in &section.rows {
+            writeln!(text, "| {} | {} |", row.title, cells(row, results).join(" | "))?;
+        }
+        for chart in &section.charts {
+            text += &chart_with_table(directory, chart, results)?;
+        }
+    }
+    let introduction = include_str!("introduction.md").replace("{machine}", &machine()?);
+    fs::write(directory.join("performance.md"), introduction + &text)?;
+    Ok(text)
+}
+
+fn cells(row: &Row, results: &Results) -> Vec<String> {
+    let Some(Comparison { ours, baseline, score, rounds }) = Comparison::new(row, results) else {
+        return vec!["not measured".to_owned()];
+    };
+    let unit = unit(row.field.as_deref().unwrap_or(THROUGHPUT));
+    let score_unit = if baseline.is_some() && row.subtract.is_none() { "×" } else { unit };
+    let verdict = |is_met| if is_met { "met" } else { "**missed**" };
+    let range =
+        if rounds > 1 { format!(" ({} to {})", number(score.min), number(score.max)) } else { String::new() };
+    vec![
+        number(ours) + unit,
+        baseline.map(|value| format!("{}: {}{unit}", row.peer, number(value))).unwrap_or_default(),
+        number(score.median) + score_unit + &range,
+        rounds.to_string(),
+        match (row.at_least, row.at_most) {
+            (Some(min), _) => format!("≥ {min}{score_unit}, {}", verdict(score.median >= min)),
+            (_, Some(max)) => format!("≤ {max}{score_unit}, {}", verdict(score.median <= max)),
+            _ => String::new(),
+        },
+    ]
+}
+
+fn chart_with_table(directory: &Path, chart: &Chart, results: &Results) -> Result<String> {
+    let median =
+        |command: &String| Some(Spread::of(results.by_round(command, THROUGHPUT).into_values())?.median);
+    let rates: Option<Vec<Vec<_>>> =
+        chart.lines.iter().map(|line| chart.commands(line).iter().map(median).collect()).collect();
+    let Some(rates) = rates else { return Ok(format!("\n{} was not measured.\n", chart.title)) };
+    let file = format!("{ASSETS}/{}.svg", chart.name);
+    charts::lines(&directory.join(&file), chart, &rates)?;
+
+    let values: Vec<_> = chart.values.iter().map(u32::to_string).collect();
+    let mut text = format!("\n![{}]({file})\n\n| {} | {} |\n", chart.title, chart.axis, values.join(" | "));
+    writeln!(text, "| --- |{}", " ---: |".repeat(values.len()))?;
+    for (line, points) in chart.lines.iter().zip(rates) {
+        writeln!(
+            text,
+            "| {} | {} |",
+            line.label,
+            Vec::from_iter(points.into_iter().map(number)).join(" | ")
+        )?;
+    }
+    Ok(text)
+}
+
+fn machine() -> Result<String> {
+    let info = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
+    let model = info.lines().find_map(|line| Some(line.strip_prefix("model name")?.split_once(": ")?.1));
+    Ok(format!(
+        "{} cores ({})",
+        std::thread::available_parallelism()?,
+        model.unwrap_or(std::env::consts::ARCH)
+    ))
+}

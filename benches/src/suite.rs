@@ -1,0 +1,91 @@
+//! The schema of `suite.toml`, which lists the measurements and their targets.
+
+use anyhow::Result;
+use serde::Deserialize;
+
+/// The result field that rows and charts show by default.
+pub(crate) const THROUGHPUT: &str = "msgs_per_s";
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Suite {
+    pub(crate) sections: Vec<Section>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Section {
+    /// The name by which `--only` selects the section.
+    pub(crate) name: String,
+    pub(crate) title: String,
+    pub(crate) text: String,
+    /// Whether `--quick` runs the section.
+    pub(crate) quick: bool,
+    pub(crate) rows: Vec<Row>,
+    pub(crate) charts: Vec<Chart>,
+}
+
+/// One comparison. Its score is Corriere's result divided by the baseline's result from the same round. Without
+/// a baseline, the score is Corriere's result.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+pub(crate) struct Row {
+    pub(crate) title: String,
+    pub(crate) ours: String,
+    /// The name of the baseline in the report.
+    pub(crate) peer: String,
+    /// The commands that measure the baseline. The highest result counts.
+    pub(crate) baselines: Vec<String>,
+    /// The result field to compare. Default: [`THROUGHPUT`].
+    pub(crate) field: Option<String>,
+    /// The result field of the baseline, if it differs from `field`.
+    pub(crate) baseline_field: Option<String>,
+    /// If set, the score is Corriere's result minus this multiple of the baseline's result.
+    pub(crate) subtract: Option<f64>,
+    pub(crate) at_least: Option<f64>,
+    pub(crate) at_most: Option<f64>,
+    /// Whether the row appears in the summary chart.
+    pub(crate) headline: bool,
+}
+
+/// A chart of throughput against one parameter.
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Chart {
+    /// The file name of the chart, without the extension.
+    pub(crate) name: String,
+    pub(crate) title: String,
+    pub(crate) axis: String,
+    pub(crate) values: Vec<u32>,
+    pub(crate) lines: Vec<Line>,
+}
+
+#[derive(Debug, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub(crate) struct Line {
+    pub(crate) label: String,
+    /// The command for each point, in which `{}` stands for the parameter.
+    command: String,
+}
+
+impl Suite {
+    pub(crate) fn load() -> Result<Self> {
+        Ok(toml::from_str(include_str!("../suite.toml"))?)
+    }
+}
+
+impl Section {
+    /// Returns the section's commands, ordered so that each baseline runs right after Corriere.
+    pub(crate) fn commands(&self) -> Vec<String> {
+        let rows = self.rows.iter().flat_map(|row| [&row.ours].into_iter().chain(&row.baselines)).cloned();
+        let charts =
+            self.charts.iter().flat_map(|chart| chart.lines.iter().flat_map(|line| chart.commands(line)));
+        rows.chain(charts).collect()
+    }
+}
+
+impl Chart {
+    pub(crate) fn commands(&self, line: &Line) -> Vec<String> {
+        self.values.iter().map(|value| line.command.replace("{}", &value.to_string())).collect()
+    }
+}
