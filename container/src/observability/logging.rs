@@ -69,7 +69,8 @@ fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
 }
 
 /// Returns the filter that `RUST_LOG` specifies, or the default filter if the value is invalid.
-pub(crate) fn log_filter() -> Targets {
+#[must_use]
+pub fn log_filter() -> Targets {
     parse_filter(&std::env::var("RUST_LOG").unwrap_or_default())
         .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
 }
