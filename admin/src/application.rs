@@ -2,9 +2,12 @@
 
 use std::fmt::Debug;
 
+use async_trait::async_trait;
+
 use crate::model::ListenerInfo;
 
 /// The parts of an application that the admin API shows and controls. The methods must not block.
+#[async_trait]
 pub trait ManagedApplication: Debug + Send + Sync {
     /// Returns the application's listeners.
     fn listeners(&self) -> Vec<ListenerInfo>;
@@ -15,6 +18,9 @@ pub trait ManagedApplication: Debug + Send + Sync {
     /// Returns the reason if the listener's current state does not allow the change.
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String>;
 
+    /// Returns `false` if the application has a failure from which only a restart recovers.
+    fn is_live(&self) -> bool;
+
     /// Returns whether the application is able to process messages.
-    fn is_ready(&self) -> bool;
+    async fn is_ready(&self) -> bool;
 }

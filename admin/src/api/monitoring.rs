@@ -12,7 +12,7 @@ use crate::error::ApiResult;
 use crate::extract::{Json, Query};
 use crate::model::{DestinationQuery, Health, Overview, Sample};
 
-/// Checks that the broker has not failed.
+/// Checks that neither the broker nor the application has failed.
 ///
 /// Use this endpoint as a liveness probe. It needs no credentials.
 #[utoipa::path(
@@ -20,7 +20,8 @@ use crate::model::{DestinationQuery, Health, Overview, Sample};
     responses((status = 200, body = Health), (status = 503, body = Health)),
 )]
 pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, Json<Health>) {
-    verdict(context.broker.failed().now_or_never().is_none())
+    let is_live = context.application.as_ref().is_none_or(|application| application.is_live());
+    verdict(is_live && context.broker.failed().now_or_never().is_none())
 }
 
 /// Checks that the broker and the application's listeners are able to process messages.
@@ -32,7 +33,10 @@ pub(super) async fn health(State(context): State<Arc<Context>>) -> (StatusCode, 
     responses((status = 200, body = Health), (status = 503, body = Health)),
 )]
 pub(super) async fn ready(State(context): State<Arc<Context>>) -> (StatusCode, Json<Health>) {
-    let is_ready = context.application.as_ref().is_none_or(|application| application.is_ready());
+    let is_ready = match &context.application {
+        Some(application) => application.is_ready().await,
+        None => true,
+    };
     verdict(is_ready && context.broker.failed().now_or_never().is_none())
 }
 

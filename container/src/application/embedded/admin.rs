@@ -6,6 +6,7 @@
 use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
+use async_trait::async_trait;
 use corriere_admin::model::ListenerInfo;
 use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
@@ -13,11 +14,12 @@ use corriere_net::Network;
 
 use crate::config::{ConfigError, Setting};
 use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
+use crate::observability::Health;
 
 #[derive(Debug)]
 pub(in crate::application) struct Admin {
     pub(in crate::application) server: AdminServer,
-    listeners: Arc<Listeners>,
+    application: Arc<ApplicationView>,
 }
 
 impl Admin {
@@ -42,9 +44,9 @@ impl Admin {
         network: &Network,
         listen_urls: Vec<String>,
     ) -> Result<Self, ConfigError> {
-        let (address, listeners) = (Self::check(setting, network)?, Arc::new(Listeners::default()));
+        let (address, application) = (Self::check(setting, network)?, Arc::new(ApplicationView::default()));
         let options =
-            AdminOptions { network: network.clone(), listen_urls, application: Some(listeners.clone()) };
+            AdminOptions { network: network.clone(), listen_urls, application: Some(application.clone()) };
         let started = AdminServer::start(&address, broker.clone(), options).await;
         let server = started.map_err(|error| config_error(setting, error))?;
         tracing::info!(
@@ -52,12 +54,12 @@ impl Admin {
             broker.name(),
             server.url()
         );
-        Ok(Self { server, listeners })
+        Ok(Self { server, application })
     }
 
-    /// Shows the started listeners in the console, and lets the readiness check pass.
-    pub(in crate::application) fn attach(&self, registry: ListenerRegistry) {
-        self.listeners.0.get_or_init(|| registry);
+    /// Shows the started listeners in the console, and connects the application's health checks.
+    pub(in crate::application) fn attach(&self, registry: ListenerRegistry, health: Health) {
+        self.application.0.get_or_init(|| (registry, health));
     }
 }
 
@@ -71,24 +73,29 @@ fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
     }
 }
 
+/// The listeners and the health of the application, which are available once it has started.
 #[derive(Debug, Default)]
-struct Listeners(OnceLock<ListenerRegistry>);
+struct ApplicationView(OnceLock<(ListenerRegistry, Health)>);
 
-impl ManagedApplication for Listeners {
+#[async_trait]
+impl ManagedApplication for ApplicationView {
     fn listeners(&self) -> Vec<ListenerInfo> {
-        self.0.get().map(ListenerRegistry::all).unwrap_or_default().iter().map(describe).collect()
+        self.0.get().map(|(registry, _)| registry.all()).unwrap_or_default().iter().map(describe).collect()
     }
 
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String> {
-        let registry = self.0.get().ok_or("the application is starting")?;
+        let (registry, _) = self.0.get().ok_or("the application is starting")?;
         let result = if is_paused { registry.pause(listener) } else { registry.resume(listener) };
         result.map_err(|error| error.to_string())
     }
 
-    fn is_ready(&self) -> bool {
-        self.0
-            .get()
-            .is_some_and(|registry| registry.all().iter().all(|it| it.status().connection_error.is_none()))
+    fn is_live(&self) -> bool {
+        self.0.get().is_none_or(|(_, health)| !health.liveness().is_down())
+    }
+
+    async fn is_ready(&self) -> bool {
+        let Some((_, health)) = self.0.get() else { return false };
+        !health.readiness().await.is_down()
     }
 }
 

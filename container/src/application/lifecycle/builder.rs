@@ -312,7 +312,7 @@ impl ApplicationBuilder {
         });
         #[cfg(feature = "admin")]
         if let Some(admin) = app.broker.as_ref().and_then(|broker| broker.admin.as_ref()) {
-            admin.attach(app.listener_registry());
+            admin.attach(app.listener_registry(), app.health());
         }
         Ok(app)
     }
