@@ -26,6 +26,7 @@ fn users(client: &AdminClient) -> [AdminClient; 4] {
     ["system", "user", "guest", "monitor"].map(|name| client.as_user(name, "secret"))
 }
 
+/// C-53: a wrong password, an unknown user and missing credentials get the same error.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_except_the_probes_requires_credentials() {
     let (_app, client) = start(USERS).await;
@@ -41,6 +42,7 @@ async fn every_operation_except_the_probes_requires_credentials() {
     }
 }
 
+/// C-53, SA-08: the most specific rule decides, and a queue rule does not cover the topic of the same name.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_requires_its_permissions() {
     const MESSAGE: &str = r#"{"messages": [{}]}"#;
@@ -95,6 +97,7 @@ async fn each_operation_requires_its_permissions() {
     }
 }
 
+/// C-53: the broker dead-letters an expired message without using the permissions of its sender.
 #[tokio::test(flavor = "multi_thread")]
 async fn administrator_sees_dead_letters_that_their_sender_may_not_read() {
     let (app, client) = start(USERS).await;
