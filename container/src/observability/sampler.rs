@@ -1,28 +1,43 @@
 //! Publishes the state of the listeners and of the embedded broker as metrics. Sampling keeps these metrics
 //! off the message path.
 
+use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use metrics::{describe_gauge, gauge};
+use parking_lot::Mutex;
 
 use super::health::{Health, Phase};
-use crate::listener_container::{ContainerState, ListenerContainer};
+use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
 
 const SAMPLE_INTERVAL: Duration = Duration::from_secs(5);
 
+/// The name of a gauge, its description and the function that reads its value.
+type ListenerGauge = (&'static str, &'static str, fn(&ContainerStatus) -> usize);
+
+const LISTENER_GAUGES: &[ListenerGauge] = &[
+    ("corriere_listener_receiving", "Whether the listener is active.", |status| is_receiving(status).into()),
+    ("corriere_listener_workers", "Workers of the listener.", |status| status.workers),
+    ("corriere_listener_busy_workers", "Workers that are running the handler.", |status| status.busy),
+    ("corriere_listener_stalled_workers", "Workers whose handler is stalled.", |status| status.stalled),
+];
+
 pub(super) struct Sampler {
     health: Health,
+    /// The latest status of each listener, or `None` if the listener has been unregistered.
+    listeners: Mutex<HashMap<&'static str, Option<ContainerStatus>>>,
     #[cfg(feature = "embedded")]
-    broker: parking_lot::Mutex<super::broker_metrics::BrokerMetrics>,
+    broker: Mutex<super::broker_metrics::BrokerMetrics>,
 }
 
 impl Sampler {
     pub(super) fn new(health: Health) -> Self {
         Self {
             health,
+            listeners: Mutex::default(),
             #[cfg(feature = "embedded")]
-            broker: parking_lot::Mutex::default(),
+            broker: Mutex::default(),
         }
     }
 
@@ -36,35 +51,32 @@ impl Sampler {
 
     pub(super) fn sample(&self) {
         let Phase::Running(components) = self.health.phase() else { return };
-        components.listeners.all().iter().for_each(sample_listener);
+        self.sample_listeners(&components.listeners);
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {
             self.broker.lock().sample(broker);
         }
     }
+
+    fn sample_listeners(&self, registry: &ListenerRegistry) {
+        let mut listeners = self.listeners.lock();
+        // A recorder cannot remove a series, so the gauges of an unregistered listener are set to zero once.
+        listeners.retain(|_, status| status.take().is_some());
+        for container in registry.all() {
+            listeners.insert(container.listener().id, Some(container.status()));
+        }
+        for &(name, description, read) in LISTENER_GAUGES {
+            describe_gauge!(name, description);
+            for (&id, status) in &*listeners {
+                gauge!(name, "listener" => id).set(status.as_ref().map_or(0, read) as f64);
+            }
+        }
+    }
 }
 
-fn sample_listener(container: &ListenerContainer) {
-    let status = container.status();
-    let is_receiving = status.state == ContainerState::Running
+fn is_receiving(status: &ContainerStatus) -> bool {
+    status.state == ContainerState::Running
         && status.subscribed > 0
         && status.connection_error.is_none()
-        && status.suspended.is_none();
-    for (name, description, value) in [
-        (
-            "corriere_listener_receiving",
-            "Whether the listener can receive messages.",
-            usize::from(is_receiving),
-        ),
-        ("corriere_listener_workers", "Workers of the listener.", status.workers),
-        ("corriere_listener_busy_workers", "Workers that are running the handler.", status.busy),
-        (
-            "corriere_listener_stalled_workers",
-            "Workers whose handler exceeds the stall threshold.",
-            status.stalled,
-        ),
-    ] {
-        describe_gauge!(name, description);
-        gauge!(name, "listener" => container.listener().id.to_owned()).set(value as f64);
-    }
+        && status.suspended.is_none()
 }
