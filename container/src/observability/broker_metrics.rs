@@ -2,20 +2,24 @@
 
 use std::collections::HashMap;
 
-use corriere_broker::{Broker, DestinationStats};
+use corriere_broker::{Broker, DestinationStats, DestinationStatus};
 use corriere_core::Destination;
 use corriere_templates::telemetry::metrics::destination_labels;
 use metrics::{counter, describe_counter, describe_gauge, gauge};
 
 /// The name of a metric, its description and the function that reads its value.
-type Metric = (&'static str, &'static str, fn(&DestinationStats) -> u64);
+type Metric<T> = (&'static str, &'static str, fn(&T) -> u64);
 
-const GAUGES: &[Metric] = &[
-    ("corriere_destination_pending_messages", "Messages in the destination.", |stats| stats.pending),
-    ("corriere_destination_in_flight_messages", "Messages held by consumers.", |stats| stats.in_flight),
+const GAUGES: &[Metric<DestinationStatus>] = &[
+    ("corriere_destination_pending_messages", "Messages in the destination.", |status| status.stats.pending),
+    ("corriere_destination_in_flight_messages", "Messages held by consumers.", |status| {
+        status.stats.in_flight
+    }),
+    ("corriere_destination_consumers", "Open consumers.", |status| status.consumers as u64),
+    ("corriere_destination_blocked_sends", "Blocked sends.", |status| status.blocked_sends as u64),
 ];
 
-const COUNTERS: &[Metric] = &[
+const COUNTERS: &[Metric<DestinationStats>] = &[
     ("corriere_destination_enqueued_total", "Messages added.", |stats| stats.enqueued + stats.moved_in),
     ("corriere_destination_acknowledged_total", "Messages acknowledged.", |stats| stats.acknowledged),
     ("corriere_destination_redelivered_total", "Redeliveries.", |stats| stats.redelivered),
@@ -33,18 +37,18 @@ pub(super) struct BrokerMetrics {
 
 impl BrokerMetrics {
     pub(super) fn sample(&mut self, broker: &Broker) {
+        let status = broker.status();
         gauge!(description: "Size of the messages in memory.", "corriere_broker_memory_used_bytes")
-            .set(broker.memory_used() as f64);
+            .set(status.memory_used as f64);
 
         let previous = std::mem::take(&mut self.previous);
         // A recorder cannot remove a series, so the gauges of a deleted destination are set to zero.
         let mut groups: HashMap<_, _> =
             previous.keys().map(|known| (destination_labels(known), Vec::new())).collect();
-        for destination in broker.destinations() {
-            let Some(stats) = broker.counts(&destination) else { continue };
-            let before = previous.get(&destination).copied().unwrap_or_default();
-            groups.entry(destination_labels(&destination)).or_default().push((before, stats));
-            self.previous.insert(destination, stats);
+        for now in &status.destinations {
+            let before = previous.get(&now.destination).copied().unwrap_or_default();
+            groups.entry(destination_labels(&now.destination)).or_default().push((before, now));
+            self.previous.insert(now.destination.clone(), now.stats);
         }
 
         for &(name, description, read) in GAUGES {
@@ -57,9 +61,10 @@ impl BrokerMetrics {
         for &(name, description, read) in COUNTERS {
             describe_counter!(name, description);
             for (labels, samples) in &groups {
-                let increases = samples
-                    .iter()
-                    .map(|(before, now)| read(now).checked_sub(read(before)).unwrap_or(read(now)));
+                let increases = samples.iter().map(|(before, now)| {
+                    let now = read(&now.stats);
+                    now.checked_sub(read(before)).unwrap_or(now)
+                });
                 counter!(name, labels.clone()).increment(increases.sum());
             }
         }

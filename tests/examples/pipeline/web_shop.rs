@@ -146,6 +146,7 @@ fn metrics_count_sends_outcomes_and_dead_letters() {
         r#"corriere_process_duration_seconds_count{listener="on_order"} 2"#,
         r#"corriere_listener_receiving{listener="on_order"} 1"#,
         r#"corriere_destination_pending_messages{kind="queue",destination="DLQ.orders"} 1"#,
+        r#"corriere_destination_consumers{kind="queue",destination="emails"} 1"#,
         r#"corriere_destination_enqueued_total{kind="queue",destination="orders"} 2"#,
     ] {
         shop.wait_for_metric(sample);
