@@ -52,8 +52,8 @@ pub struct DeliveryReport {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
 #[non_exhaustive]
 pub enum DeliveryOutcome {
-    /// The handler succeeded and the container acknowledged the message. A topic listener in `dups_ok` mode
-    /// batches its acks, so the broker may receive the ack later.
+    /// The handler succeeded and the container acknowledged the message. Automatic acks are pipelined,
+    /// so the broker may receive the ack later.
     Settled,
     /// The handler succeeded in `manual` mode, where the application must acknowledge the message.
     LeftToListener,

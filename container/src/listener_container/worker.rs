@@ -91,6 +91,8 @@ impl Worker {
         let mut backlog = Backlog::default();
         let mut state = self.shared.state.subscribe();
         loop {
+            // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
+            tokio::task::coop::consume_budget().await;
             if self.shared.pool().retire_surplus(self.id) {
                 return Next::Exit;
             }

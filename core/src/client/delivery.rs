@@ -4,7 +4,6 @@ use std::ops::Deref;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::coop::consume_budget;
 use tokio::task::yield_now;
 
 use super::{AcknowledgeMode, Session};
@@ -189,8 +188,6 @@ impl Delivery {
         session.check_usable("acknowledge")?;
         if session.pipeline_ack(self.subscription, self.number) {
             yield_now().await;
-        } else {
-            consume_budget().await;
         }
         Ok(())
     }

@@ -9,6 +9,8 @@ use std::time::Duration;
 const BUFFERED_WORK: Duration = Duration::from_millis(100);
 /// The largest prefetch size, which is ActiveMQ's default for queues.
 const MAX_MESSAGES: u32 = 1_000;
+/// The largest total size of the prefetched messages. ActiveMQ has no such limit of its own.
+const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The largest factor by which one sample changes the size, which limits the effect of an outlier.
 const MAX_STEP_FACTOR: u32 = 4;
 
@@ -20,11 +22,12 @@ pub(super) struct AdaptivePrefetch {
     busy_since: Option<Duration>,
     sample_time: Duration,
     sample_messages: u32,
+    sample_bytes: usize,
 }
 
 impl AdaptivePrefetch {
     pub(super) fn new(minimum: u32) -> Self {
-        Self { minimum, busy_since: None, sample_time: Duration::ZERO, sample_messages: 0 }
+        Self { minimum, busy_since: None, sample_time: Duration::ZERO, sample_messages: 0, sample_bytes: 0 }
     }
 
     /// Returns the size to use until the application's speed is known.
@@ -32,19 +35,23 @@ impl AdaptivePrefetch {
         self.minimum.max(2)
     }
 
-    /// Records that the application has requested a message, and whether one was available. Returns the new
-    /// prefetch size if it should change from `current`.
-    pub(super) fn on_request(&mut self, now: Duration, has_message: bool, current: u32) -> Option<u32> {
-        let since = std::mem::replace(&mut self.busy_since, has_message.then_some(now))?;
+    /// Records that the application has requested a message. `bytes` is the size of that message, or `None` if
+    /// no message was available. Returns the new prefetch size if it should change from `current`.
+    pub(super) fn on_request(&mut self, now: Duration, bytes: Option<usize>, current: u32) -> Option<u32> {
+        self.sample_bytes += bytes.unwrap_or(0);
+        let since = std::mem::replace(&mut self.busy_since, bytes.map(|_| now))?;
         self.sample_time += now.saturating_sub(since);
         self.sample_messages += 1;
-        if self.sample_messages < current && self.sample_time < BUFFERED_WORK {
+        if self.sample_messages < current && self.sample_time < BUFFERED_WORK && self.sample_bytes < MAX_BYTES
+        {
             return None;
         }
+        let average_bytes = std::mem::take(&mut self.sample_bytes) / self.sample_messages as usize;
         let per_message = std::mem::take(&mut self.sample_time) / std::mem::take(&mut self.sample_messages);
         let ideal =
             u32::try_from(BUFFERED_WORK.as_nanos() / per_message.as_nanos().max(1)).unwrap_or(u32::MAX);
         let target = ideal
+            .min(u32::try_from(MAX_BYTES / average_bytes.max(1)).unwrap_or(u32::MAX))
             .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
             .clamp(self.minimum, MAX_MESSAGES);
         // Each change is a command to the broker, so small changes are skipped.
@@ -58,27 +65,32 @@ mod tests {
     use super::*;
 
     /// Processes messages that arrive one second apart, and returns the changes of the prefetch size.
-    fn changes(initial: u32, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
+    fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
         let (mut adaptive, mut now, mut changes) = (AdaptivePrefetch::new(1), Duration::ZERO, Vec::new());
         for micros in durations_micros {
             let current = changes.last().copied().unwrap_or(initial);
             now += Duration::from_secs(1);
-            changes.extend(adaptive.on_request(now, true, current));
+            changes.extend(adaptive.on_request(now, Some(bytes), current));
             now += Duration::from_micros(micros);
-            changes.extend(adaptive.on_request(now, false, current));
+            changes.extend(adaptive.on_request(now, None, current));
         }
         changes
     }
 
     #[test]
     fn prefetch_follows_the_processing_time_and_ignores_idle_time() {
-        assert_eq!(changes(2, [5; 3_000]), [8, 32, 128, 512, 1_000]);
-        assert_eq!(changes(2, [5_000; 200]), [8, 20]);
-        assert_eq!(changes(1_000, [500_000; 10]), [250, 62, 15, 3, 1]);
+        assert_eq!(changes(2, 100, [5; 3_000]), [8, 32, 128, 512, 1_000]);
+        assert_eq!(changes(2, 100, [5_000; 200]), [8, 20]);
+        assert_eq!(changes(1_000, 100, [500_000; 10]), [250, 62, 15, 3, 1]);
+    }
+
+    #[test]
+    fn prefetch_is_limited_by_the_size_of_the_messages() {
+        assert_eq!(changes(2, 1 << 20, [5; 200]), [8, 16]);
     }
 
     #[test]
     fn prefetch_recovers_after_one_slow_message() {
-        assert_eq!(changes(1_000, [9_000_000].into_iter().chain([5; 250])), [250, 1_000]);
+        assert_eq!(changes(1_000, 100, [9_000_000].into_iter().chain([5; 250])), [250, 1_000]);
     }
 }

@@ -131,7 +131,7 @@ impl SessionInner {
         let dispatch = loop {
             let Some(dispatch) = buffer.pop()? else {
                 self.flush_on_idle(subscription, tracker);
-                self.adapt_prefetch(subscription, tracker, false);
+                self.adapt_prefetch(subscription, tracker, None);
                 return Ok((None, expired));
             };
             let expiration = dispatch.message.headers().expiration;
@@ -142,7 +142,7 @@ impl SessionInner {
             self.flush_batch(subscription, tracker);
             drop(self.acknowledge(subscription, dispatch.number, dispatch.number, AckKind::Expired, None));
         };
-        self.adapt_prefetch(subscription, tracker, true);
+        self.adapt_prefetch(subscription, tracker, Some(dispatch.message.size()));
         let (number, is_redelivered) = (dispatch.number, dispatch.delivery_count > 1);
         if is_redelivered {
             // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
@@ -181,10 +181,15 @@ impl SessionInner {
         self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
     }
 
-    fn adapt_prefetch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, has_message: bool) {
+    fn adapt_prefetch(
+        &self,
+        subscription: SubscriptionId,
+        tracker: &mut DeliveryTracker,
+        bytes: Option<usize>,
+    ) {
         let Some(adaptive) = &mut tracker.adaptive_prefetch else { return };
         let now = self.connection.clock().monotonic();
-        if let Some(prefetch) = adaptive.on_request(now, has_message, tracker.buffer.prefetch()) {
+        if let Some(prefetch) = adaptive.on_request(now, bytes, tracker.buffer.prefetch()) {
             drop(self.resize_window(subscription, tracker, prefetch));
         }
     }
