@@ -75,6 +75,10 @@ impl Client {
             let options = ConnectOptions { client_id, password: None, ..options };
             let (connection, registration) =
                 self.open(provider, options, principal.user().cloned(), sink).await?;
+            // A reload during authentication could not evict this connection, which was not registered yet.
+            if principal.is_revoked() {
+                self.eviction.notify_one();
+            }
             return Ok((security.authorize(connection, principal, self.address()), registration));
         }
         self.open(provider, options, None, sink).await

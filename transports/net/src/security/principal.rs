@@ -154,7 +154,7 @@ impl Principal {
         self.is_revoked.store(true, Ordering::Relaxed);
     }
 
-    fn is_revoked(&self) -> bool {
+    pub(crate) fn is_revoked(&self) -> bool {
         self.is_revoked.load(Ordering::Relaxed)
     }
 
