@@ -10,6 +10,7 @@ import java.security.spec.PKCS8EncodedKeySpec;
 import java.util.Base64;
 import javax.jms.Connection;
 import javax.jms.JMSException;
+import javax.jms.JMSSecurityException;
 import javax.jms.Message;
 import javax.jms.Queue;
 import javax.jms.Session;
@@ -26,15 +27,26 @@ public final class SecureClient {
     public static void main(String[] arguments) throws Exception {
         System.setProperty("jdk.tls.client.protocols", arguments[0]);
         for (int i = 2; i < arguments.length; i += 4) {
-            try {
-                ActiveMQSslConnectionFactory factory = factory(arguments[i], arguments[1], arguments[i + 2]);
-                System.out.println(roundTrip(factory.createConnection("ada", arguments[i + 1]), arguments[i + 3]));
-            } catch (JMSException error) {
-                System.out.println(error);
-            }
+            ActiveMQSslConnectionFactory factory = factory(arguments[i], arguments[1], arguments[i + 2]);
+            System.out.println(outcome(factory, arguments[i + 1], arguments[i + 3]));
         }
         // Failed connections leave threads behind.
         System.exit(0);
+    }
+
+    private static String outcome(ActiveMQSslConnectionFactory factory, String password, String queue) {
+        for (int attempt = 1; ; attempt++) {
+            try {
+                return roundTrip(factory.createConnection("ada", password), queue);
+            } catch (JMSException error) {
+                // The client's reader thread races the caller to perform the handshake. If the reader wins,
+                // the caller sees only a closed socket instead of the cause.
+                boolean hasCause = error instanceof JMSSecurityException || error.toString().contains("SSLHandshakeException");
+                if (hasCause || attempt == 20) {
+                    return error.toString();
+                }
+            }
+        }
     }
 
     private static String roundTrip(Connection connection, String queueName) throws JMSException {
