@@ -10,6 +10,7 @@ mod send;
 mod session_pool;
 mod settings;
 mod typed;
+mod waiters;
 
 use std::sync::Arc;
 use std::time::Duration;

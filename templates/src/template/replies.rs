@@ -1,16 +1,15 @@
 //! The consumer that receives the replies to all of a template's requests.
 
-use std::collections::HashMap;
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use corriere_core::{Clock, Connection, ConnectionId, Destination, Error, Message, Session};
+use corriere_core::{Clock, Connection, Destination, Error, Message, Session};
 use parking_lot::Mutex;
 use tokio::sync::{oneshot, watch};
 
 use super::session_pool::SessionPool;
+use super::waiters::{Registration, Waiters};
 
 /// The pause between attempts to resume consuming from a fixed reply queue.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
@@ -30,19 +29,6 @@ pub(super) struct ReplyRouter {
     consumer: Mutex<Option<ReplyConsumer>>,
 }
 
-struct Waiters {
-    /// The start of every correlation id. It is unique to this template and process.
-    prefix: String,
-    next_number: AtomicU64,
-    senders: Mutex<HashMap<Arc<str>, oneshot::Sender<Message>>>,
-}
-
-/// The registration of a waiting call. Dropping it unregisters the call.
-pub(super) struct Registration<'a> {
-    waiters: &'a Waiters,
-    pub(super) correlation_id: Arc<str>,
-}
-
 /// A handle to the background task that consumes replies.
 #[derive(Clone, Debug)]
 pub(super) struct ReplyConsumer(watch::Receiver<Status>);
@@ -56,23 +42,15 @@ enum Status {
 
 impl ReplyRouter {
     pub(super) fn new(sessions: Arc<SessionPool>, fixed_queue: Option<Destination>) -> Self {
-        // JMS reserves correlation ids that start with `ID:` for message ids.
-        let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", "request:", 1);
-        let waiters = Waiters { prefix, next_number: AtomicU64::new(1), senders: Mutex::default() };
-        Self { sessions, fixed_queue, waiters: Arc::new(waiters), consumer: Mutex::default() }
+        Self { sessions, fixed_queue, waiters: Arc::new(Waiters::new()), consumer: Mutex::default() }
     }
 
     pub(super) fn register(&self) -> (Registration<'_>, oneshot::Receiver<Message>) {
-        let waiters = &*self.waiters;
-        let number = waiters.next_number.fetch_add(1, Ordering::Relaxed);
-        let correlation_id: Arc<str> = format!("{}{number}", waiters.prefix).into();
-        let (sender, receiver) = oneshot::channel();
-        waiters.senders.lock().insert(Arc::clone(&correlation_id), sender);
-        (Registration { waiters, correlation_id }, receiver)
+        self.waiters.register()
     }
 
     pub(super) fn pending(&self) -> usize {
-        self.waiters.senders.lock().len()
+        self.waiters.pending()
     }
 
     /// Returns the running consumer, or starts a new consumer.
@@ -167,34 +145,9 @@ impl ConsumerTask {
         let consumer = session.create_consumer_with_selector(queue, selector).await?;
         self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
         while let Some(delivery) = consumer.receive().await? {
-            self.waiters.route(queue, delivery.into_message());
+            self.waiters.route(delivery.into_message());
         }
         Ok(())
-    }
-}
-
-impl Waiters {
-    fn route(&self, queue: &Destination, reply: Message) {
-        let correlation_id = reply.headers().correlation_id.as_deref().unwrap_or_default();
-        let sender = self.senders.lock().remove(correlation_id);
-        match sender {
-            Some(sender) => drop(sender.send(reply)),
-            None if correlation_id.starts_with(&self.prefix) => {
-                tracing::debug!(%queue, correlation_id, "discarding a late or duplicate reply");
-            }
-            None => tracing::warn!(
-                %queue,
-                correlation_id,
-                "discarding a reply that matches no request; the responder must copy the request's \
-                 JMSCorrelationID to the reply"
-            ),
-        }
-    }
-}
-
-impl Drop for Registration<'_> {
-    fn drop(&mut self) {
-        self.waiters.senders.lock().remove(&self.correlation_id);
     }
 }
 

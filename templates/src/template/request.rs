@@ -15,7 +15,8 @@ impl JmsTemplate {
     /// All requests of a template share one consumer on a temporary queue, or on the
     /// [fixed reply queue](super::JmsTemplateBuilder::reply_destination). The template overwrites the
     /// request's `JMSReplyTo` and `JMSCorrelationID`, and the responder must copy the correlation id to its
-    /// reply. If the caller had set a correlation id, the template restores it on the returned reply.
+    /// reply. With a temporary queue, the responder may use the request's message id instead. If the caller had
+    /// set a correlation id, the template restores it on the returned reply.
     ///
     /// The request never joins the caller's transaction, because the responder could not see the request
     /// before the commit.
@@ -122,14 +123,15 @@ impl<D> SendBuilder<'_, D> {
             tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out())??;
         let deadline = clock.now().saturating_add(timeout.saturating_sub(start.elapsed()));
 
-        let (registration, reply) = replies.register();
+        let (mut registration, reply) = replies.register();
         let headers = request.headers_mut();
         headers.reply_to = Some(queue);
-        let caller_id = headers.correlation_id.replace(registration.correlation_id.clone());
+        let caller_id = headers.correlation_id.replace(registration.correlation_id());
         let exchange = async {
             let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;
-            lease.settle(outcome.map_err(Into::into)).await?;
+            let message_id = lease.settle(outcome.map_err(Into::into)).await?;
+            registration.set_message_id(&message_id);
             tokio::select! {
                 biased;
                 Ok(reply) = reply => Ok(reply),

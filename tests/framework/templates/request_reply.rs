@@ -184,6 +184,25 @@ async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBu
 }
 
 #[tokio::test]
+async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
+    let fixture = Fixture::start();
+    let (_acceptor, _proxy, remote) = behind_proxy(&fixture).await;
+    let responder = Responder::new(&fixture);
+    for template in [fixture.template(), remote.build().unwrap()] {
+        let calls: Vec<_> = (0..10).map(|number| call(&template, number)).collect();
+        let mut requests = responder.receive(10).await;
+        for request in &mut requests {
+            let headers = request.headers_mut();
+            headers.correlation_id = headers.message_id.as_ref().map(|id| id.to_string().into());
+        }
+        responder.echo(&requests).await;
+        for (number, call) in calls.into_iter().enumerate() {
+            assert_eq!(result(call).await.unwrap(), number);
+        }
+    }
+}
+
+#[tokio::test]
 async fn lost_temporary_queue_fails_the_waiting_call_and_is_replaced() {
     let fixture = Fixture::start();
     let (acceptor, proxy, builder) = behind_proxy(&fixture).await;

@@ -1,0 +1,159 @@
+//! Matches replies to the calls that are waiting for them.
+//!
+//! A responder sets the reply's correlation id to either the correlation id or the message id of the request.
+//! The message id is known only when the send returns, and a fast reply can arrive before that.
+
+use std::collections::{BTreeSet, HashMap, VecDeque};
+use std::sync::Arc;
+
+use corriere_core::{ConnectionId, Message, MessageId};
+use parking_lot::Mutex;
+use tokio::sync::oneshot;
+
+/// The waiting calls of one template. Calls are numbered in the order of their registration.
+pub(super) struct Waiters {
+    /// The start of every correlation id. It is unique to this template and process.
+    pub(super) prefix: String,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    last_call: u64,
+    senders: HashMap<u64, oneshot::Sender<Message>>,
+    calls_by_message_id: HashMap<String, u64>,
+    /// The calls whose send has not returned yet.
+    sending: BTreeSet<u64>,
+    /// Replies that may belong to a call in `sending`, each with the value of `last_call` at its arrival.
+    unmatched: VecDeque<(u64, Message)>,
+}
+
+/// The registration of a waiting call. Dropping it unregisters the call.
+pub(super) struct Registration<'a> {
+    waiters: &'a Waiters,
+    call: u64,
+    message_id: Option<String>,
+}
+
+impl Waiters {
+    pub(super) fn new() -> Self {
+        // JMS reserves correlation ids that start with `ID:` for message ids.
+        let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", "request:", 1);
+        Self { prefix, state: Mutex::default() }
+    }
+
+    pub(super) fn register(&self) -> (Registration<'_>, oneshot::Receiver<Message>) {
+        let (sender, receiver) = oneshot::channel();
+        let mut state = self.state.lock();
+        state.last_call += 1;
+        let call = state.last_call;
+        state.senders.insert(call, sender);
+        state.sending.insert(call);
+        (Registration { waiters: self, call, message_id: None }, receiver)
+    }
+
+    pub(super) fn pending(&self) -> usize {
+        self.state.lock().senders.len()
+    }
+
+    pub(super) fn route(&self, reply: Message) {
+        let state = &mut *self.state.lock();
+        let id = correlation_id(&reply);
+        let call = match id.strip_prefix(self.prefix.as_str()) {
+            Some(number) => number.parse::<u64>().ok(),
+            None => state.calls_by_message_id.get(id).copied(),
+        };
+        if let Some(call) = call {
+            state.complete(call, reply);
+        } else if id.starts_with("ID:") {
+            state.unmatched.push_back((state.last_call, reply));
+            state.discard_late_replies();
+        } else {
+            tracing::warn!(
+                correlation_id = id,
+                "discarding a reply that matches no request; the responder must set the reply's \
+                 JMSCorrelationID to the request's JMSCorrelationID or JMSMessageID"
+            );
+        }
+    }
+}
+
+impl State {
+    fn complete(&mut self, call: u64, reply: Message) {
+        match self.senders.remove(&call) {
+            Some(sender) => drop(sender.send(reply)),
+            None => log_late_reply(&reply),
+        }
+    }
+
+    /// Discards the unmatched replies that arrived before the oldest unfinished send began.
+    fn discard_late_replies(&mut self) {
+        let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
+        let count = self.unmatched.partition_point(|(last_call, _)| *last_call < oldest);
+        for (_, reply) in self.unmatched.drain(..count) {
+            log_late_reply(&reply);
+        }
+    }
+}
+
+impl Registration<'_> {
+    pub(super) fn correlation_id(&self) -> Arc<str> {
+        format!("{}{}", self.waiters.prefix, self.call).into()
+    }
+
+    /// Records the message id of the request, and completes the call if its reply has already arrived.
+    pub(super) fn set_message_id(&mut self, id: &MessageId) {
+        let id = id.to_string();
+        self.message_id = Some(id.clone());
+        let mut state = self.waiters.state.lock();
+        let index = state.unmatched.iter().position(|(_, reply)| correlation_id(reply) == id);
+        if let Some((_, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
+            state.complete(self.call, reply);
+        }
+        state.calls_by_message_id.insert(id, self.call);
+        state.sending.remove(&self.call);
+        state.discard_late_replies();
+    }
+}
+
+impl Drop for Registration<'_> {
+    fn drop(&mut self) {
+        let mut state = self.waiters.state.lock();
+        state.senders.remove(&self.call);
+        if let Some(id) = &self.message_id {
+            state.calls_by_message_id.remove(id);
+        }
+        state.sending.remove(&self.call);
+        state.discard_late_replies();
+    }
+}
+
+fn correlation_id(reply: &Message) -> &str {
+    reply.headers().correlation_id.as_deref().unwrap_or_default()
+}
+
+fn log_late_reply(reply: &Message) {
+    tracing::debug!(correlation_id = correlation_id(reply), "discarding a late or duplicate reply");
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn reply_that_arrives_before_the_send_returns_is_matched_and_late_replies_are_not_retained() {
+        let waiters = Waiters::new();
+        let (mut registration, mut receiver) = waiters.register();
+        for id in ["ID:producer:1", "ID:producer:2"] {
+            let mut reply = Message::text("reply");
+            reply.headers_mut().correlation_id = Some(id.into());
+            waiters.route(reply);
+        }
+        let _later_call = waiters.register();
+        registration.set_message_id(&MessageId { producer: "ID:producer".into(), sequence: 2 });
+        assert_eq!(correlation_id(&receiver.try_recv().unwrap()), "ID:producer:2");
+        drop(registration);
+        let state = waiters.state.lock();
+        assert!(state.unmatched.is_empty() && state.calls_by_message_id.is_empty());
+    }
+}
