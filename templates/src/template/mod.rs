@@ -228,6 +228,7 @@ impl JmsTemplate {
     /// # Errors
     /// Fails if the broker does not confirm the close.
     pub async fn close(&self) -> Result<(), TemplateError> {
+        self.replies.close();
         Ok(self.sessions.close().await?)
     }
 

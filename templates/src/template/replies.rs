@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_core::{Clock, Connection, Destination, Error, Message, Session};
 use parking_lot::Mutex;
-use tokio::sync::{oneshot, watch};
+use tokio::sync::{Notify, oneshot, watch};
 
 use super::session_pool::SessionPool;
 use super::waiters::{Registration, Waiters};
@@ -27,6 +27,7 @@ pub(super) struct ReplyRouter {
     fixed_queue: Option<Destination>,
     waiters: Arc<Waiters>,
     consumer: Mutex<Option<ReplyConsumer>>,
+    closing: Notify,
 }
 
 /// A handle to the background task that consumes replies.
@@ -42,7 +43,13 @@ enum Status {
 
 impl ReplyRouter {
     pub(super) fn new(sessions: Arc<SessionPool>, fixed_queue: Option<Destination>) -> Self {
-        Self { sessions, fixed_queue, waiters: Arc::new(Waiters::new()), consumer: Mutex::default() }
+        Self {
+            sessions,
+            fixed_queue,
+            waiters: Arc::new(Waiters::new()),
+            consumer: Mutex::default(),
+            closing: Notify::new(),
+        }
     }
 
     pub(super) fn register(&self) -> (Registration<'_>, oneshot::Receiver<Message>) {
@@ -51,6 +58,21 @@ impl ReplyRouter {
 
     pub(super) fn pending(&self) -> usize {
         self.waiters.pending()
+    }
+
+    /// Fails the waiting calls, which would otherwise reconnect to a fixed reply queue.
+    pub(super) fn close(&self) {
+        *self.consumer.lock() = None;
+        self.closing.notify_waiters();
+    }
+
+    /// Returns a future that completes at the next [`close`](Self::close), even if it has not been polled by then.
+    pub(super) fn closed(&self) -> impl Future<Output = Error> {
+        let notified = self.closing.notified();
+        async move {
+            notified.await;
+            consumer_closed()
+        }
     }
 
     /// Returns the running consumer, or starts a new consumer.

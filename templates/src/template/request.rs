@@ -118,6 +118,7 @@ impl<D> SendBuilder<'_, D> {
 
         // The clock belongs to the connection, so the wait for the connection is measured in real time.
         let start = Instant::now();
+        let closed = replies.closed();
         let mut consumer = replies.consumer();
         let (queue, clock) =
             tokio::time::timeout(timeout, consumer.started()).await.map_err(|_| timed_out())??;
@@ -141,6 +142,7 @@ impl<D> SendBuilder<'_, D> {
         let mut reply = tokio::select! {
             biased;
             reply = exchange => reply?,
+            error = closed => return Err(TemplateError::Client(error)),
             () = clock.sleep_until(deadline) => return Err(timed_out()),
         };
         if caller_id.is_some() {

@@ -166,6 +166,19 @@ async fn request_from_a_transaction_is_visible_before_the_commit() {
 }
 
 #[tokio::test]
+async fn closing_the_template_fails_a_call_that_waits_on_a_fixed_reply_queue() {
+    let fixture = Fixture::start();
+    let responder = Responder::new(&fixture);
+    let template = fixture.builder().reply_destination("replies").build().unwrap();
+    let waiting = call(&template, 1);
+    responder.receive(1).await;
+    responder.round_trip(&template, 2).await;
+    template.close().await.unwrap();
+    assert!(matches!(result(waiting).await, Err(TemplateError::Client(_))));
+    responder.round_trip(&template, 3).await;
+}
+
+#[tokio::test]
 async fn request_with_an_explicit_reply_to_is_rejected() {
     let fixture = Fixture::start();
     let template = fixture.template();
