@@ -39,6 +39,21 @@ impl Batcher {
 
     /// Adjusts the size limit after the handler has processed a batch of `length` messages.
     pub(super) fn record(&mut self, length: usize, has_failed: bool) {
-        self.limit = if has_failed { length / 2 } else { self.size.min(self.limit.saturating_mul(2)) };
+        self.limit =
+            if has_failed { (length / 2).max(1) } else { self.size.min(self.limit.saturating_mul(2)) };
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn size_limit_recovers_after_a_batch_of_one_message_fails() {
+        let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4 };
+        batcher.record(1, true);
+        batcher.record(1, false);
+        batcher.record(2, false);
+        assert_eq!(batcher.limit, 4);
     }
 }
