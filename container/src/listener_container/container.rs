@@ -239,7 +239,7 @@ impl ListenerContainer {
             handled: shared.counters.handled.load(Ordering::Relaxed),
             failed: shared.counters.failed.load(Ordering::Relaxed),
             panicked: shared.counters.panicked.load(Ordering::Relaxed),
-            connection_error: shared.connector.failure(),
+            connection_error: shared.connection_error(),
             stalled,
             suspended: shared
                 .chain()

@@ -111,6 +111,16 @@ impl Shared {
         }
     }
 
+    /// Returns the error that keeps the container from receiving. A container that was paused or stopped on request
+    /// has no such error, even if the request came during an outage.
+    pub(super) fn connection_error(&self) -> Option<String> {
+        let is_running = self.state() == ContainerState::Running;
+        let failures = self.connection_failures.load(Ordering::Relaxed);
+        let has_given_up =
+            self.settings.options.maximum_recovery_attempts.is_some_and(|limit| failures > limit);
+        self.connector.failure().filter(|_| is_running || has_given_up)
+    }
+
     pub(super) fn state(&self) -> ContainerState {
         *self.state.borrow()
     }

@@ -120,11 +120,13 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
 fn check_listener(status: &ContainerStatus, unavailable: HealthStatus) -> ComponentHealth {
     use ContainerState::{Paused, Running, Stopped, Stopping};
 
+    // Workers also close their consumers to release prefetched messages, which is not an outage.
+    let has_subscribed = status.subscribed + status.busy > 0 || status.handled + status.failed > 0;
     match (status.state, &status.connection_error, status.problem()) {
         (Stopped, Some(error), _) => ComponentHealth::new(HealthStatus::Down, error),
         (Running, Some(error), _) => ComponentHealth::new(unavailable, error),
         (_, _, Some(problem)) => ComponentHealth::new(HealthStatus::Degraded, problem),
-        (Running, ..) if status.subscribed == 0 => ComponentHealth::new(unavailable, "subscribing"),
+        (Running, ..) if !has_subscribed => ComponentHealth::new(unavailable, "subscribing"),
         (Running, ..) => ComponentHealth::UP,
         // The application or an operator requested these states, so they are not faults.
         (Paused, ..) => ComponentHealth::new(HealthStatus::Up, "paused"),

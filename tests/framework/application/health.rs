@@ -70,6 +70,24 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
 }
 
 #[tokio::test]
+async fn listener_that_is_paused_or_stopped_during_an_outage_passes_liveness() {
+    let (_broker, proxy) = remote_broker("health-stop").await;
+    proxy.go_offline();
+    let app = application("").url(proxy.url()).listeners([idle_listener()]).start().await.unwrap();
+    let container = app.container("work").unwrap();
+    or_timeout(async {
+        while container.status().connection_error.is_none() {
+            tokio::time::sleep(std::time::Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    container.pause().unwrap();
+    assert_eq!(app.health().liveness().status, Up);
+    container.stop().await;
+    assert_eq!(app.health().liveness().status, Up);
+}
+
+#[tokio::test]
 async fn listener_that_gives_up_reconnecting_fails_liveness() {
     let (_broker, proxy) = remote_broker("health-give-up").await;
     proxy.go_offline();
