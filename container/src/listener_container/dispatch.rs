@@ -114,7 +114,8 @@ pub(super) async fn handle(
         }
     }
     // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
-    if busy.thread.as_deref().is_some_and(ListenerThread::is_running) {
+    // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
+    if session.is_transacted() && busy.thread.as_deref().is_some_and(ListenerThread::is_running) {
         SessionState::Broken
     } else {
         settlement.session_state

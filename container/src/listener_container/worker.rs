@@ -100,6 +100,9 @@ impl Worker {
             let pause = chain.pause(clock).filter(|_| current == ContainerState::Running);
             match current {
                 ContainerState::Running if pause.is_none() => {}
+                // A paused topic listener still subscribes, so that it misses no messages.
+                ContainerState::Running | ContainerState::Paused
+                    if consumer.is_none() && self.shared.settings.destination.is_topic() => {}
                 ContainerState::Running | ContainerState::Paused => {
                     // Release prefetched queue messages to other consumers, unless the listener is only
                     // throttled. A topic subscription must stay open.

@@ -7,7 +7,7 @@ use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 
-use crate::support::{Log, json, text_of, text_property};
+use crate::support::{Log, json, text_of, text_property, wait_until};
 
 struct Tag(&'static str);
 
@@ -90,6 +90,30 @@ async fn blocking_handler_that_timed_out_cannot_join_the_next_transaction(app: T
     log(&app).wait_for(1).await;
     app.send("in", "next").await;
     assert_eq!(app.take_one::<String>("out").await, "next");
+}
+
+#[jms_listener(topic = "events", auto_start = false, timeout = "500ms", redelivery(maximum_redeliveries = 0))]
+fn timed_subscriber(text: String, log: Bean<Log>) {
+    if text == "late" {
+        // The limit lets the runtime shut down if the test fails.
+        let wait = async { tokio::time::timeout(secs(300), log.pass_gate()).await };
+        tokio::runtime::Handle::current().block_on(wait).unwrap();
+    }
+    log.add(text);
+}
+
+#[corriere::test]
+async fn topic_listener_misses_no_messages_during_an_early_pause_or_a_blocking_timeout(app: TestApp) {
+    let app = app.listeners([timed_subscriber::DEF]).bean(Log::default()).start().await;
+    let container = app.application().container("timed_subscriber").unwrap();
+    container.restart().await.unwrap();
+    container.pause().unwrap();
+    wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
+    app.send("topic://events", "late").await;
+    app.send("topic://events", "next").await;
+    container.resume().unwrap();
+    assert_eq!(log(&app).wait_for(1).await, ["next"]);
+    log(&app).gate.add_permits(1);
 }
 
 #[jms_listener(queue = "in", rate_limit(messages = 30, per = "1m"))]
