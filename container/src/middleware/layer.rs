@@ -24,7 +24,8 @@ use crate::listener::{Invocation, ListenerDef, Outcome};
 /// #[async_trait]
 /// impl Middleware for RequireTenant {
 ///     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-///         if invocation.message().properties().get("tenant").is_none() {
+///         // A batch listener has several deliveries, and `invocation.message()` is only the first.
+///         if invocation.deliveries().iter().any(|message| message.properties().get("tenant").is_none()) {
 ///             return Outcome::Failed(ListenerError::dead_letter("the message has no tenant"));
 ///         }
 ///         next.run(invocation).await
