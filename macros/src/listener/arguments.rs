@@ -215,6 +215,8 @@ fn unknown_key(key: &str) -> Error {
         "destination" => "use `queue` or `topic`",
         "converter" => "use `message_converter`",
         "reply_to" => "use `send_to`",
+        "batch_size" => "use `batch(size = …)`",
+        "retries" | "maximum_redeliveries" => "use `redelivery(maximum_redeliveries = …)`",
         "exclusive" => "append `?consumer.exclusive=true` to the queue name",
         _ => return Error::unknown_field_with_alts(key, KEYS),
     };
