@@ -293,7 +293,10 @@ pub(crate) const CASES: &[Case] = &[
         "templates::request_reply::lost_temporary_queue_fails_the_waiting_call_and_is_replaced",
         "listeners::replies::reply_to_deleted_temporary_queue_is_dropped_without_retry",
     ]),
-    covered("C-35", "(c, d) another connection", &[
+    covered("C-35", "(c) another connection consumes", &[
+        "client::temporary::other_connections_can_send_to_a_temporary_destination_but_cannot_consume_from_it",
+    ]),
+    covered("C-35", "(d) another connection sends", &[
         "client::temporary::other_connections_can_send_to_a_temporary_destination_but_cannot_consume_from_it",
     ]),
     covered("C-35", "(e) deletion with an open consumer", &[

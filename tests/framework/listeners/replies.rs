@@ -36,6 +36,7 @@ async fn jms_reply_to_header_overrides_the_default_reply_destination() {
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 3]);
 }
 
+/// Covers C-36.
 #[tokio::test]
 async fn reply_inherits_the_correlation_id_of_the_request_unless_overridden() {
     let fixture = Fixture::new().await;
@@ -299,6 +300,7 @@ async fn transacted_echo(text: String) -> String {
     text
 }
 
+/// Covers C-35 (b).
 #[tokio::test]
 async fn reply_to_deleted_temporary_queue_is_dropped_without_retry() {
     for listener in [echo::DEF, transacted_echo::DEF] {

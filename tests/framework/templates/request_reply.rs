@@ -72,6 +72,7 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
     }
 }
 
+/// Covers C-36.
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     let fixture = Fixture::start();
@@ -86,6 +87,7 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     assert_eq!((fixture.stats("replies").enqueued, temporary_queues(&fixture)), (5_000, 0));
 }
 
+/// Covers C-35 (a).
 #[tokio::test]
 async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     let fixture = Fixture::start();
@@ -112,6 +114,7 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     wait_until("the dropped template's queue is deleted", || temporary_queues(&fixture) == 0).await;
 }
 
+/// Covers C-35 (a).
 #[tokio::test]
 async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
     let fixture = Fixture::start();
@@ -128,6 +131,7 @@ async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
     assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (0, 1));
 }
 
+/// Covers C-36.
 #[tokio::test]
 async fn callers_can_use_duplicate_and_unusual_correlation_ids() {
     let fixture = Fixture::start();
@@ -196,6 +200,7 @@ async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBu
     (acceptor, proxy, JmsTemplate::builder(factory).session_pool_size(1).reply_timeout(HANG_TIMEOUT))
 }
 
+/// Covers C-35 (b).
 #[tokio::test]
 async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
     let fixture = Fixture::start();
