@@ -34,6 +34,10 @@ pub(crate) struct Options {
 impl Options {
     #[tokio::main]
     pub(crate) async fn run(self, terminal: Terminal) -> Result<()> {
+        // `systemctl reload` sends SIGHUP, which terminates a process that has no handler. The application
+        // installs its own handler only after recovery, and only if it has files to reload.
+        #[cfg(unix)]
+        let _hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup())?;
         let log = tracing_subscriber::fmt::layer().with_writer(io::stderr).log_internal_errors(false);
         let log = if terminal.json {
             log.json().flatten_event(true).boxed()

@@ -1,5 +1,6 @@
 //! Tests of the broker's startup, configuration and shutdown.
 
+use nix::sys::signal::Signal;
 use serde_json::Value;
 use tempfile::tempdir;
 
@@ -33,6 +34,15 @@ fn options_override_the_configuration_file_which_overrides_the_defaults() {
         assert!(check(options).contains(expected), "{}", check(options));
     }
     assert!(!directory.path().join("data").exists());
+}
+
+#[test]
+fn sighup_does_not_stop_a_broker_that_has_no_files_to_reload() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.signal(Signal::SIGHUP);
+    server.run("queues", 0);
+    server.terminate();
 }
 
 #[test]

@@ -64,9 +64,13 @@ impl Server {
         serde_json::from_str(&self.run(&format!("{arguments} --json"), 0)).unwrap()
     }
 
+    pub(crate) fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id().cast_signed()), signal).unwrap();
+    }
+
     /// Sends SIGTERM, checks that the broker exits successfully, and returns its log.
     pub(crate) fn terminate(mut self) -> String {
-        kill(Pid::from_raw(self.process.id().cast_signed()), Signal::SIGTERM).unwrap();
+        self.signal(Signal::SIGTERM);
         assert!(self.process.wait().unwrap().success());
         std::fs::read_to_string(self.directory.join("broker.log")).unwrap()
     }
