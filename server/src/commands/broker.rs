@@ -85,13 +85,15 @@ impl Options {
         if self.admin.is_some() || !document.contains(&["broker", "admin"]) {
             document.set("broker.admin", self.admin.as_deref().unwrap_or("127.0.0.1:8161"));
         }
-        let has_directory = document.contains(&["broker", "data_directory"])
-            || document.contains(&["broker", "store", "directory"]);
+        let has_alias = document.contains(&["broker", "store", "directory"]);
+        let has_directory = has_alias || document.contains(&["broker", "data_directory"]);
         if self.in_memory {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
         } else if self.data.is_some() || !has_directory {
             let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
-            return Ok(Application::from_document(document).data_directory(directory));
+            // A configuration must not contain both keys, so override the key that is in use.
+            let key = if has_alias { "broker.store.directory" } else { "broker.data_directory" };
+            document.set(key, directory.to_str());
         }
         Ok(Application::from_document(document))
     }
