@@ -93,10 +93,9 @@ impl Acceptors {
         self.acceptors.iter().map(Acceptor::url).collect()
     }
 
-    /// Closes all connections gracefully.
+    /// Closes all connections gracefully. The acceptors stop together, because a failover client would
+    /// otherwise reconnect to an address that is about to close.
     pub(super) async fn stop(self) {
-        for acceptor in &self.acceptors {
-            acceptor.stop().await;
-        }
+        futures_util::future::join_all(self.acceptors.iter().map(Acceptor::stop)).await;
     }
 }
