@@ -7,10 +7,14 @@ RUN cargo install --locked --profile dist --path server --root /out
 FROM debian:bookworm-slim
 RUN useradd --uid 10001 corriere && install -d -o corriere /var/lib/corriere
 COPY --from=build /out/bin/corriere /usr/local/bin/corriere
+# The default addresses are in a file, because command-line options would override the operator's TLS addresses.
+# They are not loopback addresses, so the broker starts only if users are configured.
+RUN mkdir /etc/corriere \
+    && printf '[broker]\nlisten = ["tcp://0.0.0.0:61616"]\nadmin = "0.0.0.0:8161"\n' > /etc/corriere/broker.toml
+ENV CORRIERE_CONFIG=/etc/corriere/broker.toml
 USER 10001
 WORKDIR /var/lib/corriere
 VOLUME /var/lib/corriere
 EXPOSE 61616 8161
 ENTRYPOINT ["corriere"]
-# These addresses are not loopback addresses, so the broker starts only if users are configured.
-CMD ["broker", "--json", "--listen", "tcp://0.0.0.0:61616", "--admin", "0.0.0.0:8161"]
+CMD ["broker", "--json"]
