@@ -48,6 +48,7 @@ async fn purge(
     filter: MessageFilter,
 ) -> ApiResult<Json<OperationResult>> {
     caller.audit.add("filter", &filter);
+    authorize_filter(caller, &queue, &filter)?;
     let counts = queue.with_limit(limit(&filter)).purge(compile_filter(filter)?).await?;
     Ok(report(caller, counts, 0))
 }
@@ -89,6 +90,7 @@ pub(super) async fn retry(
 ) -> ApiResult<Json<OperationResult>> {
     caller.audit.add("filter", &filter);
     let queue = caller.queue(&name, &[Permission::Admin])?.with_limit(limit(&filter));
+    authorize_filter(&caller, &queue, &filter)?;
     let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
     // The original destination is a message property, which any sender can set.
     let is_allowed = |message: &Message| {
@@ -99,6 +101,15 @@ pub(super) async fn retry(
     };
     let counts = queue.retry(|message| matches(message) && is_allowed(message)).await?;
     Ok(report(&caller, counts, denied.into_inner()))
+}
+
+/// Requires the read permission for a filter that examines messages. Otherwise a user could infer the values of
+/// properties from the number of matches.
+fn authorize_filter(caller: &Caller, queue: &QueueHandle, filter: &MessageFilter) -> ApiResult<()> {
+    if filter.selector.is_some() || filter.cause.is_some() {
+        caller.principal.check(Permission::Read, queue.destination())?;
+    }
+    Ok(())
 }
 
 pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Message) -> bool> {
