@@ -73,6 +73,9 @@ impl AdminServer {
         let listener = network.bind(address.host_and_port()).await?;
         let scheme = if address.is_tls() { "https" } else { "http" };
         let url = format!("{scheme}://{}:{}", address.authority.host(), listener.local_addr()?.port());
+        if tls.is_none() && !listener.local_addr()?.ip().is_loopback() {
+            tracing::warn!(url, "admin API does not use TLS; passwords and messages are sent unencrypted");
+        }
         let context = Context {
             address: address.clone(),
             broker,
