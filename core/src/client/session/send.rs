@@ -62,10 +62,10 @@ impl SessionInner {
     ) -> Option<usize> {
         let factory = self.connection.factory();
         let is_eligible = options.delivery_mode == Some(DeliveryMode::NonPersistent)
-&& self.connection.supports(Capability::AsyncSend)
+            && self.connection.supports(Capability::AsyncSend)
             && self.mode != AcknowledgeMode::Transacted
             && options.timeout.or(factory.send_timeout()).is_none()
-&& !options.synchronous.unwrap_or(factory.always_sync_send())
+            && !options.synchronous.unwrap_or(factory.always_sync_send())
             && !destination.is_temporary()
             // A received message must not be acknowledged before the broker has accepted the resulting sends.
             && state.unsettled.is_empty()

@@ -322,10 +322,18 @@ impl State {
         let info = remove_info(self.peer.connection.clone(), -1);
         let info = RemoveInfo { response_required: true, ..info };
         let receipt = self.request(info, RequestContext::Other, PendingAction::Closed);
-        self.send_oneway(ShutdownInfo::default());
         self.is_closing = true;
-        self.close_outbox();
+        // The broker responds once it has accepted all sends, but `ShutdownInfo` makes it disconnect at once.
+        if !self.has_unconfirmed_send {
+            self.shut_down();
+        }
         receipt
+    }
+
+    /// Sends the last command of the connection.
+    pub(super) fn shut_down(&mut self) {
+        self.send_oneway(ShutdownInfo::default());
+        self.close_outbox();
     }
 
     fn check_session(&self, session: SessionId) -> Result<(), ProviderError> {

@@ -62,7 +62,13 @@ impl State {
                 );
                 return;
             }
-            PendingAction::WatchStarted | PendingAction::Closed => Confirmation::Done,
+            PendingAction::WatchStarted => Confirmation::Done,
+            PendingAction::Closed => {
+                if std::mem::take(&mut self.has_unconfirmed_send) {
+                    self.shut_down();
+                }
+                Confirmation::Done
+            }
             PendingAction::TransactionEnded { acknowledged, is_commit } => {
                 self.finish_transaction(acknowledged, is_commit && outcome.is_ok());
                 Confirmation::Done

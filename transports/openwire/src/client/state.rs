@@ -68,8 +68,8 @@ pub(super) struct State {
     pub(super) async_send_bytes: usize,
     /// The number of pending [`PendingAction::SendWindowEnded`] requests.
     pub(super) unconfirmed_send_windows: usize,
-    /// Whether the connection has made an asynchronous send since the last request. If the connection is lost
-    /// in this state, no receipt fails, although the message may not have reached the broker.
+    /// Whether the connection has made an asynchronous send that the broker may not have accepted. Only the
+    /// response to a close clears the flag, because other responses can overtake a blocked send.
     pub(super) has_unconfirmed_send: bool,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
@@ -182,7 +182,6 @@ impl State {
         let structure = structure.into();
         debug_assert!(structure.response_required(), "{} must set response_required", structure.name());
         let id = self.enqueue(structure);
-        self.has_unconfirmed_send = false;
         self.pending.insert(id, PendingRequest { confirmer, context, action });
     }
 

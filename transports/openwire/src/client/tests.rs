@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Ack, AckKind, Command, Credit, ProviderError, Subscribe};
+use corriere_core::provider::{Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe};
 use corriere_core::{Destination, Message as CoreMessage, MessageId as CoreMessageId};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -323,7 +323,7 @@ async fn client_periodically_waits_for_a_broker_response_when_sending_in_a_trans
         message.headers_mut().destination = Some(Destination::queue("q").unwrap());
         message.headers_mut().message_id = Some(CoreMessageId { producer: identity.clone(), sequence });
         message.headers_mut().delivery_mode = corriere_core::DeliveryMode::NonPersistent;
-        let send = corriere_core::provider::SendMessage {
+        let send = SendMessage {
             producer,
             message: message.into(),
             transaction: Some(transaction.clone()),
@@ -363,12 +363,7 @@ async fn queued_send_fails_when_connection_is_lost() {
         headers.destination = Some(Destination::queue("q").unwrap());
         headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence });
         headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
-        let send = corriere_core::provider::SendMessage {
-            producer,
-            message: message.into(),
-            transaction: None,
-            timeout: None,
-        };
+        let send = SendMessage { producer, message: message.into(), transaction: None, timeout: None };
         client.connection.submit(Command::Send(send))
     };
     // This send overflows the socket buffers, so the next one stays queued.
@@ -446,4 +441,44 @@ async fn reader_does_not_stall_after_reading_the_maximum_number_of_frames_in_one
         sleep(Duration::from_millis(1)).await;
     }
     assert_eq!(client.lost_error(), None, "delivery stalled until the inactivity timeout");
+}
+
+#[tokio::test]
+async fn close_waits_for_asynchronous_sends_and_reports_if_the_broker_does_not_confirm_them() {
+    for is_confirmed in [true, false] {
+        let server = MockBroker::bind().await;
+        let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
+        client.open_session(&mut peer).await;
+        let producer = corriere_core::ProducerId(3);
+        let open = Command::OpenProducer {
+            producer,
+            session: SessionId(1),
+            identity: "p".into(),
+            destination: None,
+        };
+        client.round_trip(&mut peer, open).await;
+        let mut message = CoreMessage::text("last");
+        let headers = message.headers_mut();
+        headers.destination = Some(Destination::queue("q").unwrap());
+        headers.message_id = Some(CoreMessageId { producer: "p".into(), sequence: 1 });
+        headers.delivery_mode = corriere_core::DeliveryMode::NonPersistent;
+        let timeout = Some(SendMessage::NO_TIMEOUT);
+        let send = SendMessage { producer, message: message.into(), transaction: None, timeout };
+        client.connection.submit(Command::Send(send)).await.unwrap();
+        peer.next().await;
+
+        let closed = client.connection.submit(Command::Close);
+        let info = peer.next().await;
+        // The client can answer a keep-alive only if it has not sent `ShutdownInfo` yet.
+        peer.send(KeepAliveInfo { response_required: true, ..KeepAliveInfo::default() }).await;
+        peer.next_keep_alive().await;
+        if is_confirmed {
+            peer.respond_ok(&info).await;
+            assert_eq!(peer.next().await.name(), "ShutdownInfo");
+        }
+        drop(peer);
+        closed.await.unwrap();
+        let events = client.sink.events.lock().unwrap();
+        assert_eq!(events.iter().any(|event| matches!(event, Event::CommandFailed { .. })), !is_confirmed);
+    }
 }
