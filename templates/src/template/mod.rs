@@ -226,7 +226,8 @@ impl JmsTemplate {
     /// An application closes its templates when it stops. Dropping the future does not discard any sends.
     ///
     /// # Errors
-    /// Fails if the broker does not confirm the close.
+    /// Fails if the broker rejects the close. A failed send is reported to its completion, or else to the
+    /// [exception listener](corriere_core::ConnectionFactory::set_exception_listener).
     pub async fn close(&self) -> Result<(), TemplateError> {
         self.replies.close();
         Ok(self.sessions.close().await?)

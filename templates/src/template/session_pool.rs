@@ -143,6 +143,9 @@ impl SessionPool {
     }
 
     pub(super) async fn close(&self) -> Result<(), Error> {
+        // Closing the connection would fail the pending completions, each of which holds a permit.
+        let all_permits = u32::try_from(MAX_UNCONFIRMED_SENDS).unwrap_or(u32::MAX);
+        let _permits = self.async_permits.acquire_many(all_permits).await;
         let (current, _idle) = {
             let mut state = self.state.lock();
             (state.current.take(), std::mem::take(&mut state.idle))

@@ -99,3 +99,23 @@ async fn batch_and_asynchronous_sends_join_the_current_transaction() {
     session.commit().await.unwrap();
     assert_eq!(fixture.stats("orders").enqueued, 3);
 }
+
+#[tokio::test]
+async fn close_waits_for_asynchronous_sends_that_flow_control_has_blocked() {
+    let timeout = Duration::from_secs(120);
+    let config = BrokerConfig { memory_limit: 400_000, send_timeout: timeout, ..broker_config() };
+    let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
+    let builder = JmsTemplate::builder(vm_factory(&broker, "")).receive_timeout(timeout);
+    let (sender, receiver) = (builder.clone().build().unwrap(), builder.build().unwrap());
+    let (message, mut completions) = (Message::bytes(vec![0; 100_000]), Vec::new());
+    for _ in 0..7 {
+        completions.push(sender.to("orders").send_async(&message).await.unwrap());
+    }
+    let closing = tokio::spawn(async move { sender.close().await });
+    run_other_tasks().await;
+    for completion in completions {
+        or_timeout(completion).await.unwrap();
+        receiver.receive_from("orders").await.unwrap().unwrap();
+    }
+    or_timeout(closing).await.unwrap().unwrap();
+}
