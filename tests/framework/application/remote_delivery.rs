@@ -3,10 +3,11 @@
 use std::sync::{Mutex, mpsc};
 
 use corriere::core::{AcknowledgeMode, Destination};
-use corriere::listener::{Disposition, Invocation};
+use corriere::listener::{Disposition, Invocation, ListenerDef};
 use corriere::middleware::ErrorHandler;
 use corriere::prelude::*;
 use corriere_tests::client_helpers::{eventually, next, or_timeout};
+use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::isolated_runtime::IsolatedRuntime;
 
 use crate::application;
@@ -82,5 +83,26 @@ async fn rejected_asynchronous_send_reaches_the_error_handler_before_the_applica
     or_timeout(app.stop()).await;
     let errors: Vec<_> = errors.try_iter().collect();
     assert!(matches!(&errors[..], [error] if error.contains("`max_messages` is reached")), "{errors:?}");
+    remote.stop().await;
+}
+
+#[tokio::test]
+async fn application_stops_although_the_broker_does_not_answer_its_template() {
+    let config =
+        "[broker]\nname = 'unresponsive'\nlisten = ['tcp://127.0.0.1:0?wireFormat.maxInactivityDuration=0']";
+    let remote = application(config).listeners([]).start().await.unwrap();
+    let proxy = FaultProxy::start(&remote.listen_urls().remove(0)).await;
+    let config = format!(
+        "[connection_factories.main]\nurl = '{}'\n[templates.any]\n\
+         [listener_containers.default]\nshutdown_timeout = '100ms'",
+        proxy.url()
+    );
+    let listener = ListenerDef::new("idle", async || {}).queue("idle");
+    let app = application(&config).listeners([listener]).start().await.unwrap();
+    let template: JmsTemplate = app.bean("any").unwrap();
+    template.convert_and_send_to("orders", "first").await.unwrap();
+    proxy.blackhole();
+    or_timeout(app.stop()).await;
+    proxy.cut();
     remote.stop().await;
 }

@@ -262,8 +262,15 @@ impl Application {
         }
         self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
         for template in self.beans.all::<JmsTemplate>().collect::<Vec<_>>() {
-            if let Err(error) = template.close().await {
-                tracing::warn!(%error, "failed to close the connection of a template");
+            // A broker that applies flow control can stop reading from the connection indefinitely.
+            let timeout = longest_shutdown_timeout(&self.listeners);
+            match tokio::time::timeout(timeout, template.close()).await {
+                Ok(Ok(())) => {}
+                Ok(Err(error)) => tracing::warn!(%error, "failed to close the connection of a template"),
+                Err(_) => tracing::warn!(
+                    "a template did not close within {timeout:?} (`shutdown_timeout`); \
+                     its unconfirmed sends may be lost"
+                ),
             }
         }
         let Self { containers, launcher, listeners, beans, destinations: _, broker, monitor } = self;
