@@ -1,6 +1,6 @@
 //! The template's request/reply operations.
 
-use corriere_core::Message;
+use corriere_core::{Message, SendOptions};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::time::Instant;
@@ -111,6 +111,8 @@ impl<D> SendBuilder<'_, D> {
             return Err(TemplateError::ReplyToOnRequest);
         }
         let (destination, options) = self.resolve()?;
+        // A rejected request must fail the call instead of leaving it to wait for the reply timeout.
+        let options = SendOptions { synchronous: Some(true), ..options };
         let mut request = self.prepare(request)?;
         let JmsTemplate { sessions, settings, replies, .. } = self.template;
         let timeout = settings.reply_timeout;

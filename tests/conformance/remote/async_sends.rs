@@ -11,6 +11,7 @@ use corriere_core::{
     Clock, ConnectionFactory, DeliveryMode, Destination, Error, Message, SendOptions, Session,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_connection};
 use corriere_tests::client_helpers::{next, queue, run_other_tasks};
 use tokio::sync::mpsc::unbounded_channel;
@@ -119,4 +120,21 @@ async fn full_broker_fails_the_send_that_exceeds_the_window_and_keeps_the_earlie
         next(&consumer).await;
     }
     or_timeout(closing).await.unwrap().unwrap();
+}
+
+#[tokio::test]
+async fn rejection_is_returned_by_a_completion_a_batch_and_a_request() {
+    let peer = Peer::corriere().await;
+    let (q, message) = (peer.queue("q"), rejected_message());
+    let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
+    let to_queue = || template.to(q.clone()).options(&NON_PERSISTENT);
+    // Each rejected message follows an accepted message, which could have opened the producer window.
+    let accepted = Message::text("accepted");
+    to_queue().send_async(&accepted).await.unwrap().await.unwrap();
+    to_queue().send_async(&message).await.unwrap().await.unwrap_err();
+    to_queue().send(&accepted).await.unwrap();
+    to_queue().send_batch(&[rejected_message()]).await.unwrap_err();
+    to_queue().send(&accepted).await.unwrap();
+    let error = or_timeout(to_queue().send_and_receive(&message)).await.unwrap_err();
+    assert!(matches!(error, TemplateError::Client(_)), "{error}");
 }
