@@ -65,7 +65,8 @@ impl Endpoint {
             matches!(scheme, "http" | "https") && !address.contains('@'),
             "invalid --admin URL: expected `http://HOST:PORT` or `https://HOST:PORT` without credentials"
         );
-        let mut tls = TlsConfig::builder();
+        let provider = rustls::crypto::ring::default_provider();
+        let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into());
         if let Some(path) = &self.ca {
             let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
             let certificate = |item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None };

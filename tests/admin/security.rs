@@ -185,7 +185,10 @@ async fn console_is_served_over_https_with_a_strict_content_security_policy() {
     let config = format!("tls = {{ certificate = '{0}', private_key = '{0}' }}", certificates.path("valid"));
     let app = admin_application(&config).set("broker.admin", "https://127.0.0.1:0").start().await.unwrap();
     let authority = Certificate::from_pem(&std::fs::read(certificates.path("ca")).unwrap()).unwrap();
-    let tls = TlsConfig::builder().root_certs(RootCerts::new_with_certs(&[authority])).build();
+    let tls = TlsConfig::builder()
+        .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
+        .root_certs(RootCerts::new_with_certs(&[authority]))
+        .build();
     let agent =
         ureq::Agent::config_builder().proxy(None).https_only(true).tls_config(tls).build().new_agent();
     let response = agent.get(app.admin_url().unwrap()).call().unwrap();
