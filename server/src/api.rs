@@ -65,6 +65,7 @@ impl Endpoint {
             matches!(scheme, "http" | "https") && !address.contains('@'),
             "invalid --admin URL: expected `http://HOST:PORT` or `https://HOST:PORT` without credentials"
         );
+        #[expect(deprecated, reason = "the broker also uses ring, which builds much faster than aws-lc")]
         let provider = rustls::crypto::ring::default_provider();
         let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into());
         if let Some(path) = &self.ca {

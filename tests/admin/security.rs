@@ -185,6 +185,7 @@ async fn console_is_served_over_https_with_a_strict_content_security_policy() {
     let config = format!("tls = {{ certificate = '{0}', private_key = '{0}' }}", certificates.path("valid"));
     let app = admin_application(&config).set("broker.admin", "https://127.0.0.1:0").start().await.unwrap();
     let authority = Certificate::from_pem(&std::fs::read(certificates.path("ca")).unwrap()).unwrap();
+    #[expect(deprecated, reason = "the broker also uses ring, which builds much faster than aws-lc")]
     let tls = TlsConfig::builder()
         .unversioned_rustls_crypto_provider(rustls::crypto::ring::default_provider().into())
         .root_certs(RootCerts::new_with_certs(&[authority]))
