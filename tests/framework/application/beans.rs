@@ -88,7 +88,7 @@ async fn startup_fails_if_a_bean_definition_is_invalid() {
         (
             "[beans.m]\ntype = \"mailr\"",
             "`beans.m.type` (config.toml:2:8): unknown bean type `mailr` (did you mean `mailer`?); \
-             available: `archive`, `cautious`, `counter`, `dictionary`, `first_half`, `fragile`, \
+             available: `archive`, `cautious`, `client_id_holder`, `counter`, `dictionary`, `first_half`, `fragile`, \
              `mailer`, `noted`, `second_half`, `shouting`, `slams`, `station`, `stubborn`, \
              `tracked`, `twin`, `upper`",
         ),
