@@ -15,12 +15,13 @@ use corriere_core::provider::{
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
-    SessionId, SubscriptionId, TransactionId,
+    Selector, SessionId, SubscriptionId, TransactionId,
 };
 
 use crate::harness::Harness;
 use crate::history::{FailureKind, TransactionMode};
 use crate::oracle::{CheckResult, Origin, TransactionKey, Violation};
+use crate::selection;
 use corriere_tests::random::Random;
 
 /// The open resources of all clients.
@@ -58,6 +59,7 @@ pub(crate) struct Consumer {
     session: SessionId,
     subscription: SubscriptionId,
     pub(crate) from: Origin,
+    selector: Option<Arc<str>>,
     epoch: u32,
     last_delivered: u64,
     buffer: VecDeque<Dispatch>,
@@ -133,18 +135,19 @@ impl Harness {
         &mut self,
         session: usize,
         from: &Destination,
+        selector: Option<&str>,
         prefetch: u32,
         policy: &RedeliveryPolicy,
     ) -> CheckResult {
         let from = Origin::non_durable(from.clone());
         let request_id = self.next_request_id();
-        self.consume(session, (from, false), request_id, prefetch, policy)
+        self.consume(session, (from, false, selector.map(Into::into)), request_id, prefetch, policy)
     }
 
     fn consume(
         &mut self,
         session: usize,
-        (from, no_local): (Origin, bool),
+        (from, no_local, selector): (Origin, bool, Option<Arc<str>>),
         request_id: RequestId,
         prefetch: u32,
         policy: &RedeliveryPolicy,
@@ -159,6 +162,7 @@ impl Harness {
             session,
             subscription,
             from,
+            selector: selector.clone(),
             epoch: 0,
             last_delivered: 0,
             buffer: VecDeque::new(),
@@ -170,7 +174,7 @@ impl Harness {
             session,
             destination,
             credit: Credit::Window { prefetch, extension: None },
-            selector: None,
+            selector: selector.map(|source| Selector::parse(&source).unwrap()),
             is_exclusive: false,
             priority: 0,
             no_local,
@@ -193,8 +197,32 @@ impl Harness {
         };
         if dispatch.epoch == consumer.epoch {
             let from = consumer.from.clone();
+            if !selection::matches(consumer.selector.as_ref(), &dispatch.message) {
+                return Err(Violation(format!("{dispatch:?} does not match {:?}", consumer.selector)));
+            }
+            self.coverage.selected += u64::from(consumer.selector.is_some());
             consumer.buffer.push_back(dispatch.clone());
             self.oracle.record_dispatch(&from, dispatch)?;
+            self.check_group(&from, dispatch)?;
+        }
+        Ok(())
+    }
+
+    /// Checks that no other consumer of the queue holds a message of the dispatched message's group.
+    fn check_group(&mut self, from: &Origin, dispatch: &Dispatch) -> CheckResult {
+        let Some(group) = dispatch.message.group_id().filter(|_| !from.destination.is_topic()) else {
+            return Ok(());
+        };
+        let consumers = self.clients.consumers.iter();
+        for other in consumers.filter(|it| it.from == *from && it.subscription != dispatch.subscription) {
+            self.coverage.contested_groups += 1;
+            if other.buffer.iter().chain(&other.unacked).any(|it| it.message.group_id() == Some(group)) {
+                return Err(Violation(format!(
+                    "{} was dispatched while consumer {} held group {group}",
+                    id_of(dispatch),
+                    other.subscription
+                )));
+            }
         }
         Ok(())
     }
@@ -243,7 +271,7 @@ impl Harness {
         let id = MessageId { producer: Arc::clone(&client.identity), sequence: client.sequence };
         let (producer, connection) = (client.producer, client.connection);
         let mut message = Message::bytes(body(&id, spec.size));
-        message.properties_mut_unchecked().set_unchecked("kind", "crash".into());
+        selection::set_properties(&mut message, &mut Random::with_stream(spec.size.into(), id.sequence));
         let headers = message.headers_mut();
         headers.destination = Some(to.clone());
         headers.message_id = Some(id);

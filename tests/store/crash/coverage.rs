@@ -9,7 +9,7 @@ pub(crate) struct Coverage {
     pub(crate) recovered_branches: u64,
     /// The number of durable subscription messages that were recovered after a crash.
     pub(crate) recovered_copies: u64,
-    /// The number of times a durable subscription was recreated with a different topic or `no_local` flag.
+    /// The number of times a durable subscription was recreated with a different definition.
     pub(crate) recreated: u64,
     /// Messages excluded from a durable subscription by `no_local`.
     pub(crate) no_local_excluded: u64,
@@ -20,6 +20,10 @@ pub(crate) struct Coverage {
     /// The number of times the broker scanned the store to reload a page of queue entries that were not in
     /// memory.
     pub(crate) scans: u64,
+    /// The number of dispatches to consumers that have a selector.
+    pub(crate) selected: u64,
+    /// The number of times that a message of a group was dispatched while another consumer competed for it.
+    pub(crate) contested_groups: u64,
     pub(crate) attempts: u64,
     /// The number of messages that the application was processing when a crash occurred.
     pub(crate) counted_attempts: u64,
@@ -44,6 +48,8 @@ impl Coverage {
         self.unconfirmed_batches += other.unconfirmed_batches;
         self.loads += other.loads;
         self.scans += other.scans;
+        self.selected += other.selected;
+        self.contested_groups += other.contested_groups;
         self.attempts += other.attempts;
         self.counted_attempts += other.counted_attempts;
         self.dead_letters += other.dead_letters;
@@ -71,8 +77,16 @@ impl Coverage {
             loads,
             self.scans,
         ];
-        let client_counters =
-            [attempts, counted_attempts, dead_letters, drained, recreated, no_local_excluded];
+        let client_counters = [
+            attempts,
+            counted_attempts,
+            dead_letters,
+            drained,
+            recreated,
+            no_local_excluded,
+            self.selected,
+            self.contested_groups,
+        ];
         for count in store_counters.into_iter().chain(client_counters) {
             assert!(count > 20, "{self:?}");
         }

@@ -29,6 +29,11 @@ pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     }
     // Advance past all redelivery delays and expirations.
     harness.advance(10_000)?;
+    // Let two consumers per queue compete for the recovered message groups.
+    let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
+    for target in [Target::A, Target::A, Target::B, Target::B] {
+        harness.subscribe(0, &destination(target), None, 2, &unlimited)?;
+    }
     run_until_idle(harness)?;
     harness.close(connection, false)?;
     run_until_idle(harness)?;
@@ -105,7 +110,7 @@ fn consume_all(harness: &mut Harness) -> CheckResult {
     let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
     let queues = harness.machine.destinations().into_iter().filter(|destination| !destination.is_topic());
     for queue in queues.collect::<Vec<_>>() {
-        harness.subscribe(0, &queue, 7, &unlimited)?;
+        harness.subscribe(0, &queue, None, 7, &unlimited)?;
     }
     let subscriptions = harness.oracle.subscriptions();
     let other = harness.connect()?;

@@ -50,6 +50,8 @@ pub(crate) enum StoreBug {
     IgnoresRecreate,
     /// Loses the `no_local` flag.
     ForgetsNoLocal,
+    /// Loses the selectors of durable subscriptions.
+    ForgetsSelectors,
 }
 
 pub(crate) const STORE_BUGS: &[StoreBug] = &[
@@ -69,6 +71,7 @@ pub(crate) const STORE_BUGS: &[StoreBug] = &[
     StoreBug::IgnoresUnsubscribe,
     StoreBug::IgnoresRecreate,
     StoreBug::ForgetsNoLocal,
+    StoreBug::ForgetsSelectors,
 ];
 
 /// An in-memory fake with a deliberate bug. It implements both the message store and the [`Disk`] that the
@@ -328,6 +331,9 @@ impl FakeStore {
             | (StoreBug::IgnoresUnsubscribe, StoreOperation::RemoveSubscription(_)) => return None,
             (StoreBug::ForgetsNoLocal, StoreOperation::CreateSubscription { no_local, .. }) => {
                 *no_local = false;
+            }
+            (StoreBug::ForgetsSelectors, StoreOperation::CreateSubscription { selector, .. }) => {
+                *selector = None;
             }
             (StoreBug::KeepsOneCopy, StoreOperation::Publish { subscriptions, .. }) => {
                 subscriptions.truncate(1);

@@ -6,6 +6,8 @@
 
 use corriere_tests::random::Random;
 
+use crate::selection::random_selector;
+
 /// A random index into the existing connections, sessions or other resources. An out-of-range index wraps
 /// around.
 #[derive(Clone, Copy, Debug)]
@@ -52,14 +54,15 @@ pub(crate) enum Action {
         maximum_redeliveries: u8,
         delay: u16,
         non_blocking: bool,
+        selector: Option<&'static str>,
     },
     /// Opens a consumer on one of the client's two durable subscriptions.
     SubscribeDurable {
         session: Pick,
         name: u8,
-        /// The subscription's topic and `no_local` flag. With `None`, an existing subscription keeps its
-        /// current values.
-        definition: Option<(Target, bool)>,
+        /// The subscription's topic, `no_local` flag and selector. With `None`, an existing subscription
+        /// keeps its current values.
+        definition: Option<(Target, bool, Option<&'static str>)>,
         prefetch: u8,
         maximum_redeliveries: u8,
     },
@@ -149,14 +152,14 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
     let subscribe_durable =
         |definition| Action::SubscribeDurable { session, name, definition, prefetch, maximum_redeliveries };
     actions.extend([
-        subscribe(&mut random, Pick(2), Target::A),
+        subscribe(&mut random, Pick(2), Target::A, false),
         send(Pick(2), Target::A),
         subscribe_durable(None),
         Action::Write,
         Action::MarkDelivered { consumer: Pick(0), count: 1 },
         Action::Poison { consumer: Pick(0) },
         Action::CloseConsumer { consumer: Pick(1) },
-        subscribe_durable(Some((Target::Topic, true))),
+        subscribe_durable(Some((Target::Topic, true, None))),
         send(Pick(2), Target::A),
         Action::Write,
         Action::MarkDelivered { consumer: Pick(0), count: 1 },
@@ -164,7 +167,7 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
     ]);
     for (session, target) in [(0, Target::A), (1, Target::B), (2, Target::B)] {
         if !random.one_in(3) {
-            actions.push(subscribe(&mut random, Pick(session), target));
+            actions.push(subscribe(&mut random, Pick(session), target, true));
         }
     }
     for (session, name) in [(1, 1), (2, 2)] {
@@ -214,7 +217,7 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
             let targets =
                 [Target::A, Target::A, Target::B, Target::B, Target::Topic, Target::DlqA, Target::DlqB];
             let target = *random.pick(&targets);
-            subscribe(random, pick, target)
+            subscribe(random, pick, target, true)
         }
         10..24 => Action::MarkDelivered { consumer: pick, count: small(random, 4) },
         24..37 => Action::Acknowledge { consumer: pick, count: small(random, 5) },
@@ -274,7 +277,7 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
     }
 }
 
-fn subscribe(random: &mut Random, session: Pick, target: Target) -> Action {
+fn subscribe(random: &mut Random, session: Pick, target: Target, may_select: bool) -> Action {
     Action::Subscribe {
         session,
         target,
@@ -282,12 +285,13 @@ fn subscribe(random: &mut Random, session: Pick, target: Target) -> Action {
         maximum_redeliveries: *random.pick(&[0, 1, 2, 6]),
         delay: *random.pick(&[0, 0, 50, 400]),
         non_blocking: random.one_in(3),
+        selector: random_selector(random).filter(|_| may_select),
     }
 }
 
-fn definition(random: &mut Random) -> Option<(Target, bool)> {
+fn definition(random: &mut Random) -> Option<(Target, bool, Option<&'static str>)> {
     let topics = [Target::Topic, Target::Topic, Target::OtherTopic];
-    random.one_in(3).then(|| (*random.pick(&topics), random.one_in(2)))
+    random.one_in(3).then(|| (*random.pick(&topics), random.one_in(2), random_selector(random)))
 }
 
 /// Returns a random message body size. Most sizes are small. Some fill much of a journal segment, and a few

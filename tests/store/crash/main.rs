@@ -23,4 +23,5 @@ mod history;
 mod oracle;
 mod oracle_tests;
 mod runner;
+mod selection;
 mod store_model;

@@ -227,7 +227,15 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
             harness.open_session(key, mode)
         }
         Action::Connect | Action::OpenSession { .. } => Ok(()),
-        Action::Subscribe { session, target, prefetch, maximum_redeliveries, delay, non_blocking } => {
+        Action::Subscribe {
+            session,
+            target,
+            prefetch,
+            maximum_redeliveries,
+            delay,
+            non_blocking,
+            selector,
+        } => {
             let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
             let delay = Duration::from_millis(delay.into());
             let policy = RedeliveryPolicy {
@@ -237,7 +245,7 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
                 non_blocking,
                 ..RedeliveryPolicy::default()
             };
-            harness.subscribe(session, &destination(target), prefetch.into(), &policy)
+            harness.subscribe(session, &destination(target), selector, prefetch.into(), &policy)
         }
         Action::SubscribeDurable { session, name, definition, prefetch, maximum_redeliveries } => {
             let Some(session) = choose(session, sessions).filter(|_| consumers < 6) else { return Ok(()) };
@@ -247,8 +255,11 @@ pub(crate) fn apply(harness: &mut Harness, action: Action) -> CheckResult {
                 delay: Duration::ZERO,
                 ..RedeliveryPolicy::default()
             };
-            let definition =
-                definition.map(|(target, no_local)| Definition { topic: destination(target), no_local });
+            let definition = definition.map(|(target, no_local, selector)| Definition {
+                topic: destination(target),
+                no_local,
+                selector: selector.map(Into::into),
+            });
             harness.subscribe_durable(session, name, definition, prefetch.into(), &policy)
         }
         Action::Unsubscribe { connection: pick, name } => {

@@ -52,6 +52,7 @@ struct ModelSubscription {
     generation: u64,
     topic: Destination,
     no_local: bool,
+    selector: Option<Arc<str>>,
     backlog: ModelQueue,
 }
 
@@ -129,7 +130,7 @@ impl StoreModel {
                     None => staged.into_iter().for_each(|staged| self.apply_staged(staged)),
                 }
             }
-            StoreOperation::CreateSubscription { subscription: name, topic, no_local, .. } => {
+            StoreOperation::CreateSubscription { subscription: name, topic, no_local, selector, .. } => {
                 self.subscriptions.retain(|existing| existing.name != *name);
                 self.last_generation += 1;
                 self.subscriptions.push(ModelSubscription {
@@ -137,6 +138,7 @@ impl StoreModel {
                     generation: self.last_generation,
                     topic: topic.clone(),
                     no_local: *no_local,
+                    selector: selector.clone(),
                     backlog: ModelQueue::default(),
                 });
             }
@@ -376,7 +378,7 @@ impl StoreModel {
             totals: item.backlog.totals,
             last_sequence: item.backlog.last_sequence,
             messages: item.backlog.messages.iter().map(ModelMessage::recovered).collect(),
-            selector: None,
+            selector: item.selector.clone(),
             shared: false,
             offline_since: None,
             pages: Vec::new(),

@@ -50,7 +50,7 @@ impl Harness {
     }
 
     /// Opens a consumer on the durable subscription `name`, which must belong to the session's client. If
-    /// `definition` is `None`, the subscription keeps its topic and `no_local` flag.
+    /// `definition` is `None`, the subscription keeps its current definition.
     pub(crate) fn consume_from(
         &mut self,
         session: usize,
@@ -61,13 +61,16 @@ impl Harness {
     ) -> CheckResult {
         let request_id = self.next_request_id();
         let definition = definition.or_else(|| self.oracle.definition(&name));
-        let definition =
-            definition.unwrap_or_else(|| Definition { topic: destination(Target::Topic), no_local: false });
+        let definition = definition.unwrap_or_else(|| Definition {
+            topic: destination(Target::Topic),
+            no_local: false,
+            selector: None,
+        });
         let Some(generation) = self.oracle.record_durable_subscribe(&name, &definition, request_id) else {
             return Ok(());
         };
         let from = Origin { destination: definition.topic, durable: Some((name, generation)) };
-        self.consume(session, (from, definition.no_local), request_id, prefetch, policy)
+        self.consume(session, (from, definition.no_local, definition.selector), request_id, prefetch, policy)
     }
 
     pub(crate) fn unsubscribe(&mut self, connection: ConnectionKey, number: u8) -> CheckResult {

@@ -235,7 +235,11 @@ impl Harness {
             snapshot.totals.insert(queue.destination.clone(), queue.totals);
         }
         for found in &recovered.subscriptions {
-            let definition = Definition { topic: found.topic.clone(), no_local: found.no_local };
+            let definition = Definition {
+                topic: found.topic.clone(),
+                no_local: found.no_local,
+                selector: found.selector.clone(),
+            };
             snapshot.definitions.insert(found.subscription.clone(), definition);
             let messages = self.read(found.messages.iter().map(|message| message.stored).collect())?;
             self.coverage.recovered_copies += messages.len() as u64;

@@ -13,6 +13,7 @@ use super::{
     CheckResult, Guarantees, Location, MessageRecord, Oracle, Outcome, Responses, Snapshot, TransactionKey,
     Violation,
 };
+use crate::selection;
 
 /// The destination or durable subscription from which a consumer receives messages.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -29,6 +30,7 @@ pub(crate) struct Origin {
 pub(crate) struct Definition {
     pub(crate) topic: Destination,
     pub(crate) no_local: bool,
+    pub(crate) selector: Option<Arc<str>>,
 }
 
 /// Identifies a message copy by message id, subscription name and generation.
@@ -130,9 +132,11 @@ impl SubscriptionState {
 }
 
 impl Definition {
-    /// Returns whether the subscription receives messages that `sender` publishes to `topic`.
-    fn receives(&self, topic: &Destination, name: &SubscriptionName, sender: Option<&str>) -> bool {
-        self.topic == *topic && !(self.no_local && Some(&*name.client_id) == sender)
+    /// Returns whether the subscription receives a message that `sender` publishes.
+    fn receives(&self, record: &MessageRecord, name: &SubscriptionName, sender: Option<&str>) -> bool {
+        self.topic == record.queue
+            && selection::matches(self.selector.as_ref(), &record.message)
+            && !(self.no_local && Some(&*name.client_id) == sender)
     }
 }
 
@@ -189,7 +193,7 @@ impl Oracle {
         for (_, id, transaction_key, sender) in &self.durable.pending {
             let copy = (id.clone(), name.clone(), generation);
             let mut record = self.records[id].clone();
-            if !definition.receives(&record.queue, name, *sender) {
+            if !definition.receives(&record, name, *sender) {
                 continue;
             }
             record.events.truncate(1);
@@ -243,8 +247,9 @@ impl Oracle {
         self.durable.pending.push((request_id, id.clone(), transaction_key.cloned(), sender));
         for (name, state) in &self.durable.states {
             for (generation, definition, is_required) in state.possible_generations(&self.responses) {
-                if !definition.receives(&record.queue, name, sender) {
-                    self.durable.no_local_excluded += u64::from(definition.topic == record.queue);
+                if !definition.receives(record, name, sender) {
+                    self.durable.no_local_excluded +=
+                        u64::from(definition.topic == record.queue && definition.selector.is_none());
                     continue;
                 }
                 let copy = (id.clone(), name.clone(), generation);

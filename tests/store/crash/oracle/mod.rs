@@ -13,6 +13,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker::machine::RequestId;
+use corriere_core::message::GROUP_FIRST;
 use corriere_core::provider::{Confirmation, Dispatch, ProviderError};
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 
@@ -354,7 +355,9 @@ impl MessageRecord {
         let sent = &*self.message;
         let id = sent.headers().message_id.as_ref().expect("message has an id");
         if location == Location::Queue {
-            return if actual == sent {
+            let mut actual = actual.clone();
+            actual.properties_mut_unchecked().remove(GROUP_FIRST);
+            return if actual == *sent {
                 Ok(())
             } else {
                 Err(Violation(format!("{id} was modified: got {actual:?}, expected {sent:?}")))

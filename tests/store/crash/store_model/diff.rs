@@ -58,11 +58,13 @@ impl StoreModel {
         report: &mut String,
     ) {
         let actual = recovered.subscriptions.iter();
-        let actual: Vec<_> =
-            actual.map(|item| (&item.subscription, &item.topic, item.no_local, item.totals)).collect();
+        let actual: Vec<_> = actual
+            .map(|item| (&item.subscription, &item.topic, item.no_local, &item.selector, item.totals))
+            .collect();
         let expected = self.subscriptions.iter();
-        let expected: Vec<_> =
-            expected.map(|item| (&item.name, &item.topic, item.no_local, item.backlog.totals)).collect();
+        let expected: Vec<_> = expected
+            .map(|item| (&item.name, &item.topic, item.no_local, &item.selector, item.backlog.totals))
+            .collect();
         if actual != expected {
             let _ = writeln!(report, "durable subscriptions are {actual:?}, expected {expected:?}");
             return;
