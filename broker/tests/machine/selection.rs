@@ -118,6 +118,23 @@ fn message_group_stays_with_the_same_consumer_until_the_group_is_closed() {
 }
 
 #[test]
+fn releasing_a_message_group_does_not_restart_the_scan_of_an_unrelated_selector() {
+    let mut harness = Harness::with_paging(small_memory());
+    let connection = harness.connect();
+    let [owner, successor, _unrelated] =
+        ["n < 2", "n < 2", "n < 0"].map(|it| selective(&mut harness, connection, it, window(1)));
+    (0..500).for_each(|n| _ = harness.send(connection, numbered(n, if n < 2 { "x" } else { "" })));
+    harness.complete_loads();
+    assert_eq!(sequences(&harness.received(owner)), [0]);
+    harness.close_session(owner);
+    let mut loads = harness.complete_loads();
+    harness.ack(successor, 1, 1, AckKind::Standard);
+    loads += harness.complete_loads();
+    assert_eq!(sequences(&harness.received(successor)), [0, 1]);
+    assert!(loads < 100, "{loads} messages were loaded again");
+}
+
+#[test]
 fn message_group_is_evicted_only_if_it_has_no_unacknowledged_messages() {
     let mut harness = Harness::new();
     let connection = harness.connect();

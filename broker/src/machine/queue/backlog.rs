@@ -14,7 +14,7 @@ use corriere_core::provider::Cause;
 use corriere_core::{Message, Timestamp};
 
 use super::entry::{Entry, EntryState};
-use super::groups::Groups;
+use super::groups::{Groups, Skipped};
 use super::pages::Pages;
 use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
@@ -172,13 +172,13 @@ impl Backlog {
     /// Returns `true` if the dispatcher must re-examine messages that it has already scanned, because a
     /// message was requeued or a message group changed.
     pub(crate) fn needs_rescan(&self) -> bool {
-        self.groups.rewind_to.is_some() || !self.requeued.is_empty()
+        !self.groups.rewinds.is_empty() || !self.requeued.is_empty()
     }
 
-    /// Returns and clears the pending rescan work for the dispatcher's cursors. The result holds the sequence
-    /// number to rewind to, if any, and the positions of requeued messages to revisit.
-    pub(super) fn take_rescan(&mut self) -> (Option<u64>, Vec<Position>) {
-        (self.groups.rewind_to.take(), take(&mut self.requeued))
+    /// Returns and clears the pending rescan work for the dispatcher's cursors. The result holds the skipped
+    /// ranges to rewind to and the positions of requeued messages to revisit.
+    pub(super) fn take_rescan(&mut self) -> (Vec<Skipped>, Vec<Position>) {
+        (take(&mut self.groups.rewinds), take(&mut self.requeued))
     }
 
     pub(crate) fn reserved_for(&self, position: Position) -> Option<ConsumerKey> {

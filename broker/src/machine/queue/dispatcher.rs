@@ -18,7 +18,7 @@ use corriere_core::Selector;
 
 use super::backlog::{Backlog, MAX_LOADS};
 use super::cursor::Cursor;
-use super::groups::{Access, GroupKey};
+use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 
@@ -52,6 +52,8 @@ struct Member {
 struct Lane {
     selector: Option<Selector>,
     cursor: Cursor,
+    /// The bit that identifies the lane to message groups. A private lane inherits the bit with the cursor.
+    mask: LaneMask,
     /// The consumer that has exclusive use of this dispatch lane, or `None` if the lane is shared.
     private_to: Option<ConsumerKey>,
     /// The number of consumers that share this lane, including any that have temporarily moved to a private
@@ -113,7 +115,11 @@ impl Dispatcher {
             self.lanes.iter().find(|(_, it)| it.private_to.is_none() && it.selector.as_ref() == selector);
         let id = match shared {
             Some((id, _)) => *id,
-            None => self.add_lane(Lane { selector: selector.cloned(), ..Lane::default() }),
+            None => {
+                let used = self.lanes.values().fold(0, |used: LaneMask, lane| used | lane.mask);
+                let mask = 1 << (used.trailing_ones() % LaneMask::BITS);
+                self.add_lane(Lane { selector: selector.cloned(), mask, ..Lane::default() })
+            }
         };
         self.lanes.entry(id).and_modify(|lane| lane.members += 1);
         self.unused_lanes.retain(|unused| *unused != id);
@@ -209,9 +215,9 @@ impl Dispatcher {
     pub(super) fn select(&mut self, backlog: &mut Backlog) -> Option<(Position, ConsumerKey)> {
         loop {
             if backlog.needs_rescan() {
-                let (rewind_to, requeued) = backlog.take_rescan();
-                for Lane { cursor, .. } in self.lanes.values_mut() {
-                    rewind_to.into_iter().for_each(|sequence| cursor.rewind(sequence));
+                let (rewinds, requeued) = backlog.take_rescan();
+                for Lane { cursor, mask, .. } in self.lanes.values_mut() {
+                    rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
                     requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
                 }
             }
@@ -258,14 +264,19 @@ impl Dispatcher {
                     lane.skipped_in_row += 1;
                     lane.skipped_in_scan += 1;
                     match group {
-                        Some(group) => backlog.groups.skip(group, position),
+                        Some(group) => backlog.groups.skip(group, position, lane.mask),
                         None => self.unmatched.push(position),
                     }
                 }
                 Action::Fork(owner) => {
-                    let (selector, cursor) = (lane.selector.clone(), lane.cursor.clone());
-                    let private =
-                        self.add_lane(Lane { selector, cursor, private_to: Some(owner), ..Lane::default() });
+                    let (selector, cursor, mask) = (lane.selector.clone(), lane.cursor.clone(), lane.mask);
+                    let private = self.add_lane(Lane {
+                        selector,
+                        cursor,
+                        mask,
+                        private_to: Some(owner),
+                        ..Lane::default()
+                    });
                     self.update(owner, |member| member.lane = private);
                 }
                 Action::Revoke(group) => {
@@ -285,10 +296,11 @@ impl Dispatcher {
     fn examine(&self, id: LaneId, position: Position, backlog: &Backlog) -> Option<Action> {
         let (lane, entry) = (self.lanes.get(&id)?, backlog.get(position)?);
         let matches = |lane: &Lane| entry.body().map(|body| entry.matches(lane.selector.as_ref(), body));
-        let skip_group = Action::Skip(entry.group);
+        // A lane does not have to return to a message that its selector rejects when the group is released.
+        let skip_group = || Action::Skip(entry.group.filter(|_| matches(lane) != Some(false)));
         let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group)) {
             Access::Any => Action::Dispatch(*lane.eligible.first()?),
-            Access::Paused => return Some(skip_group),
+            Access::Paused => return Some(skip_group()),
             Access::Owner(key) => {
                 let owner = self.members.get(&key).expected()?;
                 let owners_lane = self.lanes.get(&owner.lane).expected()?;
@@ -297,7 +309,7 @@ impl Dispatcher {
                 } else if owner.lane == id {
                     return Some(Action::Fork(key));
                 } else if owners_lane.selector == lane.selector || matches(owners_lane)? {
-                    return Some(skip_group);
+                    return Some(skip_group());
                 } else {
                     Action::Revoke(entry.group?)
                 }

@@ -36,6 +36,19 @@ pub(super) enum Hold {
     Delayed,
 }
 
+/// A set of dispatch lanes. Several lanes can map to one bit, which at worst causes an unnecessary rescan.
+pub(super) type LaneMask = u64;
+
+/// The range of a group's messages that the dispatcher has skipped.
+#[derive(Debug)]
+pub(super) struct Skipped {
+    /// The lowest skipped sequence number.
+    pub(super) from: u64,
+    last: Position,
+    /// The lanes that skipped the messages.
+    pub(super) lanes: LaneMask,
+}
+
 #[derive(Debug, Default)]
 struct Group {
     /// The consumer that owns the group, or `None` if ownership was revoked. A group without an owner is
@@ -47,9 +60,7 @@ struct Group {
     closed_by: Option<Position>,
     unsettled: u64,
     delayed: u64,
-    /// The range of this group's messages that the dispatcher has skipped: the lowest skipped sequence number
-    /// and the last skipped queue position.
-    skipped: Option<(u64, Position)>,
+    skipped: Option<Skipped>,
     last_used: u64,
 }
 
@@ -72,9 +83,8 @@ pub(super) struct Groups {
     dispatch_count: u64,
     /// The number of message groups that were still tracked after idle groups were last evicted.
     retained: usize,
-    /// The sequence number to which the dispatcher must rewind its cursors. Set when previously skipped
-    /// messages may have become deliverable.
-    pub(super) rewind_to: Option<u64>,
+    /// The skipped messages that may have become deliverable. The dispatcher must rewind its cursors to them.
+    pub(super) rewinds: Vec<Skipped>,
 }
 
 impl Groups {
@@ -88,10 +98,13 @@ impl Groups {
 
     /// Records that a cursor skipped a message because the message's group was paused or owned by another
     /// consumer.
-    pub(super) fn skip(&mut self, key: GroupKey, position: Position) {
+    pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
-            let (from, last) = group.skipped.unwrap_or((position.sequence(), position));
-            group.skipped = Some((from.min(position.sequence()), last.max(position)));
+            let from = position.sequence();
+            let skipped = group.skipped.get_or_insert(Skipped { from, last: position, lanes });
+            skipped.from = skipped.from.min(from);
+            skipped.last = skipped.last.max(position);
+            skipped.lanes |= lanes;
         }
     }
 
@@ -114,7 +127,7 @@ impl Groups {
         if matches!(message.properties().get(GROUP_SEQUENCE), Some(Value::Int(..0))) {
             group.closed_by = Some(position);
         }
-        group.skipped.take_if(|(_, last)| *last <= position);
+        group.skipped.take_if(|skipped| skipped.last <= position);
         self.dispatch_count += 1;
         group.last_used = self.dispatch_count;
         if self.groups.len() >= 2 * self.retained.max(MAX_IDLE_GROUPS) {
@@ -171,8 +184,7 @@ impl Groups {
         change(group);
         let is_released = group.is_idle() && (group.owner.is_none() || group.closed_by.is_some());
         if is_released || (was_delayed && group.delayed == 0) {
-            self.rewind_to =
-                group.skipped.take().map(|(from, _)| from).into_iter().chain(self.rewind_to).min();
+            self.rewinds.extend(group.skipped.take());
         }
         if is_released {
             self.groups.remove(&key);
