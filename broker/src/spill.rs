@@ -17,8 +17,8 @@ use crate::journal::{decode_message, encode_message};
 use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";
-/// The allocation unit of the spill file. Each record occupies at least one block, so the file's size limit
-/// also bounds the size of the in-memory index.
+/// The allocation unit of the spill file. The index may hold one entry per block of the file's size limit, so
+/// that limit also bounds the memory that spilled messages use.
 const BLOCK_BYTES: u64 = 1024;
 
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
@@ -59,6 +59,7 @@ impl SpillStore {
         self.submit(move |file| {
             let (mut records, mut written) = (HashMap::new(), 0);
             let result = messages.iter().try_for_each(|(id, message)| {
+                file.check_entry_limit()?;
                 let shared = records.remove(&Arc::as_ptr(message));
                 let record = shared.map_or_else(|| file.write(message).map(Arc::new), Ok)?;
                 records.insert(Arc::as_ptr(message), Arc::clone(&record));
@@ -119,6 +120,17 @@ struct SpillFile {
 }
 
 impl SpillFile {
+    /// Fails if the index is full. Subscriptions that share a record use no further blocks, but each of them
+    /// keeps its own entry in memory.
+    fn check_entry_limit(&self) -> io::Result<()> {
+        let (limit, max_entries) = (self.limit, self.limit / BLOCK_BYTES);
+        if self.index.lock().len() as u64 >= max_entries {
+            let reason = format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
+            return Err(io::Error::other(reason));
+        }
+        Ok(())
+    }
+
     fn write(&mut self, message: &Message) -> io::Result<Record> {
         let file = if let Some(file) = &self.file {
             file
@@ -238,6 +250,36 @@ mod tests {
             }
             live.into_iter().for_each(|(offset, length)| space.free(offset, length));
             prop_assert_eq!((space.end, space.free_by_length.len()), (0, 0));
+        }
+    }
+
+    fn write(store: &SpillStore, messages: Vec<(StoredId, Arc<Message>)>) -> (usize, Option<String>) {
+        let (sender, result) = mpsc::channel();
+        store.write(messages, move |written, error| sender.send((written, error)).unwrap());
+        result.recv().unwrap()
+    }
+
+    #[test]
+    fn limit_bounds_the_number_of_entries_that_share_a_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SpillStore::start(directory.path(), 4 * BLOCK_BYTES).unwrap();
+        let message = Arc::new(Message::bytes(vec![7]));
+        let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
+        assert_eq!(written, 4);
+        assert!(error.unwrap().contains("`broker.temp_limit`"));
+    }
+
+    #[test]
+    fn file_reuses_freed_space_and_shrinks_when_its_last_record_is_removed() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SpillStore::start(directory.path(), 100 * BLOCK_BYTES).unwrap();
+        for (removed, added, blocks) in
+            [(0..0, 0..10, 10), (0..9, 10..15, 10), (9..10, 0..0, 5), (10..15, 0..0, 0)]
+        {
+            store.remove(removed.map(StoredId).collect());
+            write(&store, added.map(|id| (StoredId(id), Arc::new(Message::bytes(vec![7])))).collect());
+            let length = directory.path().join(FILE_NAME).metadata().unwrap().len();
+            assert_eq!(length.div_ceil(BLOCK_BYTES), blocks);
         }
     }
 
