@@ -28,6 +28,15 @@ use crate::store::{Completion, StoreError};
 const SPARSE_RATIO: u64 = 4;
 /// Number of bytes of live records that compaction copies in each write.
 const CHUNK_BYTES: u64 = 256 << 10;
+/// Maximum number of segments whose index pages are read in one compaction run to measure their live records.
+const MAX_MEASUREMENTS: usize = 4;
+
+/// The exact size of a segment's live records, and the index's upper bound at the same time.
+#[derive(Debug)]
+struct Measurement {
+    exact: u64,
+    upper_bound: u64,
+}
 
 pub(super) type PendingWrite = mpsc::Receiver<Result<(), StoreError>>;
 
@@ -43,6 +52,7 @@ pub(super) struct Maintenance {
     /// The size of each segment's live records at the previous compaction run, keyed by the segment's base
     /// LSN.
     previous_round: Mutex<BTreeMap<Lsn, u64>>,
+    measurements: Mutex<BTreeMap<Lsn, Measurement>>,
 }
 
 impl Maintenance {
@@ -55,6 +65,7 @@ impl Maintenance {
             resident_messages: context.options.resident_messages,
             page_write: Mutex::default(),
             previous_round: Mutex::default(),
+            measurements: Mutex::default(),
         }
     }
 
@@ -87,7 +98,7 @@ impl Maintenance {
         if self.segments.spares() < Segments::RESERVED_SPARES {
             return false;
         }
-        let live = self.index.lock_purged().index.live_bytes();
+        let live = self.live_bytes();
         let previous = replace(&mut *self.previous_round.lock(), live.clone());
         let is_urgent = self.status.full().is_some() || self.segments.check_limit(1, 0).is_err();
         let mut sparse = self.segments.live();
@@ -115,6 +126,35 @@ impl Maintenance {
             }
         }
         copied > 0
+    }
+
+    /// Returns an upper bound on the size of the live records in each segment that can be compacted.
+    /// Measures a segment if the index's estimate does not show whether the segment is sparse.
+    fn live_bytes(&self) -> BTreeMap<Lsn, u64> {
+        let mut segments = self.segments.live();
+        // The active segment can still grow, which would invalidate its measurement.
+        segments.pop();
+        let estimates = self.index.lock_purged().index.live_bytes();
+        let mut live: BTreeMap<_, _> = estimates.iter().map(|(base, it)| (*base, it.upper_bound())).collect();
+        let (mut measurements, mut budget) = (self.measurements.lock(), MAX_MEASUREMENTS);
+        measurements.retain(|base, _| estimates.contains_key(base));
+        for segment in segments {
+            let Some(estimate) = estimates.get(&segment.base) else { continue };
+            let (threshold, upper_bound) = (segment.length / SPARSE_RATIO, estimate.upper_bound());
+            // A dense segment is measured again only after it has changed enough to have become sparse.
+            let is_due = measurements.get(&segment.base).is_none_or(|it| {
+                it.exact > threshold && it.exact - threshold <= it.upper_bound.abs_diff(upper_bound)
+            });
+            if is_due && budget > 0 && (estimate.lower_bound()..upper_bound).contains(&threshold) {
+                // A segment with an unreadable page cannot be compacted anyway.
+                let Ok(records) = self.index.lock_current().index.live_records(&segment) else { continue };
+                let exact = estimate.pages + records.iter().map(|(_, it)| u64::from(*it)).sum::<u64>();
+                measurements.insert(segment.base, Measurement { exact, upper_bound });
+                budget -= 1;
+            }
+            live.extend(measurements.get(&segment.base).map(|it| (segment.base, it.exact.min(upper_bound))));
+        }
+        live
     }
 
     /// Copies a segment's live messages and index pages to the end of the journal. Returns `false` if the

@@ -103,6 +103,13 @@ impl CheckpointReserve {
         Ok(())
     }
 
+    /// Grows the file so that the index can grow by `added` without using more than half of the headroom.
+    /// The other half remains available to transacted acknowledgements, which drain a full store.
+    pub(crate) fn prepare_page_ins(&self, added: SizeEstimate) -> io::Result<()> {
+        let needed = self.required_bytes(self.index_size()) + max_growth(added);
+        self.grow(needed + headroom(needed) / 2, false)
+    }
+
     /// Preallocates space in the checkpoint file for the index entries of future messages.
     pub(crate) fn prepare(&self) -> io::Result<()> {
         let needed = self.required_bytes(self.index_size());

@@ -242,7 +242,10 @@ impl Index {
         self.pages.stall = None;
         let result = match change {
             _ if self.pages.messages == 0 => Ok(()),
-            Change::Remove { stored, transaction: None, .. } | Change::DeliveryState { stored, .. } => {
+            Change::Remove { stored, transaction: None, .. } => self.try_page_in(*stored),
+            Change::DeliveryState { stored, .. } if !self.references.contains_key(stored) => {
+                // Inserting the entry accounts for the other half.
+                self.size.unwritten += size_estimate::PAGE_IN_BYTES / 2;
                 self.try_page_in(*stored)
             }
             Change::Relocate(copy) => copy.ids().try_for_each(|stored| self.try_page_in(stored)),

@@ -3,11 +3,32 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::Index;
+use super::{Index, Owner};
 use crate::journal::format::change::AppendMeta;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::segments::Segment;
 use crate::store::StoreError;
+
+/// Bounds on the size of a segment's live records. The exact size is unknown, because page summaries do not
+/// show which records the subscriptions of a topic share.
+#[derive(Clone, Copy, Debug, Default)]
+pub(crate) struct LiveBytes {
+    /// The size of the index page records.
+    pub(crate) pages: u64,
+    resident: u64,
+    min_paged: u64,
+    max_paged: u64,
+}
+
+impl LiveBytes {
+    pub(crate) fn lower_bound(&self) -> u64 {
+        self.pages + self.resident.max(self.min_paged)
+    }
+
+    pub(crate) fn upper_bound(&self) -> u64 {
+        self.pages + self.resident + self.max_paged
+    }
+}
 
 impl Index {
     /// Returns the base LSN of the segment that contains `lsn`.
@@ -15,20 +36,33 @@ impl Index {
         self.segments.range(..=lsn.0).next_back().map(|(base, _)| Lsn(*base))
     }
 
-    /// Returns an upper bound on the size of the live records in each segment, keyed by base LSN. Segments
-    /// without live records are omitted. Segments that hold uncommitted messages are also omitted, because
-    /// compaction cannot move such messages.
-    pub(crate) fn live_bytes(&self) -> BTreeMap<Lsn, u64> {
+    /// Estimates the size of the live records in each segment, keyed by base LSN, without reading any pages.
+    /// Segments without live records are omitted. Segments that hold uncommitted messages are also omitted,
+    /// because compaction cannot move such messages.
+    pub(crate) fn live_bytes(&self) -> BTreeMap<Lsn, LiveBytes> {
+        let mut live = BTreeMap::<_, LiveBytes>::new();
         // The references to a shared record have consecutive ids.
         let mut previous = None;
-        let resident = self.references.values().filter(|it| previous.replace(it.lsn) != Some(it.lsn));
-        let paged =
-            self.pages().flat_map(|(_, it)| it.segments.iter().copied().chain([(it.lsn, it.length.into())]));
-        let mut live = BTreeMap::new();
-        for (lsn, bytes) in resident.map(|it| (it.lsn, it.length.into())).chain(paged) {
-            if let Some(base) = self.segment_of(lsn) {
-                *live.entry(base).or_default() += bytes;
+        for reference in self.references.values().filter(|it| previous.replace(it.lsn) != Some(it.lsn)) {
+            if let Some(base) = self.segment_of(reference.lsn) {
+                live.entry(base).or_default().resident += u64::from(reference.length);
             }
+        }
+        let mut by_destination = BTreeMap::<_, BTreeMap<u32, u64>>::new();
+        for ((number, _), page) in self.pages() {
+            if let Some(base) = self.segment_of(page.lsn) {
+                live.entry(base).or_default().pages += u64::from(page.length);
+            }
+            let Some(queue) = self.queues.get(&number) else { continue };
+            let (Owner::Queue(destination) | Owner::Subscription { topic: destination, .. }) = &queue.owner;
+            for &(base, bytes) in &page.segments {
+                *by_destination.entry((base, destination)).or_default().entry(number).or_default() += bytes;
+            }
+        }
+        for ((base, _), owners) in by_destination {
+            let bytes = live.entry(base).or_default();
+            bytes.min_paged += owners.values().max().unwrap_or(&0);
+            bytes.max_paged += owners.values().sum::<u64>();
         }
         for base in self.uncommitted.values().filter_map(|it| self.segment_of(it.lsn)) {
             live.remove(&base);

@@ -11,8 +11,8 @@ use crate::store::{StoreTransaction, SubscriptionName};
 pub(crate) struct SizeEstimate {
     /// Size of the message references.
     pub(crate) references: u64,
-    /// The size of the message references that have not been checkpointed yet. These bytes are included in
-    /// `references`.
+    /// The size of the message references that have not been checkpointed yet. These references also count
+    /// towards `references`.
     pub(crate) unwritten: u64,
     /// Size of the queue, producer and transaction rows.
     pub(crate) others: u64,
@@ -40,9 +40,12 @@ pub(super) fn of_page(page: &Page) -> u64 {
     PAGE_BYTES + PAGE_SEGMENT_BYTES * page.segments.len() as u64
 }
 
-/// Returns the checkpoint space to set aside for index entries that are paged back in when their delivery
-/// state changes. The space is reserved in advance because a delivery state update must never fail for lack
-/// of space.
+/// The checkpoint space for an index entry that a delivery state update pages back in. The row counts twice,
+/// because insertions into the middle of a table leave redb's pages half full.
+pub(super) const PAGE_IN_BYTES: u64 = 2 * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 12);
+
+/// Returns the checkpoint space to set aside for the index entries that recovery pages back in to flag their
+/// messages as redelivered.
 pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }
@@ -104,8 +107,10 @@ pub(crate) fn max_change_size(change: &Change) -> SizeEstimate {
         Change::Remove { transaction: Some(_), .. } => {
             SizeEstimate { others: ROW_OVERHEAD_BYTES + 16 + 10, ..SizeEstimate::default() }
         }
+        Change::DeliveryState { .. } => {
+            SizeEstimate { references: PAGE_IN_BYTES, unwritten: PAGE_IN_BYTES, others: 0 }
+        }
         Change::Remove { transaction: None, .. }
-        | Change::DeliveryState { .. }
         | Change::Prepare(_)
         | Change::Unknown
         | Change::RemoveQueue(_)

@@ -10,6 +10,7 @@ use std::collections::HashMap;
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use super::queue::{Rejection, Waiter, WriteGroup, WriteQueue};
 use super::submission::Submission;
@@ -27,6 +28,8 @@ use crate::journal::segments::Segments;
 use crate::journal::status::Status;
 use crate::store::{Completion, Durability, StoreError, StoreTransaction};
 
+const WARNING_INTERVAL: Duration = Duration::from_secs(60);
+
 /// Performs group commits. The committer is guarded by a mutex, which serialises journal writes. The mutex is
 /// released before each fsync, so that acks can be written while the fsync runs.
 #[derive(Debug)]
@@ -41,6 +44,8 @@ pub(crate) struct Committer {
     /// When the journal grows past this LSN, the committer asks the housekeeper to preallocate more spare
     /// segments.
     next_spare_check: Lsn,
+    /// The time of the last warning about discarded delivery state updates.
+    last_discard_warning: Option<Instant>,
 }
 
 /// The shared store components that the committer uses.
@@ -87,6 +92,7 @@ impl Committer {
             failed_transactions: HashMap::new(),
             pending_rollbacks: Vec::new(),
             next_spare_check: Lsn(0),
+            last_discard_warning: None,
         }
     }
 
@@ -247,6 +253,12 @@ impl Committer {
             if !run.iter().flat_map(Submission::changes).all(may_overtake) {
                 full_reason = full_reason.or(deferred_move_reason.take());
             }
+            if full_reason.is_none() && self.discard_excess_page_ins(&mut run) {
+                (owners, run) = owners.into_iter().zip(run).filter(|(_, part)| part.records() > 0).unzip();
+                if run.is_empty() {
+                    continue;
+                }
+            }
             let result = full_reason.clone().map_or_else(|| self.write(&run, class), WriteOutcome::Full);
             let (error, reason) = match result {
                 WriteOutcome::Written => continue,
@@ -272,6 +284,36 @@ impl Committer {
                 }
             }
         }
+    }
+
+    /// Discards the delivery state updates of paged messages if the disk has no space for their checkpoint
+    /// rows. Returns whether it discarded any.
+    ///
+    /// Writing such updates would make checkpoints fail, and deferring them would block the acks behind them.
+    /// In both cases, consumers could no longer free disk space.
+    fn discard_excess_page_ins(&mut self, parts: &mut [Submission]) -> bool {
+        let mut added = SizeEstimate::default();
+        parts.iter().for_each(|part| added += part.size_estimate());
+        let is_update = |change: &Change| matches!(change, Change::DeliveryState { .. });
+        // A submission that contains a message can be rejected instead.
+        if !parts.iter().any(|part| !part.has_message() && part.changes().any(is_update))
+            || !self.context.reserve.prepare_page_ins(added).is_err_and(|error| is_full(&error))
+        {
+            return false;
+        }
+        let (state, mut has_discarded) = (self.context.index.lock_current(), false);
+        for part in parts {
+            has_discarded |= part.discard_page_ins(|stored| state.index.find(stored).is_some());
+        }
+        drop(state);
+        if has_discarded && self.last_discard_warning.is_none_or(|it| it.elapsed() >= WARNING_INTERVAL) {
+            self.last_discard_warning = Some(Instant::now());
+            tracing::warn!(
+                directory = %self.context.options.directory.display(),
+                "disk is full: the delivery counts of paged messages are not persisted until space is freed"
+            );
+        }
+        has_discarded
     }
 
     /// Filters `candidates` and returns the submissions that may be written. Records an error in `outcomes`

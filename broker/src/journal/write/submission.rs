@@ -7,7 +7,7 @@ use crate::journal::format::fields::TooLong;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::record::{self, LargePayload};
 use crate::journal::index::{SizeEstimate, max_change_size, max_transaction_size};
-use crate::store::{Durability, EnqueueReason, StoreError, StoreOperation, StoreTransaction};
+use crate::store::{Durability, EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
 
 /// A batch of store operations, encoded as journal records. The records get their LSNs later, when they are
 /// written. Encoding happens on the submitting thread, outside any lock.
@@ -26,6 +26,8 @@ pub(crate) struct Submission {
 struct RecordSpan {
     start: usize,
     length: u32,
+    /// Whether the record is a delivery state update that is known to need no new checkpoint row.
+    has_row: bool,
     change: Change,
 }
 
@@ -61,7 +63,7 @@ impl Submission {
                 encoded.size_estimate += transaction.as_ref().map(max_transaction_size).unwrap_or_default();
                 last_transaction = transaction;
             }
-            encoded.records.push(RecordSpan { start, length, change });
+            encoded.records.push(RecordSpan { start, length, has_row: false, change });
             encoded.large.extend(large);
         }
         Ok(encoded)
@@ -88,7 +90,7 @@ impl Submission {
         let record = &self.bytes[start..];
         let change = record::read_change(record).map_err(|error| StoreError::Io(error.to_owned()))?;
         self.size_estimate += max_change_size(&change);
-        self.records.push(RecordSpan { start, length: record.len() as u32, change });
+        self.records.push(RecordSpan { start, length: record.len() as u32, has_row: false, change });
         Ok(())
     }
 
@@ -139,6 +141,21 @@ impl Submission {
     /// Returns an upper bound on how much this submission grows the index.
     pub(crate) fn size_estimate(&self) -> SizeEstimate {
         self.size_estimate
+    }
+
+    /// Removes the delivery state updates of messages that are not resident from the submission. Returns
+    /// whether it removed any. The remaining updates no longer count towards the size estimate.
+    pub(crate) fn discard_page_ins(&mut self, is_resident: impl Fn(StoredId) -> bool) -> bool {
+        let count = self.records.len();
+        self.records.retain_mut(|record| match record.change {
+            Change::DeliveryState { stored, .. } if !record.has_row => {
+                self.size_estimate -= max_change_size(&record.change);
+                record.has_row = is_resident(stored);
+                record.has_row
+            }
+            _ => true,
+        });
+        self.records.len() < count
     }
 
     pub(crate) fn changes(&self) -> impl Iterator<Item = &Change> {

@@ -249,3 +249,78 @@ fn broker_is_notified_when_a_group_commit_ends_with_a_maintenance_write() {
     store.store.step();
     assert_eq!(hints.try_recv(), Ok(CompletionHint::Last));
 }
+
+#[test]
+fn compaction_counts_a_record_once_if_paged_subscriptions_share_it() {
+    for is_shared in [true, false] {
+        let store = paged(SimFileSystem::new(), 0);
+        let topic = Destination::topic("prices").unwrap();
+        let names =
+            ["a", "b", "c", "d"].map(|it| SubscriptionName { client_id: "c".into(), name: it.into() });
+        let create = |subscription| StoreOperation::CreateSubscription {
+            subscription,
+            topic: topic.clone(),
+            no_local: false,
+            selector: None,
+            shared: false,
+        };
+        store.ok(names.clone().map(create).into());
+        // In both cases, each subscription holds two records of the same size.
+        let mut next = 1;
+        for recipients in names.chunks(if is_shared { 4 } else { 1 }).flat_map(|it| [it, it]) {
+            store.ok(vec![StoreOperation::Publish {
+                stored: StoredId(next),
+                topic: topic.clone(),
+                subscriptions: recipients.to_vec(),
+                reason: EnqueueReason::Sent,
+                message: message(1, 150),
+                transaction: None,
+                delivery_time: None,
+            }]);
+            next += recipients.len() as u64;
+        }
+        (100..120).for_each(|id| store.ok([send(id), remove(id)].concat()));
+        let first_segment = || store.store.core.segments.live()[0].base;
+        let before = first_segment();
+        store.store.core.maintenance.page_out();
+        store.store.step();
+        assert_eq!(store.store.core.shared_index.lock_current().index.pages().count(), 4);
+        store.clean_up();
+        assert_eq!(first_segment() != before, is_shared);
+        (1..=8).for_each(|id| assert_eq!(store.load(id), Ok(message(1, 150))));
+    }
+}
+
+#[test]
+fn full_disk_can_be_drained_after_every_paged_message_is_redelivered() {
+    let options = JournalOptions { max_file_length: 256 << 10, resident_messages: 1_024, ..options() };
+    let store = TestStore::open(SimFileSystem::new(), options.clone()).unwrap();
+    let batches = || (0..300).map(|batch| batch * 200 + 1..=batch * 200 + 200);
+    for ids in batches() {
+        store.ok(ids.map(|id| append_op(id, 1, None, EnqueueReason::Sent)).collect());
+        store.store.core.maintenance.page_out();
+    }
+    store.store.checkpoint().unwrap();
+    store.store.housekeep();
+    store.files.fill();
+    let state = DeliveryState { failed_deliveries: 1, not_before: Some(Timestamp(7)), ..Default::default() };
+    for ids in batches() {
+        store.ok(ids.map(|id| StoreOperation::DeliveryState { stored: StoredId(id), state }).collect());
+    }
+    store.store.checkpoint().unwrap();
+
+    let store = TestStore::open(store.files.crash(CrashMode::Process), options).unwrap();
+    let counts: Vec<_> = scan(&store.store).unwrap().iter().map(|it| it.state.failed_deliveries).collect();
+    // The early updates fit in the checkpoint, and the tail of the queue is resident.
+    assert_eq!((counts.len(), counts[1_000], counts[50_000], counts[59_999]), (60_000, 1, 0, 1));
+    for ids in batches() {
+        let ack = |id| StoreOperation::Remove {
+            stored: StoredId(id),
+            reason: RemoveReason::Acknowledged,
+            transaction: Some(local(1)),
+        };
+        store.ok(ids.map(ack).chain([StoreOperation::Commit(local(1))]).collect());
+    }
+    store.store.checkpoint().unwrap();
+    assert_eq!(store.segments(), 1);
+}
