@@ -41,7 +41,7 @@ async fn broker_with_no_configured_users_accepts_any_credentials(peer: &Peer) {
 async fn connection_reports_the_capabilities_of_its_broker(peer: &Peer) {
     let capabilities = peer.connect("").await.capabilities();
     assert_eq!(capabilities.has(Capability::BrokerRedelivery), peer.is_corriere());
-    assert!(capabilities.has(Capability::Authentication));
+    assert_eq!(capabilities.has(Capability::Authentication), !peer.is_embedded());
     assert!(capabilities.has(Capability::IndividualAcknowledge));
     assert!(capabilities.has(Capability::DurableSubscriptions));
     assert!(capabilities.has(Capability::Browse) && capabilities.has(Capability::ExplicitCredit));
