@@ -49,7 +49,7 @@ pub(crate) async fn authenticate(
     let result = context.network.authenticate(user.as_deref(), password.as_deref(), peer.ip()).await;
     let principal = result.map_err(|error| match error {
         AuthenticationError::Throttled => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error),
-        _ => ApiError::new(StatusCode::UNAUTHORIZED, error),
+        AuthenticationError::Invalid => ApiError::new(StatusCode::UNAUTHORIZED, error),
     })?;
     // A browser sends no credentials to an attacker's host name, so only anonymous requests can be rebound.
     if principal.user().is_none() {

@@ -55,7 +55,7 @@ impl BrokerRuntime {
             Work::Spill(messages) => {
                 let (Some(spill), weak_self) = (&self.spill, self.weak_self.clone()) else { return };
                 spill.write(messages, move |written, error| {
-                    Self::post_to(&weak_self, Input::Spilled { written, error })
+                    Self::post_to(&weak_self, Input::Spilled { written, error });
                 });
             }
             Work::RemoveSpilled(ids) => {

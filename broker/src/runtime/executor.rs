@@ -38,7 +38,7 @@ impl BrokerRuntime {
             budget -= count;
             batch.extend(state.work_queue.drain(..count));
             MutexGuard::unlocked(state, || {
-                batch.drain(..).for_each(|work| self.execute_catching_panic(work))
+                batch.drain(..).for_each(|work| self.execute_catching_panic(work));
             });
         }
         state.work_buffer = batch;

@@ -48,7 +48,7 @@ impl Failure {
             match catch_panic(|| handler.on_error(&error, invocation)).await {
                 Ok(disposition) => error = error.with_disposition(disposition),
                 Err(panic) => {
-                    tracing::error!(listener = invocation.listener(), panic, "error handler panicked")
+                    tracing::error!(listener = invocation.listener(), panic, "error handler panicked");
                 }
             }
         }

@@ -78,7 +78,7 @@ impl Worker {
                     self.shared
                         .connector
                         .on_failure(&error, &connection, |error| self.on_connection_error(error))
-                        .await
+                        .await;
                 }
             }
         }

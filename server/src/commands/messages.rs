@@ -77,7 +77,7 @@ impl Send {
         match self.send_batches(&mut ids) {
             Err(error) if ids.is_empty() => return Err(error),
             result => {
-                result.with_context(|| format!("only the first {} messages were confirmed", ids.len()))?
+                result.with_context(|| format!("only the first {} messages were confirmed", ids.len()))?;
             }
         }
         let text = format!("Sent {} message(s) to {}.", ids.len(), self.destination);

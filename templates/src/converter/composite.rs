@@ -61,7 +61,7 @@ impl MessageConverter for CompositeConverter {
         for converter in &self.converters {
             match converter.read(message, visit) {
                 Err(error @ (ConversionError::Body { .. } | ConversionError::Read { .. })) => {
-                    errors.push(error)
+                    errors.push(error);
                 }
                 // A later converter must not accept a message whose type id was rejected.
                 result => return result,

@@ -74,7 +74,7 @@ fn attribute<'a>(attributes: &'a [KeyValue], key: &str) -> &'a str {
 async fn one_order_is_exported_as_one_trace_from_the_http_request_to_the_email() {
     let (sender, exports) = mpsc::channel();
     let collect = move |body: Bytes| async move {
-        sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap()
+        sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
     };
     let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
     let endpoint = format!("http://{}", socket.local_addr().unwrap());

@@ -1,5 +1,7 @@
 //! Listeners that are methods, closures or groups of handlers selected by type id.
 
+#![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
+
 use std::sync::Arc;
 
 use corriere::prelude::*;

@@ -73,6 +73,7 @@ async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
 }
 
 #[jms_listener(queue = "in", ack = "transacted", timeout = "500ms", redelivery(maximum_redeliveries = 0))]
+#[allow(clippy::needless_pass_by_value, reason = "listener arguments are owned")]
 fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
     tokio::runtime::Handle::current().block_on(async {
         if text == "late" {
@@ -93,6 +94,7 @@ async fn blocking_handler_that_timed_out_cannot_join_the_next_transaction(app: T
 }
 
 #[jms_listener(topic = "events", auto_start = false, timeout = "500ms", redelivery(maximum_redeliveries = 0))]
+#[allow(clippy::needless_pass_by_value, reason = "listener arguments are owned")]
 fn timed_subscriber(text: String, log: Bean<Log>) {
     if text == "late" {
         // The limit lets the runtime shut down if the test fails.

@@ -227,7 +227,7 @@ impl DeliveryObserver for ListenerContext {
             }
             // The broker does not respond to the container's pipelined ack.
             (DeliveryOutcome::Settled, None) if !invocation.acknowledges => {
-                oracle.update(&handle, AckState::AutoAcked)
+                oracle.update(&handle, AckState::AutoAcked);
             }
             (DeliveryOutcome::Redelivered, Some(transaction)) => {
                 oracle.update_transaction(transaction, TransactionStatus::RolledBack);

@@ -284,7 +284,7 @@ impl Index {
         for key in keys {
             match self.paged(&[key]) {
                 Ok(rows) => {
-                    rows.iter().filter(|(id, _)| ids.contains(id)).for_each(|(id, _)| self.page_in(*id))
+                    rows.iter().filter(|(id, _)| ids.contains(id)).for_each(|(id, _)| self.page_in(*id));
                 }
                 Err(StoreError::Corrupt { .. }) => {}
                 Err(error) => self.pages.failure = Some(error),

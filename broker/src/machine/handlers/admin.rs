@@ -102,7 +102,7 @@ impl Machine {
                 RoutedMessage { target, message, copies, _usage: self.destinations.add_incoming(target) };
             match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {
                 Some(append) => {
-                    self.writes.record_transfer(vec![append], OnStored::Import { request, routed })
+                    self.writes.record_transfer(vec![append], OnStored::Import { request, routed });
                 }
                 None => self.complete_import(request, routed),
             }

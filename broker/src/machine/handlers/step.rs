@@ -206,7 +206,7 @@ impl Machine {
                 self.abort_consumer(key, &cause);
             }
             Command::Unsubscribe { name } => {
-                self.unsubscribe(self.clients.durable_name(connection, &name)?)?
+                self.unsubscribe(self.clients.durable_name(connection, &name)?)?;
             }
             Command::Browse { subscription, session, destination, selector } => {
                 self.open_browser((connection, subscription), session, &destination, selector)?;

@@ -45,7 +45,7 @@ fn arrive(subscription: &mut Subscription, numbers: std::ops::RangeInclusive<i64
 
 /// Takes all ready deliveries as `(number, text, delivery count, epoch)`.
 fn delivered(subscription: &mut Subscription) -> Vec<(u64, String, u32, u32)> {
-    std::iter::from_fn(|| subscription.next(|| Instant::now()))
+    std::iter::from_fn(|| subscription.next(Instant::now))
         .map(|dispatch| {
             let text = dispatch.message.as_text().unwrap().unwrap_or_default().to_owned();
             (dispatch.number, text, dispatch.delivery_count, dispatch.epoch)
