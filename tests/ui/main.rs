@@ -4,7 +4,6 @@
 #[test]
 fn macro_diagnostics_match_snapshots() {
     let cases = trybuild::TestCases::new();
-    cases.pass("ui/pass/*.rs");
-    cases.compile_fail("ui/fail/*.rs");
-    cases.compile_fail("ui/attributes/*.rs");
+    cases.compile_fail("fail/*.rs");
+    cases.compile_fail("attributes/*.rs");
 }

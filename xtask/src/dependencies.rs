@@ -42,7 +42,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let name = package.name.as_str();
     let is_transport = package.manifest_path.iter().nth_back(2) == Some("transports");
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
-        CORE | MACROS | "xtask" => (&[], &[]),
+        CORE | MACROS | "xtask" | "corriere-ui-tests" => (&[], &[]),
         BROKER | TEMPLATES | NET => (&[CORE], &[]),
         ADMIN => (&[CORE, BROKER, NET], &[]),
         CONTAINER => (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN]),
