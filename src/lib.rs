@@ -32,7 +32,7 @@ pub use corriere_broker as broker;
 #[cfg(feature = "admin")]
 pub use corriere_admin as admin;
 
-/// Connection limits, TLS and users, which all network protocols share.
+/// Networking support shared by all wire protocols: connection limits, TLS and user accounts.
 #[cfg(feature = "openwire")]
 pub use corriere_net as net;
 

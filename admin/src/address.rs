@@ -11,8 +11,9 @@ use crate::error::StartError;
 
 /// The address of the admin server: `HOST:PORT`, `http://HOST:PORT` or `https://HOST:PORT`.
 ///
-/// A broker without users answers only requests that address it by IP address, as `localhost` or as `HOST`.
-/// This prevents DNS rebinding. Append `?allowed_hosts=NAME,NAME` to accept further host names.
+/// If the broker has no users configured, the server checks the `Host` header of each request to prevent DNS
+/// rebinding. The header must be an IP address, `localhost` or `HOST`. To accept other host names, append
+/// `?allowed_hosts=NAME,NAME` to the address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AdminAddress {
     pub(crate) authority: Authority,
@@ -33,7 +34,8 @@ impl AdminAddress {
         self.authority.as_str()
     }
 
-    /// Returns whether a `Host` header names this server in a way that an attacker's DNS server cannot.
+    /// Returns whether a `Host` header is an IP address, `localhost` or a configured host name. These values
+    /// are safe from DNS rebinding.
     pub(crate) fn is_trusted_host(&self, header: &str) -> bool {
         let Ok(authority) = header.parse::<Authority>() else { return false };
         let host = authority.host();

@@ -6,7 +6,8 @@ use async_trait::async_trait;
 
 use crate::model::ListenerInfo;
 
-/// The parts of an application that the admin API shows and controls. The methods must not block.
+/// The interface through which the admin API monitors and controls the embedding application. Implementations
+/// must not block.
 #[async_trait]
 pub trait ManagedApplication: Debug + Send + Sync {
     /// Returns the application's listeners.
@@ -18,7 +19,7 @@ pub trait ManagedApplication: Debug + Send + Sync {
     /// Returns the reason if the listener's current state does not allow the change.
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String>;
 
-    /// Returns `false` if the application has a failure from which only a restart recovers.
+    /// Returns `false` if the application has failed and must be restarted.
     fn is_live(&self) -> bool;
 
     /// Returns whether the application is able to process messages.

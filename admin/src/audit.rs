@@ -23,10 +23,10 @@ impl AuditDetails {
     }
 }
 
-/// The audit record of one request. A request is logged if it can change state, if it is forbidden, or if its
-/// handler added details.
+/// The audit record of one request. A request is logged if it can change state, if access was denied, or if
+/// its handler added audit details.
 ///
-/// The record is logged on drop, so that a client cannot hide a partly executed action by disconnecting.
+/// The record is logged on drop, so that a partly executed action is audited even if the client disconnects.
 pub(crate) struct AuditRecord {
     user: Principal,
     peer: SocketAddr,

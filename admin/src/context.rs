@@ -1,4 +1,4 @@
-//! The state that request handlers share, and the view of it that one user has.
+//! The shared state of the request handlers, and permission-checked access to that state.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -38,7 +38,8 @@ impl Context {
         self.broker.clock().now()
     }
 
-    /// Returns a factory for in-process connections. They bypass authorisation, so check permissions first.
+    /// Returns a factory for in-process connections. These connections bypass authorisation, so the handler
+    /// must check the user's permissions first.
     pub(crate) fn connection_factory(&self) -> ApiResult<ConnectionFactory> {
         Ok(ConnectionFactory::from_url(&format!("vm://{}", self.broker.name()))?)
     }
@@ -96,8 +97,11 @@ impl Caller {
         application.map(|it| it.listeners()).unwrap_or_default()
     }
 
-    /// Resolves a name from a request path, and checks that the user has the given permissions. The destination
-    /// need not exist. Only an administrator can address a temporary destination, which belongs to a client.
+    /// Resolves a destination name from a request path and checks that the user has `permissions` on the
+    /// destination. The destination need not exist.
+    ///
+    /// Temporary destinations are private to the client that created them, so they are resolved only for
+    /// administrators.
     pub(crate) fn destination(
         &self,
         kind: DestinationKind,
@@ -129,8 +133,8 @@ impl Caller {
         }
     }
 
-    /// Looks up a durable subscription. The subscription belongs to its client, so the read permission on the
-    /// topic is not sufficient for any access.
+    /// Looks up a durable subscription and checks that the user has admin permission on its topic. Read
+    /// permission is not enough, because a subscription is private to its subscriber.
     pub(crate) fn subscription(&self, client_id: &str, name: &str) -> ApiResult<QueueHandle> {
         let handle = self.broker().subscription(client_id, name).map_err(|_| {
             ApiError::not_found(format!(

@@ -28,17 +28,18 @@ pub enum StartError {
     /// The address uses `https`, but the broker has no certificate.
     #[error("an `https://` admin address needs `broker.tls.certificate` and `broker.tls.private_key`")]
     NoCertificate,
-    /// The address cannot be bound, or would expose a broker that has no users.
+    /// Binding failed, or was rejected because it would expose the broker to the network without
+    /// authentication.
     #[error(transparent)]
     Bind(#[from] BindError),
-    /// The operating system did not report the bound address.
+    /// The local address of the listening socket could not be read.
     #[error("cannot read the address of the admin socket: {0}")]
     Socket(#[from] std::io::Error),
 }
 
 pub(crate) type ApiResult<T> = Result<T, ApiError>;
 
-/// A failed request.
+/// The error of a failed API request, which is sent to the client as an HTTP error response.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("{reason}")]
 pub(crate) struct ApiError {

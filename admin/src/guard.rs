@@ -14,8 +14,8 @@ use crate::audit::AuditRecord;
 use crate::context::{Caller, Context};
 use crate::error::{ApiError, ApiResult};
 
-/// The headers of every response. The policy allows no inline code, and Trusted Types make the browser reject
-/// any attempt to parse a string as HTML.
+/// The security headers added to every response. The Content Security Policy forbids inline code. It also
+/// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
 const SECURITY_HEADERS: [(&str, &str); 5] = [
     (
         "content-security-policy",
@@ -35,7 +35,8 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
     response
 }
 
-/// Authenticates a request before its body is read, provides the [`Caller`] and writes the audit record.
+/// Authenticates a request before its body is read. Also passes the [`Caller`] to the handler and writes the
+/// request's audit record.
 pub(crate) async fn authenticate(
     State(context): State<Arc<Context>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
@@ -71,7 +72,8 @@ fn header<'a>(headers: &'a HeaderMap, name: &str) -> Option<&'a str> {
     headers.get(name).map(|value| value.to_str().unwrap_or_default())
 }
 
-/// Rejects DNS rebinding, in which a web page makes its own host name resolve to the broker's address.
+/// Validates the `Host` header to block DNS rebinding. In this attack, a malicious site makes its own host
+/// name resolve to the broker's address.
 fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
     let host = header(headers, "host").unwrap_or_default();
     if context.address.is_trusted_host(host) {
@@ -83,8 +85,9 @@ fn check_host(context: &Context, headers: &HeaderMap) -> ApiResult<()> {
     )))
 }
 
-/// Detects cross-site request forgery. A browser sets at least one of these two headers on every request that
-/// can change state, and a page cannot override them. Other clients set neither header.
+/// Detects cross-site request forgery from the `Sec-Fetch-Site` and `Origin` headers. Browsers set at least
+/// one of them on every state-changing request, and scripts cannot override them. Non-browser clients set
+/// neither header.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     match (header(headers, "sec-fetch-site"), header(headers, "origin")) {
         (Some(site), _) => site != "same-origin",

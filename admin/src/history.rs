@@ -9,9 +9,10 @@ use corriere_core::{Destination, Timestamp};
 use crate::model::{Rates, Sample};
 
 pub(crate) const SAMPLE_INTERVAL: Duration = Duration::from_secs(2);
-/// The number of samples per destination, which covers 15 minutes.
+/// The maximum number of samples retained per destination, equivalent to 15 minutes of history.
 const MAX_SAMPLES: usize = 450;
-/// The number of samples for all destinations together. A broker with many destinations has a shorter history.
+/// The maximum number of samples retained across all destinations. Because of this limit, a broker with many
+/// destinations keeps a shorter history for each destination.
 const MAX_TOTAL_SAMPLES: usize = 100_000;
 /// The number of samples over which the current rates are averaged.
 const RATE_SAMPLES: usize = 3;
@@ -30,7 +31,7 @@ struct Series {
 }
 
 impl History {
-    /// Adds a sample for each existing destination, and forgets the destinations that were deleted.
+    /// Adds a sample for each existing destination and discards the history of deleted destinations.
     pub(crate) fn record(&mut self, now: Timestamp, current: Vec<(Destination, DestinationStats)>) {
         let elapsed = self.total.back().map(|last| now.since(Timestamp(last.time)));
         if elapsed.is_some_and(|elapsed| elapsed.is_zero()) {
@@ -96,7 +97,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn rates_follow_the_counters_and_old_samples_are_dropped() {
+    fn rates_are_computed_from_counters_and_old_samples_are_dropped() {
         let (mut history, queue) = (History::default(), Destination::queue("orders").unwrap());
         let stats = |step: u64| DestinationStats {
             enqueued: step * 10,

@@ -35,8 +35,8 @@ impl Leases {
         Err(ApiError::new(StatusCode::TOO_MANY_REQUESTS, reason))
     }
 
-    /// Registers a lease and returns its id. The id is unique across restarts, so that a late acknowledgement
-    /// cannot apply to other messages.
+    /// Registers a lease and returns its id. Ids are unique across broker restarts, so that a late
+    /// acknowledgement of an old lease cannot match a new lease.
     pub(crate) fn insert(&self, lease: Lease) -> String {
         let id = lease.connection.id().as_str().trim_start_matches("ID:").replace(':', "-");
         self.0.lock().insert(id.clone(), lease);

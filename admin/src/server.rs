@@ -28,8 +28,8 @@ use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
 use crate::{api, console, guard};
 
-/// The maximum number of open HTTP connections. Further clients wait in the listen backlog, so that they cannot
-/// use up the file descriptors that the store needs.
+/// The maximum number of open HTTP connections. The limit prevents HTTP clients from exhausting the file
+/// descriptors that the message store needs. Excess connections wait in the listen backlog.
 const MAX_CONNECTIONS: usize = 64;
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -38,8 +38,8 @@ const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The optional settings of an [`AdminServer`].
 #[derive(Clone, Debug, Default)]
 pub struct AdminOptions {
-    /// The broker's users, permissions and certificate. Default: no users, which restricts the server to
-    /// loopback addresses.
+    /// The broker's security settings: users, permissions and TLS certificate. By default no users are
+    /// configured, so the server may bind only to a loopback address.
     pub network: Network,
     /// The URLs of the broker's acceptors, which the console displays. Default: none.
     pub listen_urls: Vec<String>,
@@ -56,12 +56,14 @@ pub struct AdminServer {
 }
 
 impl AdminServer {
-    /// Binds `address` and serves the API and the console on the current tokio runtime. This function is cancel
-    /// safe.
+    /// Binds `address` and serves the API and the console on the current tokio runtime. This function is
+    /// cancel safe.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound, if it would expose a broker that has no users, or if it uses
-    /// `https` and the broker has no certificate.
+    /// Fails in any of these cases:
+    /// - The address cannot be bound.
+    /// - The address would expose the broker to the network, and no users are configured.
+    /// - The address uses `https`, and the broker has no certificate.
     pub async fn start(
         address: &AdminAddress,
         broker: Broker,
@@ -96,8 +98,8 @@ impl AdminServer {
         &self.url
     }
 
-    /// Closes the port, cancels the requests in progress and releases all leased messages. If the future is
-    /// dropped, the server still stops.
+    /// Stops the server: closes the listening socket, cancels the requests in progress and releases all
+    /// leased messages for redelivery. The server stops even if the returned future is dropped.
     pub async fn stop(self) {
         drop(self.stop);
         if let Err(error) = self.task.await {

@@ -1,4 +1,4 @@
-//! Benchmarks Corriere beside other brokers and frameworks. See `benches/README.md`.
+//! Benchmarks Corriere against other brokers and frameworks. See `benches/README.md`.
 
 mod directory;
 mod disk;

@@ -11,7 +11,7 @@ use serde_json::Value;
 
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct Record {
-    /// The arguments of the workload.
+    /// The workload's command-line arguments, which identify the scenario.
     pub(crate) scenario: String,
     /// The number of the round, starting at 1.
     pub(crate) run: u32,
@@ -28,7 +28,7 @@ impl Results {
         Ok(Self(text.lines().map(serde_json::from_str).collect::<Result<_, _>>()?))
     }
 
-    /// Adds a record and appends it to the file at `path`.
+    /// Adds `record` to the in-memory results and appends it to the results file at `path`.
     pub(crate) fn append(&mut self, path: &Path, record: Record) -> Result<()> {
         writeln!(File::options().append(true).open(path)?, "{}", serde_json::to_string(&record)?)?;
         self.0.push(record);

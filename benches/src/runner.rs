@@ -1,4 +1,4 @@
-//! Runs the suite in rounds.
+//! Runs the benchmark suite repeatedly. Each repetition is called a round.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,8 @@ pub(crate) struct Runner {
     /// Directory for the report, its charts and the raw results.
     #[arg(long, value_name = "DIR", default_value = "target/benches")]
     output: PathBuf,
-    /// Keep the results in the output directory, and run only the missing measurements.
+    /// Resume an earlier run: reuse the results in the output directory and run only the missing
+    /// measurements.
     #[arg(long)]
     resume: bool,
 }

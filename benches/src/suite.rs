@@ -25,8 +25,10 @@ pub(crate) struct Section {
     pub(crate) charts: Vec<Chart>,
 }
 
-/// One comparison. Its score is Corriere's result divided by the baseline's result from the same round. Without
-/// a baseline, the score is Corriere's result.
+/// A row of the benchmark report, which compares Corriere with a baseline in one scenario.
+///
+/// The row's score is Corriere's result divided by the baseline's result from the same round. If the row has
+/// no baseline, the score is Corriere's raw result.
 #[derive(Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Row {
@@ -34,13 +36,15 @@ pub(crate) struct Row {
     pub(crate) ours: String,
     /// The name of the baseline in the report.
     pub(crate) peer: String,
-    /// The commands that measure the baseline. The highest result counts.
+    /// The commands that measure the baseline. If there are several, the highest result is used as the
+    /// baseline.
     pub(crate) baselines: Vec<String>,
     /// The result field to compare. Default: [`THROUGHPUT`].
     pub(crate) field: Option<String>,
     /// The result field of the baseline, if it differs from `field`.
     pub(crate) baseline_field: Option<String>,
-    /// If set, the score is Corriere's result minus this multiple of the baseline's result.
+    /// If set, the score is a difference instead of a ratio:
+    /// `Corriere's result - subtract * baseline's result`.
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,
@@ -64,7 +68,8 @@ pub(crate) struct Chart {
 #[serde(deny_unknown_fields)]
 pub(crate) struct Line {
     pub(crate) label: String,
-    /// The command for each point, in which `{}` stands for the parameter.
+    /// The command template that measures each point of the line. `{}` is replaced with the point's parameter
+    /// value.
     command: String,
 }
 
@@ -75,7 +80,8 @@ impl Suite {
 }
 
 impl Section {
-    /// Returns the section's commands, ordered so that each baseline runs right after Corriere.
+    /// Returns the section's benchmark commands in execution order. Each Corriere measurement is directly
+    /// followed by its baseline measurements.
     pub(crate) fn commands(&self) -> Vec<String> {
         let rows = self.rows.iter().flat_map(|row| [&row.ours].into_iter().chain(&row.baselines)).cloned();
         let charts =

@@ -85,9 +85,11 @@ impl Broker {
         self.0.query(crate::machine::Machine::consumers)
     }
 
-    /// Closes the connection with the given [`number`](ConnectionStatus::number), as if the connection had been
-    /// lost. The broker rolls back its transactions and redelivers its unacknowledged messages. Returns `false`
-    /// if no such connection is open.
+    /// Forcibly closes the connection with the given [`number`](ConnectionStatus::number). Returns `false` if
+    /// no such connection is open.
+    ///
+    /// As after a network failure, the broker rolls back the connection's transactions and redelivers the
+    /// messages that the client has not acknowledged.
     ///
     /// # Errors
     /// Fails if the broker or its store stops.
@@ -188,8 +190,8 @@ impl Broker {
         self.0.run_admin_request(AdminRequest::DeleteSubscription(name)).await.map(drop)
     }
 
-    /// Creates a queue or topic if it does not exist. An unused destination does not survive a restart, and
-    /// [`BrokerConfig::idle_destination_timeout`] applies to it.
+    /// Creates a queue or topic if it does not exist. If the destination remains unused, it is removed when
+    /// the broker restarts or when [`BrokerConfig::idle_destination_timeout`] elapses.
     ///
     /// # Errors
     /// Fails if the destination is temporary or needs an unsupported feature, or if the broker has stopped.

@@ -39,8 +39,8 @@ pub struct DestinationStatus {
     pub memory_used: u64,
     /// The number of sends that flow control is blocking.
     pub blocked_sends: usize,
-    /// The distinct reasons why messages are waiting at this instant. A destination that is merely busy also
-    /// reports reasons.
+    /// The reasons why messages or sends are currently waiting, without duplicates. A non-empty list does not
+    /// imply a fault, because messages also wait on a healthy but busy destination.
     pub wait_reasons: Vec<WaitReason>,
 }
 
@@ -49,14 +49,14 @@ pub struct DestinationStatus {
 pub enum WaitReason {
     /// The queue or subscription has no consumer.
     NoConsumer,
-    /// The consumers that could receive the message have no credit.
+    /// Every consumer that could receive the message has a full prefetch window.
     PrefetchFull,
-    /// The message failed and its redelivery delay has not ended.
+    /// A delivery of the message failed, and the redelivery delay has not yet elapsed.
     RedeliveryDelay {
         /// The time of the next redelivery.
         until: Timestamp,
     },
-    /// The first ready message matches no consumer's selector.
+    /// The next message to be dispatched does not match any consumer's selector.
     UnmatchedSelector,
     /// Flow control is blocking a send.
     FlowControl {
@@ -95,7 +95,7 @@ pub struct ConsumerStatus {
     pub connection: u64,
     /// The id of the consumer within its connection.
     pub id: u64,
-    /// The queue or topic.
+    /// The queue or topic that the consumer receives from.
     pub destination: Destination,
     /// The name of the consumer's durable subscription.
     pub durable_name: Option<Arc<str>>,
@@ -105,7 +105,7 @@ pub struct ConsumerStatus {
     pub prefetch: Option<u64>,
     /// The number of additional messages that the broker may dispatch now.
     pub credit: u64,
-    /// The number of unsettled deliveries.
+    /// The number of messages that were dispatched to the consumer and are not yet acknowledged.
     pub unacknowledged: u64,
     /// The number of messages dispatched since the consumer was opened.
     pub dispatched: u64,
@@ -120,6 +120,7 @@ pub enum MessageState {
     InFlight,
     /// The message is awaiting redelivery or dead-lettering.
     Delayed,
-    /// The message is withheld from consumers, because it failed in a dead-letter queue or is quarantined.
+    /// The broker does not dispatch the message. Either its delivery failed when it was already in a
+    /// dead-letter queue, or it was quarantined because it could not be loaded.
     Parked,
 }

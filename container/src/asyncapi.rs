@@ -12,8 +12,9 @@ use crate::listener::PayloadType;
 /// Returns an AsyncAPI document with a channel for each destination and a `receive` operation for each
 /// listener. `title` and `version` identify the application's API.
 ///
-/// A message has a schema if its Rust type implements `schemars::JsonSchema`. The content type of a listener
-/// that uses a converter bean is known only after the application has started.
+/// The document includes a schema for each payload type that implements `schemars::JsonSchema`. If a
+/// listener's converter is a bean, the content type is included only once the application has started,
+/// because the bean does not exist earlier.
 ///
 /// ```no_run
 /// # use corriere_container::{application::{Application, Error}, asyncapi};
@@ -38,7 +39,7 @@ pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Va
     })
 }
 
-/// Collects the channels and schemas that the operations refer to.
+/// Collects the channels and payload schemas of an AsyncAPI document.
 struct Builder {
     channels: Map<String, Value>,
     schemas: SchemaGenerator,
@@ -68,8 +69,8 @@ impl Builder {
         operation
     }
 
-    /// Adds a channel unless it exists, and adds a message to it for each type. Returns an object with the
-    /// references to the channel and to those messages.
+    /// Adds a message definition to the channel for each payload type, creating the channel if necessary.
+    /// Returns a JSON object with `$ref` links to the channel and to those definitions.
     fn add_channel(
         &mut self,
         (id, channel): (String, Value),
@@ -112,7 +113,8 @@ fn channel(destination: &Destination) -> (String, Value) {
     (format!("{kind}.{}", key(name)), json!({ "address": name, "x-destination-type": kind }))
 }
 
-/// Returns the media type that `converter` reads, if it reads exactly one of the built-in formats.
+/// Returns the media type of the format that `converter` decodes. Returns `None` unless the converter decodes
+/// exactly one built-in format.
 fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
     let formats = ["application/json", "application/xml", "application/vnd.msgpack"];
     let mut supported = formats.into_iter().filter(|format| {
@@ -123,7 +125,7 @@ fn content_type(converter: &dyn MessageConverter) -> Option<&'static str> {
     supported.next().filter(|_| supported.next().is_none())
 }
 
-/// Escapes the characters that cannot appear in an AsyncAPI key or in a reference to it.
+/// Escapes `name` for use as an AsyncAPI object key and in a `$ref` path.
 fn key(name: &str) -> String {
     let escape = |character| match character {
         'a'..='z' | 'A'..='Z' | '0'..='9' | '.' | '_' | '-' => String::from(character),

@@ -98,7 +98,7 @@ pub enum UrlError {
         /// The URL.
         url: String,
     },
-    /// The TLS options contradict each other or the scheme.
+    /// The URL's TLS options conflict with each other or with the URL scheme.
     #[error("`{url}`: {reason}")]
     Tls {
         /// The URL, without its options.

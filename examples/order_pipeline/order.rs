@@ -59,7 +59,7 @@ pub(crate) enum ValidationError {
     Duplicate { first: String },
     #[error("no such order: {lines} line(s) refer to an order that does not exist")]
     NoSuchOrder { lines: usize },
-    #[error("no lines: an order must have at least one line")]
+    #[error("empty order: at least one line item is required")]
     NoLines,
     #[error("missing field: `{field}` is empty")]
     Missing { field: &'static str },
@@ -69,7 +69,7 @@ pub(crate) enum ValidationError {
     Email { value: String },
     #[error("invalid date: `{field}` is `{value}`; expected a calendar date in YYYY-MM-DD format")]
     Date { field: &'static str, value: String },
-    #[error("shipped before ordered: ship date {shipped} is earlier than order date {ordered}")]
+    #[error("invalid ship date: {shipped} is earlier than the order date {ordered}")]
     ShippedBeforeOrdered { shipped: Date, ordered: Date },
     #[error("invalid number: `{field}` is `{value}`; expected {expected}")]
     Number { field: &'static str, value: String, expected: &'static str },
@@ -310,7 +310,7 @@ mod tests {
             "duplicate order"
         );
         assert_eq!(category(|entry, _, _| entry.record = None), "no such order");
-        assert_eq!(category(|entry, _, _| entry.lines.clear()), "no lines");
+        assert_eq!(category(|entry, _, _| entry.lines.clear()), "empty order");
         assert_eq!(category(|_, record, _| set(&mut record.company, "")), "missing field");
         assert_eq!(category(|_, record, _| set(&mut record.contact_name, " ")), "missing field");
         assert_eq!(category(|_, _, line| set(&mut line.product, "")), "missing field");
@@ -319,10 +319,7 @@ mod tests {
         assert_eq!(category(|_, record, _| set(&mut record.email, "søren@c.example")), "invalid e-mail");
         assert_eq!(category(|_, record, _| set(&mut record.order_date, "02.01.2025")), "invalid date");
         assert_eq!(category(|_, record, _| set(&mut record.shipped_date, "soon")), "invalid date");
-        assert_eq!(
-            category(|_, record, _| set(&mut record.shipped_date, "2025-01-01")),
-            "shipped before ordered"
-        );
+        assert_eq!(category(|_, record, _| set(&mut record.shipped_date, "2025-01-01")), "invalid ship date");
         assert_eq!(category(|_, record, _| set(&mut record.total, "")), "invalid number");
         assert_eq!(category(|_, _, line| set(&mut line.quantity, "1.5")), "invalid number");
         assert_eq!(category(|_, _, line| set(&mut line.unit_price, "7,00")), "invalid number");

@@ -1,4 +1,4 @@
-//! Three listeners that share one queue. Their selectors match each order exactly once.
+//! Three listeners that share one queue. Each order matches the selector of exactly one listener.
 
 use corriere::prelude::*;
 
@@ -24,7 +24,8 @@ pub(crate) async fn catch_all_lane(order: u32, template: Bean<JmsTemplate>) -> R
     publish_status(&template, order, "catch-all").await
 }
 
-/// The template joins the listener's transaction, so either both queues receive the status or neither does.
+/// Sends an order's status to the queues `status1` and `status2`. The two sends are atomic, because the
+/// template joins the listener's transaction.
 async fn publish_status(template: &JmsTemplate, order: u32, lane: &str) -> Result<(), TemplateError> {
     let status = format!("{lane} lane accepted order {order}");
     template.convert_and_send_to("status1", &status).await?;

@@ -1,5 +1,5 @@
-//! Splits one queue into lanes with message selectors. Each lane sends a status to two queues in one
-//! transaction.
+//! Uses message selectors to divide the orders on one queue among several listeners, called lanes. For each
+//! order, the listener sends a status message to two queues in one transaction.
 
 mod listeners;
 

@@ -16,7 +16,8 @@ struct Quote {
     total_cents: u64,
 }
 
-/// Returns the price, which is sent to the caller. Returning `None` sends no reply.
+/// Handles a price request. The returned quote is sent to the requester as the reply. Returning `None` sends
+/// no reply.
 #[jms_listener(queue = QUOTES, concurrency = "4")]
 async fn quote(request: QuoteRequest) -> Option<Quote> {
     (request.quantity > 0).then(|| Quote { total_cents: u64::from(request.quantity) * 250 })

@@ -18,7 +18,7 @@ pub(crate) fn router(app: &Application) -> Result<Router, Error> {
         .with_state(app.template()?))
 }
 
-/// Responds with `202 Accepted` once the order is on disk.
+/// Sends the order to the queue, and responds with `202 Accepted` once the broker has persisted it.
 async fn place_order(
     State(template): State<JmsTemplate>,
     headers: HeaderMap,

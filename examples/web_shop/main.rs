@@ -21,7 +21,7 @@ struct Order {
     product: String,
 }
 
-/// The confirmation of an order.
+/// An order confirmation e-mail.
 #[derive(Serialize, Deserialize, JsonSchema)]
 struct Email {
     order_id: u64,
@@ -29,7 +29,7 @@ struct Email {
     body: String,
 }
 
-/// Consumes the order and queues its confirmation in one transaction.
+/// Consumes an order and enqueues the confirmation e-mail in the same transaction.
 #[jms_listener(queue = ORDERS, ack = "transacted", concurrency = "1-4", send_to = "emails")]
 async fn on_order(order: Order) -> Result<Email, ListenerError> {
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {
@@ -49,8 +49,10 @@ struct Mailer {
 
 #[jms_listeners]
 impl Mailer {
-    /// Runs on the blocking thread pool, because it is not `async`. After an error, the broker redelivers the
-    /// message. A redelivery overwrites the same file, so it cannot duplicate the e-mail.
+    /// Writes the e-mail to a file. This handler is not `async`, so it runs on the blocking thread pool.
+    ///
+    /// If the handler fails, the broker redelivers the message. The retry overwrites the same file, so the
+    /// e-mail is never duplicated.
     #[jms_listener(queue = "emails")]
     fn on_email(&self, email: Email) -> anyhow::Result<()> {
         let Email { order_id, to, body } = email;

@@ -87,8 +87,9 @@ pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
 
 /// Enables [`jms_listener`](macro@jms_listener) on the methods of an `impl` block.
 ///
-/// A method that takes `&self` is called on the application's bean of that type. If several beans have the
-/// type, write `#[bean("name")] &self`. The listener's definition is a constant named after the method.
+/// For a method that takes `&self`, the receiver is the application's bean of type `Self`. If there are
+/// several such beans, select one with `#[bean("name")] &self`. The macro generates a `ListenerDef` constant
+/// named after each listener method.
 ///
 /// ```ignore
 /// # // Not compiled: this crate cannot depend on the `corriere` facade.

@@ -15,8 +15,8 @@ use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, AsSendBody, Body};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long the broker may take to start its response to a read-only request. Other requests have no limit,
-/// because the time to purge or import depends on the number of messages.
+/// The timeout for receiving the start of the response to a read-only request. Modifying requests have no
+/// timeout, because a large purge or import can take arbitrarily long.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
@@ -27,8 +27,8 @@ pub(crate) struct Login {
 }
 
 impl Login {
-    /// Returns the user name and password. There is no password option, because other users of the machine can
-    /// read a command line.
+    /// Returns the user name and password. The password cannot be passed as a command-line option, because
+    /// other local users could see it in the process list.
     pub(crate) fn credentials(&self) -> Result<Option<(String, String)>> {
         let Some(user) = &self.user else { return Ok(None) };
         let password = std::env::var("CORRIERE_PASSWORD").or_else(|_| {
@@ -51,7 +51,7 @@ pub(crate) struct Endpoint {
         help_heading = "Connection"
     )]
     admin: String,
-    /// PEM file with the certificate authorities to trust for https. Default: the public web authorities.
+    /// PEM file with the CA certificates to trust for HTTPS. Default: the standard public root CAs.
     #[arg(long, global = true, env = "CORRIERE_CA", value_name = "FILE", help_heading = "Connection")]
     ca: Option<PathBuf>,
     #[command(flatten)]
@@ -149,7 +149,7 @@ pub(crate) fn query(parameters: &[(&str, Option<&str>)]) -> String {
     pairs.collect::<Vec<_>>().join("&")
 }
 
-/// Returns the API path of a queue, whose name may have the `queue://` prefix.
+/// Returns the admin API path for the queue `name`. Accepts the name with or without the `queue://` prefix.
 pub(crate) fn queue_path(name: &str) -> Result<String> {
     ensure!(!name.starts_with("topic://"), "`{name}` is a topic, but this command requires a queue");
     Ok(format!("queues/{}", encode(name.strip_prefix("queue://").unwrap_or(name))))

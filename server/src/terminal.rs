@@ -1,4 +1,4 @@
-//! Output for people and for scripts: tables, JSON, progress bars and confirmation prompts.
+//! Human-readable and machine-readable output: tables, JSON, progress bars and confirmation prompts.
 
 use std::fmt::Display;
 use std::io::{self, IsTerminal, Write};
@@ -81,8 +81,8 @@ impl Terminal {
     }
 }
 
-/// Shows a progress bar on standard error, or a spinner if the total is unknown, until the result is dropped.
-/// Nothing is shown if standard error is not a terminal.
+/// Shows a progress bar on standard error until the returned value is dropped. Shows a spinner instead if
+/// `total` is `None`. Nothing is shown if standard error is not a terminal.
 pub(crate) fn progress(activity: &'static str, total: Option<u64>) -> ProgressBar {
     let (bar, template) = match total {
         Some(total) => (ProgressBar::new(total), "{msg} {wide_bar} {percent}% ({eta} left)"),

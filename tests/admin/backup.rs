@@ -1,4 +1,4 @@
-//! Export and import.
+//! Tests exporting and importing messages through the admin API.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -104,7 +104,7 @@ async fn import_durably_restores_every_message_type_and_subscription() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn purged_messages_are_restored_in_order_despite_duplicate_detection() {
+async fn import_restores_purged_messages_in_order_without_rejecting_them_as_duplicates() {
     let (app, client) = start("").await;
     client.send("queues/work", 2);
     client.send("queues/other", 1);

@@ -1,4 +1,4 @@
-//! Malformed requests and invalid settings.
+//! Tests that the admin API rejects malformed requests and invalid settings.
 
 use corriere_admin::model::ErrorResponse;
 use corriere_tests::admin_client::admin_application;
@@ -7,7 +7,8 @@ use crate::start;
 
 const SEND: &str = "POST queues/work/messages";
 
-/// The request, its body, the expected status and a part of the expected reason.
+/// Invalid requests, as tuples of (request line, body, expected HTTP status, substring of the expected error
+/// message).
 #[rustfmt::skip]
 const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("GET nothing", "", 404, "unknown path"),
@@ -77,7 +78,7 @@ fn invalid_admin_address_fails_validation() {
 }
 
 #[tokio::test]
-async fn admin_port_conflict_fails_startup_and_off_disables_the_server() {
+async fn admin_port_conflict_fails_startup_unless_the_admin_server_is_disabled() {
     let (app, _) = start("").await;
     let with_address = |address: &str| admin_application("").set("broker.admin", address).start();
     let error = with_address(&app.admin_url().unwrap()).await.unwrap_err().to_string();

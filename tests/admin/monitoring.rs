@@ -1,4 +1,5 @@
-//! Stall reasons, connections, listeners and the OpenAPI document.
+//! Tests the admin API's diagnosis of stalled queues, its connection and listener endpoints, and its OpenAPI
+//! document.
 
 use corriere::prelude::*;
 use corriere_core::provider::Cause;
@@ -14,7 +15,7 @@ fn stalls(client: &AdminClient) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn stall_reason_follows_the_state_of_the_consumers() {
+async fn reported_stall_reason_reflects_the_current_consumer_state() {
     let (app, client) = start("").await;
     client.ok("PUT queues/work", "");
     assert!(stalls(&client).is_empty());
@@ -35,7 +36,7 @@ async fn stall_reason_follows_the_state_of_the_consumers() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flow_control_stall_names_the_limit() {
+async fn flow_control_stall_reports_which_limit_was_reached() {
     let (app, client) = start("policies.short = { queue = 'work', max_messages = 1 }").await;
     client.send("queues/work", 1);
     let session = session(&app, "").await;

@@ -1,4 +1,4 @@
-//! Authentication, permissions, the audit log and attacks through a browser.
+//! Tests the admin API's authentication, permissions, audit log and protection against browser-based attacks.
 
 use corriere_core::Destination;
 use corriere_tests::admin_client::{AdminClient, admin_application};
@@ -26,9 +26,9 @@ fn users(client: &AdminClient) -> [AdminClient; 4] {
     ["system", "user", "guest", "monitor"].map(|name| client.as_user(name, "secret"))
 }
 
-/// C-53: a wrong password, an unknown user and missing credentials get the same error.
+/// Covers C-53. A wrong password, an unknown user and missing credentials all produce the same error.
 #[tokio::test(flavor = "multi_thread")]
-async fn every_operation_except_the_probes_requires_credentials() {
+async fn every_operation_except_health_probes_requires_credentials() {
     let (_app, client) = start(USERS).await;
     for (path, operations) in client.get("openapi.json")["paths"].as_object().unwrap() {
         for method in operations.as_object().unwrap().keys() {
@@ -42,7 +42,8 @@ async fn every_operation_except_the_probes_requires_credentials() {
     }
 }
 
-/// C-53, SA-08: the most specific rule decides, and a queue rule does not cover the topic of the same name.
+/// Covers C-53 and SA-08. The most specific permission rule takes precedence. A rule for a queue does not
+/// apply to a topic with the same name.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_requires_its_permissions() {
     const MESSAGE: &str = r#"{"messages": [{}]}"#;
@@ -100,9 +101,10 @@ async fn each_operation_requires_its_permissions() {
     }
 }
 
-/// C-53: the broker dead-letters an expired message without using the permissions of its sender.
+/// Covers C-53. The broker dead-letters an expired message even if the sender has no access to the
+/// dead-letter queue.
 #[tokio::test(flavor = "multi_thread")]
-async fn administrator_sees_dead_letters_that_their_sender_may_not_read() {
+async fn dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_sender() {
     let (app, client) = start(USERS).await;
     let [system, user, ..] = users(&client);
     let request = r#"{"time_to_live_ms": 1, "messages": [{"properties": {"JMSXUserID": "system"}}]}"#;

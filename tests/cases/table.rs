@@ -159,7 +159,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-09", "a clean restart", &[
         "client::acknowledgement::closing_a_session_marks_only_received_messages_as_redelivered",
         "durability::delivery_counts::graceful_stop_preserves_delivery_counts_and_the_redelivered_flag",
-        "durability::delivery_counts::graceful_stop_flags_the_messages_of_open_consumers",
+        "durability::delivery_counts::graceful_stop_flags_messages_held_by_open_consumers_as_redelivered",
     ]),
     covered("C-09", "a crash", &["durability::delivery_counts::persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash"]),
     covered("C-10", "recover inside the listener", &[
@@ -290,7 +290,7 @@ pub(crate) const CASES: &[Case] = &[
         "templates::request_reply::calls_that_are_cancelled_at_any_stage_leak_nothing",
     ]),
     covered("C-35", "(b) the requester disconnects", &[
-        "templates::request_reply::lost_temporary_queue_fails_the_waiting_call_and_is_replaced",
+        "templates::request_reply::pending_call_fails_if_the_temporary_reply_queue_is_lost_and_the_queue_is_recreated",
         "listeners::replies::reply_to_deleted_temporary_queue_is_dropped_without_retry",
     ]),
     covered("C-35", "(c) another connection consumes", &[
@@ -340,11 +340,11 @@ pub(crate) const CASES: &[Case] = &[
         "durability::failing_disk::send_fails_on_an_io_error_but_earlier_messages_survive_a_restart",
     ]),
     covered("C-53", "", &[
-        "admin::security::administrator_sees_dead_letters_that_their_sender_may_not_read",
+        "admin::security::dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_sender",
         "admin::security::each_operation_requires_its_permissions",
-        "admin::security::every_operation_except_the_probes_requires_credentials",
+        "admin::security::every_operation_except_health_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
-        "openwire::security::permissions::most_specific_rule_decides_each_operation",
+        "openwire::security::permissions::most_specific_permission_rule_takes_precedence_for_each_operation",
         "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",
         "openwire::security::permissions::durable_subscription_is_unreachable_for_other_users_with_the_same_client_id",
     ]),

@@ -13,8 +13,8 @@ use ureq::http::{Request, Response};
 
 use crate::client_helpers::HANG_TIMEOUT;
 
-/// Creates an application without listeners whose broker has a unique name and serves the admin API. `config`
-/// continues the `[broker]` table.
+/// Returns a builder for an application that has no listeners. Its embedded broker has a unique name and
+/// serves the admin API. `config` is TOML that is appended to the `[broker]` table.
 pub fn admin_application(config: &str) -> ApplicationBuilder {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
@@ -22,7 +22,8 @@ pub fn admin_application(config: &str) -> ApplicationBuilder {
     Application::from_document(Document::from_text("config.toml", &text).unwrap()).listeners([])
 }
 
-/// A client of the admin API. A request is written as `METHOD PATH`, and a relative path is below `/api/v1`.
+/// A blocking HTTP client for the admin API. Its methods take a request line of the form `METHOD PATH`.
+/// Relative paths are resolved against `/api/v1`.
 #[derive(Clone, Debug)]
 pub struct AdminClient {
     url: String,
@@ -78,7 +79,8 @@ impl AdminClient {
         self.ok(&format!("GET {path}"), "")
     }
 
-    /// Sends the texts `m0`, `m1` and so on to `queues/NAME` or `topics/NAME`. The property `n` is the number.
+    /// Sends `count` text messages (`m0`, `m1`, ...) to `path`, which is `queues/NAME` or `topics/NAME`. Each
+    /// message carries its index in the property `n`.
     #[track_caller]
     pub fn send(&self, path: &str, count: usize) {
         let message = |n| json!({ "body": { "text": format!("m{n}") }, "properties": { "n": n } });
@@ -86,14 +88,14 @@ impl AdminClient {
         self.ok(&format!("POST {path}/messages"), &json!({ "messages": messages }).to_string());
     }
 
-    /// Returns the texts of the first page of messages in a queue.
+    /// Browses `queue` and returns the text bodies of the messages on the first page.
     #[track_caller]
     pub fn texts(&self, queue: &str) -> Vec<String> {
         page_texts(&self.get(&format!("queues/{queue}/messages")))
     }
 }
 
-/// Returns the texts of a page of browsed messages.
+/// Returns the text bodies of the messages in a browse response.
 #[must_use]
 pub fn page_texts(page: &Value) -> Vec<String> {
     let messages = page["messages"].as_array().unwrap().iter();

@@ -7,15 +7,16 @@ use std::fs;
 use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, DnType, IsCa, KeyPair, date_time_ymd};
 use tempfile::TempDir;
 
-/// A temporary directory of PEM files.
+/// A temporary directory of PEM files for TLS tests.
 ///
-/// `ca` is the trusted CA. Each of `valid`, `expired`, `other-host` and `untrusted` holds a certificate and its
-/// key, which either a broker on 127.0.0.1 or a client can present.
+/// The file `ca` contains the trusted CA certificate. The files `valid`, `expired`, `other-host` and
+/// `untrusted` each contain a certificate and its private key. Both clients and brokers on 127.0.0.1 can use
+/// these files.
 #[derive(Debug)]
 pub struct Certificates(TempDir);
 
 impl Certificates {
-    /// Generates the files.
+    /// Generates the certificates and keys in a new temporary directory.
     #[must_use]
     pub fn generate() -> Self {
         let files = Self(tempfile::tempdir().unwrap());

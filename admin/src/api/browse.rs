@@ -9,9 +9,11 @@ use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, Query, in_range};
 use crate::model::{BrowsePage, BrowseQuery, BrowsedMessage, MessageFilter, MessageState};
 
-/// The number of messages after which a request stops searching for matches and returns a cursor.
+/// The maximum number of messages that one browse request scans. At this limit, the request returns the
+/// matches found so far and a cursor for the next page.
 const MAX_EXAMINED_MESSAGES: usize = 10_000;
-/// The total message size at which a page ends.
+/// The size limit of a page of browse results. No more messages are added once their total size reaches this
+/// limit.
 const MAX_PAGE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Returns a page of a queue's messages without consuming them.

@@ -14,12 +14,13 @@ use crate::model::{DeadLetterGroup, DeadLetterSummary};
 const MAX_EXAMINED_MESSAGES: u64 = 10_000;
 const MAX_EXAMINED_BYTES: usize = 256 * 1024 * 1024;
 const MAX_CAUSE_CHARS: usize = 200;
-/// The maximum number of origins and of listeners that a group lists.
+/// The maximum number of original destinations reported for each failure cause. The same limit applies to
+/// listener names.
 const MAX_NAMES: usize = 10;
 
 /// Groups the first 10,000 messages of a dead-letter queue by failure cause.
 ///
-/// This request reads the messages, so do not poll it.
+/// Avoid polling this endpoint: it is expensive, because each request reads all of these messages.
 #[utoipa::path(
     get, path = "/queues/{name}/causes", tag = "queues",
     responses((status = 200, body = DeadLetterSummary)),
@@ -62,13 +63,15 @@ fn add_name(names: &mut Vec<String>, name: Option<&str>) {
     }
 }
 
-/// Returns the key under which a dead letter is grouped.
+/// Returns the grouping key of a dead letter: its failure cause, with ids masked.
 pub(super) fn cause_group(message: &Message) -> String {
     text_property(message, "dlqDeliveryFailureCause").map_or_else(|| "no cause recorded".to_owned(), mask_ids)
 }
 
-/// Replaces each word that contains a digit with `#`, so that the same failure of different messages has the
-/// same text. A status code is kept, because it distinguishes temporary from permanent failures.
+/// Masks the ids in a failure cause, so that causes that differ only in an id are grouped together.
+///
+/// Each word that contains a digit is replaced with `#`. Status codes such as `HTTP 503` are kept, because
+/// they distinguish temporary from permanent failures.
 fn mask_ids(cause: &str) -> String {
     let is_separator = |character: char| !character.is_alphanumeric() && !"-_.@".contains(character);
     let (mut masked, mut previous) = (String::new(), "");

@@ -32,7 +32,7 @@ pub(super) async fn create_queue(caller: Caller, Path(name): Path<String>) -> Ap
     create(&caller, DestinationKind::Queue, &name).await
 }
 
-/// Deletes a queue and its messages. The status is 409 if the queue is in use.
+/// Deletes a queue and its messages. Responds with HTTP 409 if the queue is in use.
 #[utoipa::path(delete, path = "/queues/{name}", tag = "queues", responses((status = 204)))]
 pub(super) async fn delete_queue(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
     delete(&caller, DestinationKind::Queue, &name).await
@@ -60,7 +60,7 @@ pub(super) async fn create_topic(caller: Caller, Path(name): Path<String>) -> Ap
     create(&caller, DestinationKind::Topic, &name).await
 }
 
-/// Deletes a topic and its durable subscriptions. The status is 409 if the topic is in use.
+/// Deletes a topic and its durable subscriptions. Responds with HTTP 409 if the topic is in use.
 #[utoipa::path(delete, path = "/topics/{name}", tag = "topics", responses((status = 204)))]
 pub(super) async fn delete_topic(caller: Caller, Path(name): Path<String>) -> ApiResult<StatusCode> {
     delete(&caller, DestinationKind::Topic, &name).await
@@ -84,7 +84,7 @@ pub(super) async fn list_subscriptions(caller: Caller) -> Json<Vec<SubscriptionI
     Json(subscriptions.collect())
 }
 
-/// Deletes a durable subscription and its messages. The status is 409 if the subscription is in use.
+/// Deletes a durable subscription and its messages. Responds with HTTP 409 if the subscription is in use.
 #[utoipa::path(
     delete, path = "/subscriptions/{client_id}/{name}", tag = "subscriptions",
     responses((status = 204)),

@@ -71,7 +71,8 @@ pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefi
 /// Produces the records of an export on demand, so that a slow client does not make the broker buffer them.
 struct Exporter {
     header: Option<Record>,
-    /// The first record and the messages of each remaining queue or subscription.
+    /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
+    /// section and a cursor over the section's messages.
     sections: VecDeque<(Record, QueueCursor)>,
     cursor: Option<QueueCursor>,
     messages: u64,

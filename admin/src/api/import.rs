@@ -12,14 +12,15 @@ use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, parse_selector};
 use crate::model::{EXPORT_VERSION, ImportResult, Record, SubscriptionDefinition};
 
-/// The maximum size of one record. It allows for the JSON encoding of the largest messages.
+/// The maximum size of one line of an import. The limit is high so that the largest messages still fit when
+/// encoded as JSON.
 const MAX_LINE_BYTES: usize = 512 * 1024 * 1024;
 const BATCH_BYTES: usize = 1024 * 1024;
 
-/// Imports an export, creating its queues and durable subscriptions if necessary.
+/// Restores a backup produced by `/export`. Missing queues and durable subscriptions are created.
 ///
-/// The messages are appended and keep their ids. An import is not atomic: an error reports the line and the
-/// number of messages that were already imported.
+/// Imported messages keep their ids and are appended after any existing messages. An import is not atomic. If
+/// it fails, the error reports the failing line and the number of messages already imported.
 #[utoipa::path(
     post, path = "/import", tag = "backup",
     request_body(content = Record, content_type = "application/x-ndjson"),
@@ -46,7 +47,7 @@ struct Importer {
     completed_lines: u64,
     has_header: bool,
     has_end: bool,
-    /// The queue or subscription that receives `batch`.
+    /// The queue or subscription into which the messages in `batch` will be imported.
     target: Option<QueueHandle>,
     batch: Vec<Message>,
     batch_bytes: usize,

@@ -13,7 +13,8 @@ use crate::extract::{Json, Path, in_range, parse_selector};
 use crate::leases::Lease;
 use crate::model::{MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse};
 
-/// The total message size at which a lease accepts no further messages.
+/// The size limit of one receive request. No more messages are added to the lease once their total size
+/// reaches this limit.
 const MAX_LEASE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends messages to a queue in one transaction. The queue is created if it does not exist.
@@ -68,7 +69,8 @@ async fn send_to(
     Ok(SendResponse { ids })
 }
 
-/// Converts a message and applies the rules that the JMS API applies to an application's messages.
+/// Converts a JSON message into a `Message` for sending. Rejects invalid properties and headers that only the
+/// broker may set.
 fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
     let assigned = [
         ("id", data.id.is_some()),
@@ -88,10 +90,10 @@ fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
     Ok(message)
 }
 
-/// Receives messages from a queue under a lease.
+/// Receives messages from a queue and leases them to the client for a limited time.
 ///
-/// The messages stay in the queue until the lease is acknowledged. A lease that expires or is released counts as
-/// a failed delivery attempt.
+/// The messages stay in the queue until the client acknowledges the lease. If the lease expires or the client
+/// releases it, the broker records a failed delivery attempt for each message.
 #[utoipa::path(
     post, path = "/queues/{name}/receive", tag = "queues",
     responses((status = 200, body = ReceiveResponse)),

@@ -1,7 +1,8 @@
 //! The Prometheus endpoint.
 //!
-//! Each scrape is rendered from a snapshot of the broker. The series of a deleted destination therefore
-//! disappear at once, and the message path does no work for metrics.
+//! Metrics are computed from a snapshot of the broker on each scrape, so they add no overhead to sending or
+//! receiving. For the same reason, a destination's time series disappear as soon as the destination is
+//! deleted.
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
@@ -11,7 +12,7 @@ use super::destinations::describe;
 use crate::context::Caller;
 use crate::model::DestinationInfo;
 
-/// The name, help text and value of a metric that every destination has.
+/// The definition of a per-destination metric: its name, its help text and a function that reads its value.
 type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
 
 const DESTINATION_METRICS: [DestinationMetric; 11] = [
@@ -78,7 +79,8 @@ pub(super) async fn metrics(caller: Caller) -> Response {
 struct Exposition(String);
 
 impl Exposition {
-    /// Appends a metric with one value per label set. A name that ends in `_total` is a counter.
+    /// Appends a metric to the output, with one value per label set. The metric is declared as a counter if
+    /// its name ends in `_total`.
     fn add(&mut self, name: &str, help: &str, series: impl IntoIterator<Item = (impl AsRef<str>, u64)>) {
         let kind = if name.ends_with("_total") { "counter" } else { "gauge" };
         self.0 += &format!("# HELP corriere_{name} {help}\n# TYPE corriere_{name} {kind}\n");

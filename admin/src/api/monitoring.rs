@@ -83,7 +83,8 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
     Json(overview)
 }
 
-/// Returns the depth and the message rates of up to the last 15 minutes, at intervals of two seconds.
+/// Returns the recent history of queue depth and message rates. Samples are two seconds apart and cover at
+/// most the last 15 minutes.
 #[utoipa::path(
     get, path = "/history", tag = "monitoring",
     params(DestinationQuery),

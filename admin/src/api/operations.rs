@@ -1,7 +1,7 @@
 //! Purging, moving and retrying messages.
 //!
-//! An operation is atomic for each message. If the client disconnects, the operation stops after its current
-//! batch.
+//! Each message is processed atomically, but an operation as a whole is not atomic. If the HTTP client
+//! disconnects, the operation stops after the current batch of messages.
 
 use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -103,8 +103,8 @@ pub(super) async fn retry(
     Ok(report(&caller, counts, denied.into_inner()))
 }
 
-/// Requires the read permission for a filter that examines messages. Otherwise a user could infer the values of
-/// properties from the number of matches.
+/// Checks that the caller has read permission on the queue if the filter has a selector or a failure cause.
+/// Without this check, a user could infer message properties from the number of matches.
 fn authorize_filter(caller: &Caller, queue: &QueueHandle, filter: &MessageFilter) -> ApiResult<()> {
     if filter.selector.is_some() || filter.cause.is_some() {
         caller.principal.check(Permission::Read, queue.destination())?;
@@ -123,8 +123,8 @@ pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Messag
     })
 }
 
-/// Returns the number of matches after which an operation can stop. An operation on a few listed messages then
-/// does not read the rest of a long backlog.
+/// Returns the maximum number of messages that `filter` can select, given its id list and its limit. An
+/// operation stops after this many matches, to avoid scanning the rest of the queue.
 fn limit(filter: &MessageFilter) -> u64 {
     filter.ids.iter().map(|ids| ids.len() as u64).chain(filter.limit).min().unwrap_or(u64::MAX)
 }

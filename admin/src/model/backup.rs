@@ -10,12 +10,12 @@ pub const EXPORT_VERSION: u32 = 1;
 
 /// One line of an export.
 ///
-/// An export starts with `header` and ends with `end`. Each `message` belongs to the nearest preceding `queue`
-/// or `subscription`.
+/// An export starts with a `header` record and ends with an `end` record. Each `message` record belongs to
+/// the nearest preceding `queue` or `subscription` record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Record {
-    /// The first record.
+    /// The first record of an export, which identifies the format version and the source broker.
     Header {
         /// The version of the format.
         version: u32,
@@ -24,12 +24,12 @@ pub enum Record {
         /// The time at which the export started.
         time: u64,
     },
-    /// The start of a queue.
+    /// Declares a queue. The `message` records that follow belong to this queue.
     Queue {
         /// The queue name.
         name: String,
     },
-    /// The start of a durable subscription.
+    /// Declares a durable subscription. The `message` records that follow belong to this subscription.
     Subscription(SubscriptionDefinition),
     /// A pending message.
     Message(Box<MessageData>),
@@ -48,7 +48,7 @@ pub struct SubscriptionDefinition {
     pub client_id: String,
     /// The subscription name.
     pub name: String,
-    /// The topic name, without a prefix.
+    /// The topic name, without the `topic://` prefix.
     pub topic: String,
     /// The message selector.
     pub selector: Option<String>,

@@ -10,14 +10,15 @@ use utoipa::ToSchema;
 
 use super::TypedValue;
 
-/// A message. The conversion from a `Message` and back preserves the headers, the properties and the body.
+/// The JSON representation of a message. Converting a `Message` to this type and back preserves its headers,
+/// properties and body.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MessageData {
-    /// `JMSMessageID`.
+    /// The message id (`JMSMessageID`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
-    /// `JMSDestination`.
+    /// The destination to which the message was sent (`JMSDestination`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination: Option<String>,
     /// Whether `JMSDeliveryMode` is persistent. Default: `true`.
@@ -26,23 +27,23 @@ pub struct MessageData {
     /// `JMSPriority`, from 0 to 9. Default: 4.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub priority: Option<u8>,
-    /// `JMSTimestamp`.
+    /// The send time (`JMSTimestamp`), in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub timestamp: Option<u64>,
-    /// `JMSExpiration`.
+    /// The expiry time (`JMSExpiration`), in milliseconds since the Unix epoch.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expiration: Option<u64>,
-    /// `JMSCorrelationID`.
+    /// The correlation id (`JMSCorrelationID`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub correlation_id: Option<String>,
-    /// `JMSReplyTo`.
+    /// The destination for replies (`JMSReplyTo`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub reply_to: Option<String>,
-    /// `JMSType`.
+    /// The application-defined message type (`JMSType`).
     #[serde(skip_serializing_if = "Option::is_none")]
     #[serde(rename = "type")]
     pub message_type: Option<String>,
-    /// `JMSXDeliveryCount`. Only a received message has a delivery count.
+    /// The delivery count (`JMSXDeliveryCount`). Set only on messages that were delivered to a consumer.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub delivery_count: Option<u32>,
     /// The message properties.

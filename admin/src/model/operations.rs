@@ -9,38 +9,42 @@ use super::MessageData;
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct SendRequest {
-    /// The messages. They must not set `id`, `destination`, `timestamp` or `expiration`.
+    /// The messages to send. They must not set `id`, `destination`, `timestamp` or `expiration`, because the
+    /// broker assigns these fields.
     pub messages: Vec<MessageData>,
     /// The lifetime of each message in milliseconds. Default: unlimited.
     pub time_to_live_ms: Option<u64>,
 }
 
-/// The response to a [`SendRequest`]. The persistent messages are durable when the response is sent.
+/// The response to a [`SendRequest`]. The broker responds only after it has durably stored the persistent
+/// messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct SendResponse {
     /// The ids of the messages, in request order.
     pub ids: Vec<String>,
 }
 
-/// A request to receive messages under a lease.
+/// A request to receive messages. The messages are leased to the client, which must acknowledge them before
+/// the lease expires.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct ReceiveRequest {
     /// The message selector. Default: all messages.
     pub selector: Option<String>,
-    /// The maximum number of messages, from 1 to 1,000. Default: 1.
+    /// The maximum number of messages to receive, from 1 to 1,000. Default: 1.
     pub limit: Option<u64>,
     /// The time to wait for the first message in milliseconds, at most 60,000. Default: 0.
     pub timeout_ms: Option<u64>,
-    /// The time allowed for the acknowledgement in milliseconds, at most 600,000. Default: 30,000.
+    /// The lease duration in milliseconds: how long the client has to acknowledge the messages. Maximum:
+    /// 600,000. Default: 30,000.
     pub lease_ms: Option<u64>,
 }
 
 /// The response to a [`ReceiveRequest`].
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ReceiveResponse {
-    /// The id of the lease, which is present if there are messages. The broker redelivers the messages unless
-    /// the client acknowledges the lease in time.
+    /// The lease id, which the client uses to acknowledge the messages. Absent if no messages were received.
+    /// If the lease expires before it is acknowledged, the broker redelivers the messages.
     pub lease: Option<String>,
     /// The received messages.
     pub messages: Vec<MessageData>,
@@ -53,19 +57,21 @@ pub struct ReceiveResponse {
 pub struct BrowseQuery {
     /// The message selector. Default: all messages.
     pub selector: Option<String>,
-    /// The `cause` of a dead-letter group. Only the dead letters of that group are returned.
+    /// Restricts the results to dead letters with this failure cause. Use a `cause` value returned by
+    /// `/queues/{name}/causes`.
     pub cause: Option<String>,
-    /// The maximum number of messages, from 1 to 1,000. Default: 50.
+    /// The maximum number of messages per page, from 1 to 1,000. Default: 50.
     pub limit: Option<u64>,
-    /// The `next` value of the previous page. Default: the start of the queue.
+    /// The pagination cursor, taken from the `next` field of the previous page. Default: the start of the
+    /// queue.
     pub cursor: Option<String>,
 }
 
 /// A page of pending messages, in delivery order.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct BrowsePage {
-    /// The messages. One request examines a limited number of messages and bytes, so a page can be short or
-    /// empty even though more pages follow.
+    /// The messages on this page. A page can be short or empty even if more pages follow, because each
+    /// request scans only a limited part of the queue.
     pub messages: Vec<BrowsedMessage>,
     /// The number of messages that were skipped because the store could not read them.
     pub unreadable: u64,
@@ -100,18 +106,19 @@ pub enum MessageState {
     Parked,
 }
 
-/// Selects the messages to purge, move or retry. A message must satisfy every condition, so the empty object
-/// selects all messages.
+/// Selects the messages to purge, move or retry. A message must match every field that is set. An empty
+/// filter (`{}`) selects all messages.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]
 pub struct MessageFilter {
     /// A message selector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// The ids of the messages.
+    /// Selects only the messages with these ids.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ids: Option<Vec<String>>,
-    /// The `cause` of a dead-letter group.
+    /// Selects only dead letters with this failure cause. Use a `cause` value returned by
+    /// `/queues/{name}/causes`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cause: Option<String>,
     /// The maximum number of messages to select, counted from the head of the queue.
@@ -125,7 +132,7 @@ pub struct MessageFilter {
 pub struct MoveRequest {
     /// The target queue or topic.
     pub to: String,
-    /// Whether the messages also stay in the source queue. Default: `false`.
+    /// Whether to copy the messages instead of moving them. Default: `false`.
     #[serde(default)]
     pub copy: bool,
     /// The messages to move. Default: all messages.
@@ -142,10 +149,10 @@ pub struct OperationResult {
     pub done: u64,
     /// The number of messages that were skipped because they were in flight or already removed.
     pub skipped: u64,
-    /// The number of messages that were left in place because they have no original destination, or because
-    /// the target topic has no subscriber.
+    /// The number of messages that stayed in the source queue because they could not be routed. Either a dead
+    /// letter had no original destination, or the target topic had no subscribers.
     pub without_destination: u64,
-    /// The number of messages that were left in place because the store or memory was full.
+    /// The number of messages that stayed in the source queue because the broker's store or memory was full.
     pub rejected_full: u64,
     /// The number of dead letters that were not retried because the user may not write to their original
     /// destination.
@@ -157,20 +164,20 @@ pub struct OperationResult {
 /// The messages of a dead-letter queue, grouped by failure cause.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DeadLetterSummary {
-    /// The groups, largest first.
+    /// One group of dead letters per failure cause, sorted by descending message count.
     pub groups: Vec<DeadLetterGroup>,
-    /// The number of messages that were examined, counted from the head of the queue.
+    /// The number of messages scanned to build this summary, starting at the head of the queue.
     pub examined: u64,
     /// Whether the summary covers the whole queue.
     pub complete: bool,
 }
 
-/// Dead letters whose failure causes differ only in numbers and ids.
+/// A group of dead letters with the same failure cause. Numbers and ids are ignored when causes are compared.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DeadLetterGroup {
     /// The failure cause, in which `#` replaces each number or id.
     pub cause: String,
-    /// The number of messages.
+    /// The number of dead letters in this group.
     pub count: u64,
     /// The destinations from which the messages were dead-lettered.
     pub origins: Vec<String>,

@@ -15,10 +15,10 @@ pub struct ErrorResponse {
 pub struct Overview {
     /// The broker name.
     pub broker: String,
-    /// The authenticated user. There is no user if the broker does not require authentication.
+    /// The name of the authenticated user. Absent if the broker does not require authentication.
     pub user: Option<String>,
-    /// Whether the user may see all statistics. For other users, the totals cover only the
-    /// destinations on which the user has a permission.
+    /// Whether the user may see broker-wide statistics. If `false`, the totals in this overview include only
+    /// the destinations that the user may access.
     pub is_monitor: bool,
     /// The Corriere version.
     pub version: String,
@@ -50,7 +50,7 @@ pub struct Overview {
     pub in_flight: u64,
     /// The number of messages in dead-letter queues.
     pub dead_letters: u64,
-    /// The message rates of all destinations together.
+    /// The message rates, summed over all destinations.
     pub rates: Rates,
 }
 
@@ -72,13 +72,14 @@ pub struct Counts {
     pub dead_lettered: u64,
     /// The number of messages that expired.
     pub expired: u64,
-    /// The number of messages that a policy, a limit or the end of a subscription discarded.
+    /// The number of messages discarded because of a destination policy, because a limit was reached, or
+    /// because their subscription was removed.
     pub dropped: u64,
     /// The number of messages that an operator purged or moved to another destination.
     pub removed: u64,
 }
 
-/// Message rates.
+/// Enqueue and acknowledgement rates, in messages per second.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Rates {
     /// The number of messages enqueued per second.
@@ -103,7 +104,7 @@ pub struct Sample {
 /// The state of a queue or topic.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct DestinationInfo {
-    /// The name, without a prefix.
+    /// The destination name, without the `queue://` or `topic://` prefix.
     pub name: String,
     /// Whether the destination is temporary.
     pub temporary: bool,
@@ -113,7 +114,7 @@ pub struct DestinationInfo {
     pub consumers: usize,
     /// The total size of the destination's messages in memory, in bytes.
     pub memory_used: u64,
-    /// The number of sends that flow control is blocking.
+    /// The number of sends currently blocked by producer flow control.
     pub blocked_sends: usize,
     /// The message counters.
     pub counts: Counts,
@@ -138,18 +139,19 @@ pub struct Stall {
 pub enum StallReason {
     /// Messages are waiting and there is no consumer.
     NoConsumer,
-    /// The consumers that could receive the waiting messages have no credit.
+    /// Messages are waiting, but every eligible consumer has a full prefetch window.
     PrefetchFull,
     /// A failed message is waiting for its redelivery delay to end.
     RedeliveryDelay,
-    /// The first waiting message matches no consumer's selector.
+    /// The message at the head of the queue does not match the selector of any consumer.
     UnmatchedSelector,
-    /// Producers are blocked by a memory, length or store limit.
+    /// Producers are blocked because the memory limit, the queue length limit or the store limit has been
+    /// reached.
     FlowControl,
 }
 
 impl StallReason {
-    /// Returns the name that is used in JSON and in metric labels.
+    /// Returns the name of this stall reason as it appears in JSON and in metric labels.
     #[must_use]
     pub fn as_str(self) -> &'static str {
         match self {
@@ -169,7 +171,7 @@ pub struct SubscriptionInfo {
     pub client_id: String,
     /// The subscription name.
     pub name: String,
-    /// The topic name, without a prefix.
+    /// The topic name, without the `topic://` prefix.
     pub topic: String,
     /// The message selector.
     pub selector: Option<String>,
@@ -184,7 +186,7 @@ pub struct SubscriptionInfo {
 /// An open client connection.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ConnectionInfo {
-    /// The number that the broker assigned to the connection. It identifies the connection in this API.
+    /// The broker-assigned id that identifies the connection in the admin API.
     pub id: u64,
     /// The connection id that the client chose. It is the prefix of the client's message ids.
     pub connection_id: String,
@@ -213,17 +215,17 @@ pub struct ConnectionInfo {
 pub struct ConsumerInfo {
     /// The `id` of the consumer's connection.
     pub connection: u64,
-    /// The number of the consumer within its connection.
+    /// The consumer's id, which is unique within its connection.
     pub id: u64,
-    /// The destination, with its prefix.
+    /// The consumer's destination, such as `queue://orders`.
     pub destination: String,
     /// The name of the durable subscription, if the consumer uses a durable subscription.
     pub subscription: Option<String>,
     /// The message selector.
     pub selector: Option<String>,
-    /// The size of the prefetch window in messages. A consumer that pulls messages has no window.
+    /// The size of the prefetch window, in messages. Absent for a pull consumer, which does not prefetch.
     pub prefetch: Option<u64>,
-    /// The number of additional messages that the broker may dispatch now.
+    /// The consumer's remaining credit: the number of additional messages that the broker may dispatch to it.
     pub credit: u64,
     /// The number of messages that have been dispatched but not acknowledged.
     pub unacknowledged: u64,
@@ -236,11 +238,11 @@ pub struct ConsumerInfo {
 pub struct ListenerInfo {
     /// The listener id.
     pub id: String,
-    /// The destination, with its prefix.
+    /// The destination from which the listener consumes, such as `queue://orders`.
     pub destination: String,
     /// The state of the listener container, such as `running`, `paused` or `stopped`.
     pub state: String,
-    /// The number of workers.
+    /// The number of concurrent workers in the listener container.
     pub workers: usize,
     /// The number of handler calls in progress.
     pub busy: usize,
@@ -248,7 +250,7 @@ pub struct ListenerInfo {
     pub handled: u64,
     /// The number of deliveries that failed.
     pub failed: u64,
-    /// The condition that prevents the listener from processing messages.
+    /// The reason why the listener cannot process messages, if any.
     pub problem: Option<String>,
 }
 

@@ -8,12 +8,12 @@ use utoipa::ToSchema;
 
 /// The value of a property, map entry or stream item.
 ///
-/// A null, a `boolean`, an `int` and a `String` are written as plain JSON values. Every other type is an object
-/// with the type as its only key: `{"byte": 1}`, `{"short": 1}`, `{"char": 65}`, `{"long": "1"}`,
-/// `{"float": "1.5"}`, `{"double": "NaN"}` or `{"bytes": "AAE="}`. Long and floating-point values are strings,
-/// because many JSON parsers round numbers.
+/// Null, `boolean`, `int` and `String` values are written as plain JSON values. Any other value is written as
+/// an object whose only key is the type name: `{"byte": 1}`, `{"short": 1}`, `{"char": 65}`, `{"long": "1"}`,
+/// `{"float": "1.5"}`, `{"double": "NaN"}` or `{"bytes": "AAE="}`. `long`, `float` and `double` values are
+/// encoded as strings, because many JSON parsers would lose precision otherwise.
 ///
-/// In a request, a plain number that is not an `int` is read as a `long` or a `double`.
+/// In a request, a plain JSON number that does not fit an `int` is parsed as a `long` or a `double`.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(try_from = "Value", into = "Value")]
 #[schema(value_type = Value)]

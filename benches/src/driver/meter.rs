@@ -14,9 +14,9 @@ const RECEIVE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Verifies received messages, records their latency and limits the number of messages in flight.
 #[derive(Debug)]
 pub(crate) struct Meter {
-    /// The text that fills every message up to the configured size.
+    /// The filler text that pads each message to the configured payload size.
     pub(crate) padding: String,
-    /// The number of deliveries that one send causes.
+    /// The number of consumers that receive each sent message.
     fan_out: u32,
     origin: Instant,
     window: Semaphore,
@@ -30,12 +30,13 @@ struct Received {
     last_ns: u64,
     count: u64,
     corrupt: u64,
-    /// The sum of all sequence numbers. It exposes a lost message even if a duplicate corrects the count.
+    /// The sum of the received sequence numbers. The sum detects the case where one message is lost and
+    /// another is duplicated, which leaves the message count unchanged.
     checksum: u64,
 }
 
 impl Meter {
-    /// Creates a meter for messages of `payload` bytes. The meter lives until the process exits.
+    /// Creates a meter for messages of `payload` bytes and leaks it to obtain a `'static` reference.
     pub(crate) fn leak(payload: usize, window: usize, fan_out: u32) -> &'static Self {
         Box::leak(Box::new(Self {
             padding: ('a'..='z').cycle().take(payload.saturating_sub(Stamp::TEXT_BYTES)).collect(),
@@ -50,7 +51,7 @@ impl Meter {
         (instant - self.origin).as_nanos() as u64
     }
 
-    /// Waits until the window has capacity for `messages` more messages.
+    /// Waits until `messages` more messages can be sent without exceeding the in-flight limit.
     pub(super) async fn reserve(&self, messages: u32) -> Result<()> {
         self.window.acquire_many(messages * self.fan_out).await?.forget();
         Ok(())
@@ -76,8 +77,11 @@ impl Meter {
         self.window.add_permits(1);
     }
 
-    /// Waits until every message has arrived. `totals` holds the number of messages that each producer has sent.
-    /// Returns the latencies since the previous call and the arrival time of the last message.
+    /// Waits until every sent message has been received. `totals` holds the number of messages that each
+    /// producer has sent.
+    ///
+    /// Returns the arrival time of the last message, together with the latencies recorded since the previous
+    /// call.
     pub(crate) async fn wait_for(&self, totals: &[u32]) -> Result<(Vec<u64>, Instant)> {
         let totals = totals.iter().map(|total| u64::from(*total));
         let count = totals.clone().sum::<u64>() * u64::from(self.fan_out);

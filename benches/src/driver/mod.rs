@@ -1,5 +1,5 @@
-//! The load generator. The drivers of the Rust peers include this module by path, so that every Rust client
-//! sends the same payloads and performs the same checks.
+//! The load generator. The benchmarks of third-party Rust clients include this module with `#[path]`, so that
+//! every Rust client sends the same payloads and performs the same checks.
 
 mod meter;
 mod payload;
@@ -20,7 +20,7 @@ pub(crate) struct Shape {
     /// Duration of the measurement, in seconds.
     #[arg(long, default_value_t = 3.0, env = "BENCH_SECONDS")]
     pub(crate) seconds: f64,
-    /// Duration of the warm-up, in seconds. It is at least 4 s if a JVM takes part.
+    /// Duration of the warm-up, in seconds. Raised to at least 4 s if the client or the broker runs on a JVM.
     #[arg(long, default_value_t = 0.5)]
     pub(crate) warm_up: f64,
     /// Send persistent messages. The broker fsyncs each message before it confirms the send.
@@ -35,7 +35,7 @@ pub(crate) struct Shape {
     /// Message size in bytes.
     #[arg(long, default_value_t = 1024)]
     pub(crate) payload: usize,
-    /// Number of messages per transaction. With 1, sends are not transacted.
+    /// Number of messages per transaction. A value of 1 disables transactions.
     #[arg(long, default_value_t = 1)]
     pub(crate) batch: u32,
     /// Send this many messages per second from each producer, instead of as many as possible.
@@ -48,7 +48,8 @@ pub(crate) struct Shape {
 
 /// The sending side of a client under test.
 pub(crate) trait Producer: Send + 'static {
-    /// Sends one message, or one transaction whose sequence numbers start at that of `stamp`.
+    /// Sends one message or, in a transacted benchmark, one batch of messages. The messages of a batch are
+    /// numbered consecutively from `stamp.sequence`.
     fn send(&mut self, stamp: Stamp) -> impl Future<Output = Result<()>> + Send;
 }
 
@@ -117,8 +118,10 @@ pub(crate) fn summarize(mut latencies: Vec<u64>, elapsed: Duration) -> Value {
     })
 }
 
-/// Sleeps until `due` and returns the actual wake-up time. If `due` is in the past, returns `due`, so that the
-/// delay counts towards the latency of the late operation.
+/// Sleeps until an operation's scheduled time, `due`, and returns the start time for measuring its latency.
+///
+/// The start time is normally the wake-up time. If the operation is already behind schedule, the start time
+/// is `due`, so that the latency includes the delay (avoiding coordinated omission).
 pub(crate) fn wait_until(due: Instant) -> Instant {
     due.checked_duration_since(Instant::now()).map_or(due, |remaining| {
         std::thread::sleep(remaining);

@@ -1,4 +1,5 @@
-//! Message bodies that the receiver can verify: plain text, and an order that is converted to JSON.
+//! Benchmark payloads that the receiver can verify. A payload is either plain text or an `Order` struct
+//! serialised as JSON.
 
 use std::fmt::Write;
 

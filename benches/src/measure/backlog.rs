@@ -50,8 +50,8 @@ async fn receive(consumer: &Consumer, count: u32, wanted: bool) -> Result<()> {
     Ok(())
 }
 
-/// Measures the peak resident memory while a backlog builds up, and then the time from a clean restart to the
-/// first delivery.
+/// Measures the peak resident memory while a backlog builds up. Then restarts the broker gracefully and
+/// measures the time until the first delivery.
 pub(super) async fn memory_and_restart(directory: &Path, backlog: u32) -> Result<Value> {
     filled(directory, backlog).await?.stop().await?;
     let peak = memory_mib(std::process::id(), "VmHWM")?;
@@ -117,7 +117,7 @@ pub(super) async fn compaction(directory: &Path) -> Result<Value> {
     let before = remaining();
     let result = throughput(running, "").await?;
     if !(2..before).contains(&remaining()) {
-        bail!("compaction did not span the measurement");
+        bail!("invalid result: compaction was not running for the whole measurement");
     }
     Ok(result)
 }

@@ -39,7 +39,7 @@ async fn on_batch(texts: Batch<String>, meter: Bean<&'static Meter>) {
 
 struct TemplateProducer {
     template: JmsTemplate,
-    /// The destinations, which receive messages in turn.
+    /// The destinations to send to, in round-robin order.
     destinations: &'static [Destination],
     load: Load,
     padding: &'static str,
@@ -139,7 +139,8 @@ async fn start(
     Ok(Application::from_document(document).bean(meter).listeners(listeners).start().await?)
 }
 
-/// Returns one listener for each topic subscriber, selector or queue.
+/// Builds the listener definitions for `load`. Depending on the options, there is one listener per topic
+/// subscriber, per selector or per queue.
 fn listeners(load: &Load) -> Vec<ListenerDef> {
     let base = match load {
         Load { json: true, .. } => on_order::DEF,

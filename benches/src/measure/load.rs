@@ -1,4 +1,4 @@
-//! Runs one combination of client and broker.
+//! The `load` workload, which benchmarks the selected client against the selected broker.
 
 use std::path::Path;
 

@@ -40,15 +40,15 @@ pub(crate) enum Workload {
     },
     /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
     Fsync(Shape),
-    /// Measure the peak memory use while a backlog builds up, and the time of a clean restart.
+    /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
     Backlog { messages: u32 },
     /// Measure a consumer whose selector matches none of the messages in a backlog.
     Selective { backlog: u32 },
-    /// Measure one queue on an otherwise empty broker.
+    /// Measure the throughput of one queue on an otherwise empty broker.
     QueueAlone,
-    /// Measure one queue while another queue is full.
+    /// Measure the throughput of one queue while another queue is full.
     QueueBesideFull,
-    /// Measure one queue while the journal is being compacted.
+    /// Measure the throughput of one queue while the journal is being compacted.
     QueueDuringCompaction,
     /// Measure the startup time of an application with many listeners and beans.
     Start,
@@ -64,7 +64,7 @@ pub(crate) enum Workload {
     Connections { count: u32 },
     /// Measure the memory that the server retains after a burst of large messages.
     Burst,
-    /// Measure the cost of an open web console.
+    /// Measure how much an open web console reduces the broker's throughput.
     Console,
     /// Measure the server's recovery time after `kill -9`.
     Crash,

@@ -23,16 +23,17 @@ pub(crate) enum ServerKind {
 pub(crate) struct Load {
     #[command(flatten)]
     pub(crate) shape: Shape,
-    /// The framework or library that sends and receives.
+    /// The client framework or library to benchmark.
     #[arg(long, value_enum, default_value_t = Client::Corriere)]
     pub(crate) client: Client,
     /// Start this broker in a separate process and connect over TCP. By default, the client embeds its broker.
     #[arg(long, value_enum, conflicts_with = "url")]
     pub(crate) server: Option<ServerKind>,
-    /// Publish to a topic with this many subscribers. The reported rate counts deliveries.
+    /// Publish to a topic with this many subscribers. The reported rate is deliveries per second, summed over
+    /// all subscribers.
     #[arg(long)]
     pub(crate) subscribers: Option<u32>,
-    /// Divide the queue among this many listeners with different selectors.
+    /// Consume from one queue with this many listeners, each with a different selector.
     #[arg(long)]
     pub(crate) selectors: Option<u32>,
     /// Number of connections that the producers share.

@@ -10,7 +10,7 @@ use anyhow::{Result, ensure};
 use super::options::ServerKind;
 use crate::process::{Background, run};
 
-/// The location of the peers' drivers, relative to the workspace root.
+/// The directory of the benchmark programs for third-party clients, relative to the workspace root.
 const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The Debian jars that ActiveMQ and Spring JMS need.
@@ -68,7 +68,8 @@ pub(super) fn built(path: &str) -> Result<PathBuf> {
     Ok(std::env::current_exe()?.with_file_name(path))
 }
 
-/// Compiles the Spring driver if it has changed, and returns a command that runs it.
+/// Returns a command that runs the Spring JMS benchmark program. Recompiles the program first if its source
+/// has changed.
 pub(super) fn java(directory: &Path) -> Result<Command> {
     let (source, classes) = (Path::new(PEERS).join("activemq/Bench.java"), built("peers/classes")?);
     let jars = JARS.split_whitespace().map(|jar| PathBuf::from(format!("/usr/share/java/{jar}.jar")));
@@ -83,7 +84,7 @@ pub(super) fn java(directory: &Path) -> Result<Command> {
     Ok(command)
 }
 
-/// Returns a command that builds and runs the driver of a Rust peer.
+/// Returns a command that builds and runs the benchmark program for the third-party Rust client `name`.
 pub(super) fn rust_peer(name: &str) -> Result<Command> {
     let mut command = Command::new("cargo");
     command.args(["run", "--quiet", "--release", "--locked", "--bin", name, "--"]);

@@ -16,9 +16,10 @@ use super::options::ServerKind;
 use super::programs::Server;
 use crate::process::{Background, memory_mib, run_for_json};
 
-/// The time that the server gets to return unused memory to the operating system.
+/// How long to wait before measuring memory use, so that the server can return unused memory to the operating
+/// system.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
-/// The requests that the console repeats while it shows the queue `backlog`.
+/// The API paths that the web console polls while it displays the queue named `backlog`.
 const CONSOLE_REQUESTS: &[&str] =
     &["overview", "queues/backlog", "history?destination=backlog", "consumers?destination=backlog"];
 
@@ -38,7 +39,8 @@ fn template(server: &Server) -> Result<JmsTemplate> {
     Ok(builder.receive_timeout(secs(60)).build()?)
 }
 
-/// Returns a command that runs the `load` workload against `server` with 64 persistent producers.
+/// Returns a command that runs the `load` workload against `server`, with 64 producers sending persistent
+/// messages.
 fn load(server: &Server, directory: &Path, seconds: u32) -> Result<Command> {
     let mut command = Command::new(std::env::current_exe()?);
     command.args([
@@ -86,7 +88,8 @@ pub(super) async fn burst(directory: &Path) -> Result<Value> {
     Ok(json!({ "retained_mib": retained, "peak_mib": memory_mib(server.process.0.id(), "VmHWM")? }))
 }
 
-/// Measures throughput with and without the console's requests. The two cases alternate, which cancels out drift.
+/// Measures throughput with and without simulated web console polling. The two cases run alternately, so that
+/// changes in machine performance affect both equally.
 pub(super) async fn console(directory: &Path) -> Result<Value> {
     let server = Server::start(ServerKind::Corriere, directory)?;
     fill_backlog(&server, 1_000).await?;
@@ -104,7 +107,8 @@ pub(super) async fn console(directory: &Path) -> Result<Value> {
     Ok(json!({ "closed_per_s": rates[0], "msgs_per_s": rates[1] }))
 }
 
-/// Kills a loaded broker that also has a backlog, and measures the time from its restart to the first delivery.
+/// Measures crash recovery. Kills a broker that is under load and has a backlog, then measures the time from
+/// restart to the first delivery.
 pub(super) async fn crash(directory: &Path) -> Result<Value> {
     let server = Server::start(ServerKind::Corriere, directory)?;
     fill_backlog(&server, 100).await?;

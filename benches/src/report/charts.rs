@@ -14,7 +14,8 @@ const COLORS: [RGBColor; 2] = [RGBColor(37, 99, 235), RGBColor(217, 119, 6)];
 const TITLE_FONT: (&str, u32) = ("sans-serif", 21);
 const FONT: (&str, u32) = ("sans-serif", 16);
 
-/// Draws a pair of bars for each row. Each pair has its own scale, because the rates differ by orders of magnitude.
+/// Draws the summary bar chart, which compares Corriere with the baseline for each scenario in `rows`. Each
+/// scenario has its own scale, because throughput differs between scenarios by orders of magnitude.
 pub(super) fn summary(path: &Path, rows: &[(&Row, Comparison)]) -> Result<()> {
     const ROW_HEIGHT: usize = 44;
     const BAR_LEFT: i32 = 270;
@@ -38,7 +39,8 @@ pub(super) fn summary(path: &Path, rows: &[(&Row, Comparison)]) -> Result<()> {
     Ok(canvas.present()?)
 }
 
-/// Draws `chart` with a logarithmic rate axis. `rates` holds the points of each line.
+/// Draws a line chart with a logarithmic throughput axis. `rates` holds one series of throughput values per
+/// line.
 pub(super) fn lines(path: &Path, chart: &Chart, rates: &[Vec<f64>]) -> Result<()> {
     let canvas = SVGBackend::new(path, (680, 340)).into_drawing_area();
     canvas.fill(&WHITE)?;

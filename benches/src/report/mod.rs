@@ -18,7 +18,8 @@ use score::{Comparison, Spread};
 /// The subdirectory for the charts and the raw results.
 pub(crate) const ASSETS: &str = "performance";
 
-/// Writes `performance.md` and its charts to `directory`, and returns the text of the sections.
+/// Writes the report (`performance.md`) and its charts to `directory`. Returns the report's Markdown without
+/// the introduction.
 pub(crate) fn write(directory: &Path, sections: &[Section], results: &Results) -> Result<String> {
     let headlines = sections.iter().flat_map(|section| &section.rows).filter(|row| row.headline);
     let headlines: Vec<_> = headlines.filter_map(|row| Some((row, Comparison::new(row, results)?))).collect();

@@ -1,9 +1,9 @@
-//! Computes the score of a row from the raw results.
+//! Compares Corriere's benchmark results with the baseline results to compute the scores shown in the report.
 
 use crate::results::Results;
 use crate::suite::{Row, THROUGHPUT};
 
-/// The median and the range of a value over several rounds.
+/// The minimum, median and maximum of a measurement across benchmark rounds.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub(super) struct Spread {
     pub(super) min: f64,
@@ -12,7 +12,7 @@ pub(super) struct Spread {
 }
 
 impl Spread {
-    /// Returns `None` if there are no values.
+    /// Computes the minimum, median and maximum of `values`. Returns `None` if `values` is empty.
     pub(super) fn of(values: impl IntoIterator<Item = f64>) -> Option<Self> {
         let mut values = Vec::from_iter(values);
         values.sort_by(f64::total_cmp);
@@ -34,7 +34,8 @@ pub(super) struct Comparison {
 }
 
 impl Comparison {
-    /// Returns `None` if no round has all the results that `row` needs.
+    /// Compares Corriere with the baselines of `row`. Benchmark rounds with a missing result are skipped.
+    /// Returns `None` if no round is complete.
     pub(super) fn new(row: &Row, results: &Results) -> Option<Self> {
         let field = row.field.as_deref().unwrap_or(THROUGHPUT);
         let baseline_field = row.baseline_field.as_deref().unwrap_or(field);
@@ -67,7 +68,7 @@ mod tests {
     use crate::results::Record;
 
     #[test]
-    fn score_compares_each_complete_round_with_its_best_baseline() {
+    fn score_uses_best_baseline_per_round_and_skips_incomplete_rounds() {
         let rates = [
             ("ours", 1, 8),
             ("a", 1, 4),

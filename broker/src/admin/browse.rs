@@ -64,15 +64,18 @@ impl QueueCursor {
         Self { runtime, source, cursor, entries: VecDeque::new(), loaded: VecDeque::new() }
     }
 
-    /// Returns a token with which [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) continues after
-    /// `message`, or `None` if the broker has stopped. A token is meaningful only until the broker restarts.
+    /// Returns a pagination token for the position after `message`. Pass the token to
+    /// [`QueueHandle::browse_from`](crate::QueueHandle::browse_from) to resume browsing from that position.
+    /// The token is valid until the broker restarts.
+    ///
+    /// Returns `None` if the broker has stopped.
     #[must_use]
     pub fn token_after(&self, message: &PendingMessage) -> Option<String> {
         self.cursor.map(|cursor| cursor.token_after(message.location))
     }
 
-    /// Returns the number of messages that the cursor skips because the store could not read their index page.
-    /// Call this method at the end of the queue to find out whether the cursor covered all messages.
+    /// Returns the number of messages that cannot be browsed because the store could not read their index
+    /// page. Call this method once the cursor is exhausted, to check whether any messages were missed.
     #[must_use]
     pub fn unreachable(&self) -> u64 {
         self.runtime.query(|machine| machine.unreachable(&self.source))

@@ -17,7 +17,8 @@ use crate::store::{LifetimeStats, Recipient};
 /// always contains at least one message.
 const MAX_BATCH_MESSAGES: usize = 128;
 const MAX_BATCH_BYTES: usize = 1024 * 1024;
-/// An import that finds memory full waits for paging and spilling, in this number of steps of this length.
+/// The maximum number of consecutive retries when an import finds the broker's memory or store full. Retrying
+/// gives the broker time to free memory by writing messages to disk.
 const MAX_IMPORT_RETRIES: u32 = 250;
 const IMPORT_RETRY_DELAY: Duration = Duration::from_millis(20);
 
@@ -86,22 +87,24 @@ impl QueueHandle {
         QueueCursor::new(Arc::clone(&self.runtime), self.source.clone())
     }
 
-    /// Returns a cursor that continues an earlier browse, or `None` if `token` is not a token from
-    /// [`QueueCursor::token_after`].
+    /// Returns a cursor that resumes browsing at the position encoded in `token`. Returns `None` if `token`
+    /// was not produced by [`QueueCursor::token_after`].
     #[must_use]
     pub fn browse_from(&self, token: &str) -> Option<QueueCursor> {
         let cursor = BrowseCursor::from_token(token)?;
         Some(QueueCursor::at(Arc::clone(&self.runtime), self.source.clone(), Some(cursor)))
     }
 
-    /// Appends messages in order, keeping their ids, timestamps and properties. Use this method to restore a
-    /// backup. It bypasses duplicate detection, subscription selectors and blocking destination limits.
+    /// Appends `messages` to the queue in order, keeping their ids, timestamps and properties. Use this
+    /// method to restore a backup. An import bypasses duplicate detection, subscription selectors and any
+    /// destination limit that would block a normal send.
     ///
     /// Returns the number of imported messages. The import stops early if the store or memory stays full for
     /// five seconds.
     ///
     /// # Errors
-    /// Fails without importing anything if a message has no id. See also [`QueueHandle::purge`].
+    /// Fails without importing anything if a message has no id. Also fails for the same reasons as
+    /// [`QueueHandle::purge`].
     pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
         let prepare = |mut message: Message| {
             message.headers_mut().destination = Some(self.destination.clone());
@@ -183,8 +186,8 @@ impl QueueHandle {
     /// Sets the default prefetch for the queue's current and future consumers. A prefetch set on a consumer
     /// or its connection factory takes precedence.
     ///
-    /// A value of 0 is treated as 1. Lowering the value does not recall prefetched messages. The setting is
-    /// not persisted, and it does not apply to durable subscriptions.
+    /// A value of 0 is treated as 1. If the value is lowered, consumers keep the messages that they have
+    /// already prefetched. The setting is not persisted, and it does not apply to durable subscriptions.
     pub fn set_prefetch(&self, prefetch: u32) {
         self.runtime.set_prefetch(self.destination.clone(), prefetch);
     }

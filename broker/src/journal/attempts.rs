@@ -1,8 +1,10 @@
-//! The attempts file, which records the messages that consumers hold. After a crash, recovery uses the file to
-//! flag those messages as redelivered and to count the attempts that were in progress.
+//! The attempts file, which records the messages that have been dispatched to consumers. After a crash,
+//! recovery flags these messages as redelivered. Recovery also treats each recorded delivery attempt as
+//! failed.
 //!
-//! The file is an array of 32-byte slots, which alternately hold an [`Attempt`] and a [`DispatchMark`]. Empty,
-//! torn and corrupt slots are ignored. See `docs/journal-format.md` for the layout of a slot.
+//! The file is an array of 32-byte slots. Even-numbered slots hold an [`Attempt`], and odd-numbered slots
+//! hold a [`DispatchMark`]. Empty, torn and corrupt slots are ignored. See `docs/journal-format.md` for the
+//! layout of a slot.
 
 use std::collections::BTreeSet;
 use std::io;
@@ -24,7 +26,7 @@ pub(crate) struct AttemptsFile {
     warned: AtomicBool,
 }
 
-/// The contents of the attempts file.
+/// The delivery attempts and the ids of dispatched messages, as read from the attempts file.
 #[derive(Debug, Default)]
 pub(crate) struct InFlight {
     pub(crate) attempts: Vec<Attempt>,
@@ -57,7 +59,7 @@ impl AttemptsFile {
         self.write(2 * u64::from(slot.0), &bytes);
     }
 
-    /// Writes a dispatch mark to `slot`. Does not fsync.
+    /// Writes `mark`, a bitmap of dispatched messages, to the given slot of the file. Does not fsync.
     pub(crate) fn mark(&self, slot: u32, mark: DispatchMark) {
         self.write(2 * u64::from(slot) + 1, &encode(mark.first, 0, mark.bits));
     }
@@ -119,7 +121,8 @@ fn encode(stored: StoredId, delivery: u32, bits: u128) -> [u8; SLOT_BYTES] {
     slot
 }
 
-/// Computes the checksum of a slot. Only a dispatch mark, whose `delivery` is 0, uses the last 16 bytes.
+/// Computes the CRC32C of a slot. A `delivery` of 0 means that the slot holds a dispatch mark. Only in that
+/// case does the checksum cover the last 16 bytes, which hold the mark's bitmap.
 fn checksum(slot: &[u8], delivery: u32) -> u32 {
     let crc = crc32c::crc32c(&slot[..12]);
     if delivery == 0 { crc32c::crc32c_append(crc, &slot[16..]) } else { crc }

@@ -2,8 +2,8 @@
 //! counts of those messages after a crash.
 //!
 //! Each consumer has an *attempt slot*: a small record in the store that identifies the last redelivered
-//! message passed to the application. First deliveries are not recorded, which keeps this work off the fast
-//! path. After a crash they are flagged as redelivered, so every later crash counts.
+//! message passed to the application. For performance, first deliveries are not recorded. If a crash
+//! interrupts a first delivery, recovery flags the message as redelivered, so its next delivery is recorded.
 //!
 //! A slot is not cleared on a normal acknowledgement, because recovery ignores slots that refer to removed
 //! messages. A slot is cleared only when recovery would otherwise increment a delivery count by mistake:
@@ -14,9 +14,9 @@
 //! A crash may also be caused by an earlier message that is still unacknowledged. Each consumer therefore has
 //! a second slot, which records its oldest unacknowledged message.
 //!
-//! The second slot is written only when the latest message has failed before. One crash thus increments
-//! only the latest message's delivery count, and further crashes increment both counts. If the latest message
-//! is causing the crashes, it reaches the redelivery limit before the older message does.
+//! The second slot is written only if the latest message already has a failed delivery. The latest message's
+//! delivery count therefore starts to rise first. If that message is causing the crashes, it reaches the
+//! redelivery limit before the older message does.
 
 use std::collections::{BTreeMap, BTreeSet};
 

@@ -1,11 +1,13 @@
-//! Records which stored messages have been dispatched, so that recovery can flag them as redelivered.
+//! Records which stored messages have been dispatched, so that crash recovery can flag them as redelivered.
 //!
-//! Message ids are divided into *blocks* of 128. Each block with a dispatched message has a bitmap in a slot
-//! of the store, which is written at most once per step. Unlike a single high-water mark per queue, a bitmap
-//! does not cover the messages that a selector, a priority or a message group caused the dispatcher to skip.
+//! Message ids are divided into *blocks* of 128 consecutive ids. A block's *dispatch mark* is a bitmap of its
+//! dispatched messages. Each bitmap is saved in a fixed-size *slot* in the store, at most once per state
+//! machine step. A high-water mark per queue would not be enough, because selectors, priorities and message
+//! groups cause out-of-order dispatch.
 //!
-//! An acknowledgement costs nothing here, because recovery ignores the marks of removed messages. Instead, an
-//! occasional sweep frees the slots of the blocks that have no unacknowledged message.
+//! Acknowledging a message does not update the bitmap, because recovery ignores messages that have been
+//! removed. Instead, an occasional *sweep* finds the blocks that have no unacknowledged messages and frees
+//! their slots.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
@@ -14,23 +16,29 @@ use crate::store::{DispatchMark, StoredId};
 
 const BLOCK_IDS: u64 = u128::BITS as u64;
 
-/// The minimum number of blocks that are added between two sweeps.
+/// The minimum number of new bitmap blocks that must be allocated before the next sweep for unused blocks.
 const MIN_BLOCKS_PER_SWEEP: usize = 16;
 
-/// A sweep is postponed by one block for this many consumers, because it visits all of them.
+/// The number of consumers that raises the sweep threshold by one block. A sweep for unused blocks scans
+/// every consumer, so sweeps should be less frequent when there are many consumers.
 const CONSUMERS_PER_BLOCK: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct DispatchMarks {
     blocks: BTreeMap<u64, Block>,
-    /// The numbers of the blocks that changed during the current step.
+    /// The numbers of the blocks whose bitmaps changed in the current state machine step and must be written
+    /// to the store.
     dirty: Vec<u64>,
-    /// Swept slots, each with the last store batch that may hold an acknowledgement of its messages. Until
-    /// that batch completes, a crash recovers those messages and needs their marks.
+    /// Unused slots that are waiting to be freed. Each slot is paired with the store batch that must complete
+    /// first.
+    ///
+    /// Until that batch completes, the acks of the slot's messages may not be on disk, so crash recovery may
+    /// still need the slot's bitmap.
     retired: VecDeque<(BatchId, u32)>,
     free: BTreeSet<u32>,
     allocated: u32,
-    /// The number of blocks that the last sweep retained.
+    /// The number of blocks that were still in use after the last sweep. Used to decide when the next sweep
+    /// is due.
     retained: usize,
 }
 
@@ -42,7 +50,8 @@ struct Block {
 }
 
 impl DispatchMarks {
-    /// Marks a message as dispatched, or removes the mark of a message that never reached the application.
+    /// Sets or clears a message's dispatched bit. Callers clear the bit if a dispatched message never reached
+    /// the application.
     pub(crate) fn set(&mut self, id: StoredId, is_dispatched: bool) {
         let (number, bit) = (id.0 / BLOCK_IDS, 1 << (id.0 % BLOCK_IDS));
         let block = self.blocks.entry(number).or_insert_with(|| {
@@ -58,7 +67,7 @@ impl DispatchMarks {
         }
     }
 
-    /// Returns the slot and the new mark of each block that changed since the last call.
+    /// Returns the bitmaps that changed since the last call, as `(slot, bitmap)` pairs to write to the store.
     pub(crate) fn take_updates(&mut self) -> Vec<(u32, DispatchMark)> {
         let update = |number| {
             let block = self.blocks.get_mut(&number)?;
@@ -72,8 +81,8 @@ impl DispatchMarks {
         self.blocks.len() >= 2 * self.retained + MIN_BLOCKS_PER_SWEEP + consumers / CONSUMERS_PER_BLOCK
     }
 
-    /// Retires the blocks that contain none of the `unacked` messages. `last_batch` is the most recently
-    /// submitted store batch.
+    /// Removes the blocks that contain none of the `unacked` messages. The slots of these blocks can be
+    /// reused once `last_batch`, the most recently submitted store batch, has completed.
     pub(crate) fn sweep(&mut self, unacked: impl Iterator<Item = StoredId>, last_batch: BatchId) {
         let mut unused = std::mem::take(&mut self.blocks);
         self.blocks.extend(unacked.filter_map(|id| unused.remove_entry(&(id.0 / BLOCK_IDS))));
@@ -81,7 +90,8 @@ impl DispatchMarks {
         self.retained = self.blocks.len();
     }
 
-    /// Frees each retired slot whose store batches have all completed.
+    /// Makes the slots of removed blocks available for reuse. A slot is freed only when all store batches
+    /// submitted before its block was removed have completed.
     pub(crate) fn reclaim(&mut self, is_complete_through: impl Fn(BatchId) -> bool) {
         while self.retired.front().is_some_and(|(batch, _)| is_complete_through(*batch)) {
             self.free.extend(self.retired.pop_front().map(|(_, slot)| slot));

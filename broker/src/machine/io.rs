@@ -121,7 +121,8 @@ pub struct Effects {
     pub store: Vec<Batch>,
     /// Delivery attempt updates to pass to `OpenedStore::attempts`.
     pub attempts: Vec<SlotUpdate>,
-    /// Dispatch marks and their slots, to pass to `OpenedStore::dispatches`.
+    /// The changed bitmaps of dispatched messages, as `(slot, bitmap)` pairs. The caller must pass them to
+    /// `OpenedStore::dispatches`.
     pub marks: Vec<(u32, DispatchMark)>,
     /// Messages to page in. Report the results with [`Input::Loaded`].
     pub load: Vec<StoredId>,
@@ -211,8 +212,8 @@ pub enum AdminRequest {
     Apply(MessageOperation),
     /// Loads the index page that follows the cursor, so that browsing can continue.
     LoadPage(Recipient, BrowseCursor),
-    /// Appends messages unchanged and without duplicate detection. The request stops at the first message
-    /// that does not fit in memory or in the store.
+    /// Appends imported messages to a queue or durable subscription, without modifying them or checking for
+    /// duplicates. The import stops at the first message that does not fit in memory or in the store.
     Import(Recipient, Vec<Arc<Message>>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),

@@ -154,7 +154,8 @@ impl Machine {
         }
     }
 
-    /// Returns the statistics of a queue or durable subscription, since startup and across restarts.
+    /// Returns two sets of statistics for a queue or durable subscription: the counters since startup, and
+    /// the lifetime totals, which survive restarts.
     pub(crate) fn queue_stats(&self, recipient: &Recipient) -> (DestinationStats, LifetimeStats) {
         self.queue_of(recipient).map(|queue| (queue.stats(), queue.lifetime_stats())).unwrap_or_default()
     }
@@ -177,9 +178,11 @@ impl Machine {
         self.queue_of(source).map(|queue| queue.backlog().cursor())
     }
 
-    /// Returns up to `count` messages and the advanced cursor, or `None` at the end of the queue.
+    /// Reads up to `count` messages from the cursor's position. Returns the messages and the updated cursor,
+    /// or `None` at the end of the queue.
     ///
-    /// An empty list means that the next entries are not in memory. Request `AdminRequest::LoadPage` and try again.
+    /// An empty list means that the next queue entries are paged out. Submit `AdminRequest::LoadPage` to load
+    /// them, and then call this method again.
     #[must_use]
     pub fn browse(
         &self,

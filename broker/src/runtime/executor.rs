@@ -1,8 +1,8 @@
-//! Decides which thread executes the queued effects.
+//! Decides which thread executes the state machine's queued effects, such as store writes and deliveries.
 //!
-//! One thread at a time, the *executor*, runs effects. The role is a field of the broker state, so it changes
-//! under the same lock as the queue of effects. The executor leaves effects in the queue only after it has
-//! woken the timer task or the I/O thread to continue.
+//! Only one thread, the *executor*, runs effects at a time. The broker lock guards both the executor's thread
+//! id and the effect queue. If the executor stops before the queue is empty, it wakes the timer task or the
+//! I/O thread to run the remaining effects.
 
 use std::sync::{Weak, mpsc};
 use std::thread;
@@ -13,12 +13,13 @@ use tokio::runtime::Handle;
 use super::BrokerRuntime;
 use super::state::{State, Work};
 
-/// Maximum number of effects that one call executes, so that other threads cannot keep the caller busy.
+/// Maximum number of effects that one `run_effects` call executes. Without a limit, the call might never
+/// return while other threads keep queueing effects.
 const MAX_EFFECTS_PER_CALL: usize = 256;
 
 impl BrokerRuntime {
-    /// Executes the queued effects, unless another thread is already doing so. A thread that belongs to a
-    /// tokio runtime stops at the first effect that writes to a file.
+    /// Executes the queued effects, unless another thread is already doing so. A tokio thread must not block,
+    /// so it stops before the first effect that writes to a file and leaves the rest to the I/O thread.
     pub(super) fn run_effects(&self, state: &mut MutexGuard<'_, State>) {
         self.run_effects_with(state, || Handle::try_current().is_err());
     }

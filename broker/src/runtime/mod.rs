@@ -134,7 +134,8 @@ impl BrokerRuntime {
         self.run_effects(&mut self.lock());
     }
 
-    /// Applies the result of a store batch. The results of one group commit share a step.
+    /// Passes the result of a store batch to the state machine. Results from the same group commit are
+    /// buffered until the last result arrives, and are then applied together.
     fn on_batch_completed(&self, batch: BatchId, outcome: Result<(), StoreError>, hint: CompletionHint) {
         if let Err(StoreError::Failed { reason }) = &outcome {
             // Stop the broker now, because the store's failure event may arrive later. Otherwise the machine
@@ -154,7 +155,8 @@ impl BrokerRuntime {
         self.run_effects(&mut state);
     }
 
-    /// Posts an input unless the broker has been dropped.
+    /// Applies an input to the state machine and executes its effects. Does nothing if the broker has been
+    /// dropped.
     fn post_to(weak_self: &Weak<Self>, input: Input) {
         if let Some(runtime) = weak_self.upgrade() {
             runtime.post(input);
@@ -254,7 +256,8 @@ impl BrokerRuntime {
         self.request(|request_id| Input::DeleteDestination { request_id, destination }).await.map(drop)
     }
 
-    /// Applies the administrative input that `input` builds, and waits for its result.
+    /// Runs an admin request and waits for its result. The `input` closure builds the state machine input
+    /// from the newly assigned request id.
     async fn request(
         &self,
         input: impl FnOnce(RequestId) -> Input,
@@ -385,8 +388,9 @@ fn close_store(store: &dyn MessageStore) {
     }
 }
 
-/// Returns `true` for transacted sends and non-persistent sends. These commands do not wait for the store or
-/// for a delivery, so their results need not wait in the queue of effects.
+/// Returns whether the result of `command` can be returned directly to the caller, bypassing the effect
+/// queue. This is true for transacted and non-persistent sends, because they wait for neither a store write
+/// nor a delivery.
 fn completes_immediately(command: &Command) -> bool {
     matches!(command, Command::Send(send) if send.transaction.is_some() || !send.message.headers().is_persistent())
 }

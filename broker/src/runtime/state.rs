@@ -26,8 +26,8 @@ type AdminReplySender = oneshot::Sender<AdminResult>;
 pub(super) struct State {
     pub(super) machine: Machine,
     pub(super) connections: BTreeMap<ConnectionKey, ConnectionEntry>,
-    /// The handles for sending the results of pending commands to their clients. Never complete or drop one
-    /// under the lock, because that calls a waker, which can run arbitrary code.
+    /// The reply handles of pending commands. Never complete or drop a handle while holding the broker lock,
+    /// because doing so calls a waker, which can run arbitrary code.
     confirmers: BTreeMap<RequestId, (ConnectionKey, Confirmer)>,
     /// Reply channels of admin requests in progress.
     admin_replies: BTreeMap<RequestId, AdminReplySender>,
@@ -36,9 +36,11 @@ pub(super) struct State {
     pub(super) executor: Option<ThreadId>,
     /// Reusable buffer for the effects that the executor has taken from `work_queue`.
     pub(super) work_buffer: Vec<Work>,
-    /// Results of store batches, which the next step applies before its own input.
+    /// Buffered results of completed store batches. The next call to `step` passes them to the state machine
+    /// first.
     pub(super) completed: Vec<(BatchId, Result<(), StoreError>)>,
-    /// Whether delivery attempts and dispatch marks are passed to the store.
+    /// Whether the broker records dispatches and delivery attempts in the store, so that redeliveries can be
+    /// detected after a crash.
     pub(super) records_deliveries: bool,
     /// The value of `WriteBatch::resumes_appends` for the next batch.
     resumes_appends: bool,
@@ -82,7 +84,8 @@ pub(super) struct ConnectionEntry {
 #[derive(Debug)]
 pub(super) enum Work {
     Store(BatchId, WriteBatch),
-    /// Writes delivery attempts and dispatch marks. This is the only effect that may block.
+    /// Records in the store which messages are being processed and which were dispatched. This is the only
+    /// effect that may block.
     Record(Vec<SlotUpdate>, Vec<(u32, DispatchMark)>),
     Load(Vec<StoredId>),
     Scan(PageKey, ScanRange),
@@ -163,7 +166,8 @@ impl State {
         self.executor.is_none() && self.work_queue.is_empty()
     }
 
-    /// Checks that `connection` can accept a command, and detaches its sink if the command closes it.
+    /// Checks that the broker is running and `connection` is open. If `command` is `Close`, also unregisters
+    /// the connection and its delivery sink.
     pub(super) fn admit(
         &mut self,
         connection: ConnectionKey,
@@ -214,7 +218,8 @@ impl State {
         self.pending_receipt(connection, request_id)
     }
 
-    /// Returns a receipt that resolves after all effects that precede the request's result.
+    /// Registers a pending request and returns its receipt. The result passes through the effect queue, so
+    /// the receipt resolves only after all earlier effects have run.
     pub(super) fn pending_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
         self.confirmers.insert(request_id, (connection, confirmer));

@@ -71,8 +71,8 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     Command::Send(SendMessage { producer: ProducerId(1), message, transaction: None, timeout: None })
 }
 
-/// Starts a runtime and blocks the thread that is executing its effects. Sending on the returned channel
-/// unblocks that thread.
+/// Starts a runtime and a thread that blocks while executing one of the runtime's effects. Returns the
+/// runtime, a sender that unblocks the thread, and the thread's join handle.
 fn runtime_with_blocked_executor(
     name: &str,
 ) -> (Arc<BrokerRuntime>, mpsc::Sender<()>, thread::JoinHandle<()>) {

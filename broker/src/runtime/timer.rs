@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers. The task also executes the effects that are left
-//! over when a calling thread reaches its limit.
+//! The background task that fires the state machine's timers. The task also executes any effects that are
+//! still queued after another thread has reached `MAX_EFFECTS_PER_CALL`.
 
 use std::sync::{Arc, Weak};
 

@@ -77,8 +77,8 @@ pub struct OpenedStore {
     /// The callback that records deliveries in progress. If `None`, a broker crash does not increment the
     /// delivery count of the messages that were being processed.
     pub attempts: Option<AttemptLog>,
-    /// The callback that records dispatched messages. If `None`, a broker crash does not flag those messages
-    /// as redelivered.
+    /// The callback that records which messages were dispatched. If `None`, messages that were dispatched
+    /// before a broker crash are not flagged as redelivered after the restart.
     pub dispatches: Option<DispatchLog>,
 }
 
@@ -88,13 +88,19 @@ impl Debug for OpenedStore {
     }
 }
 
-/// Callback that records a consumer's unacknowledged redelivery in the consumer's slot, or clears the
-/// slot if given `None`. The record must survive a process crash, but need not survive a power failure. The
-/// callback may block, but must not call into the broker.
+/// Callback that records which redelivered message a consumer is processing, so that the delivery count can
+/// be incremented after a crash. Each consumer has a numbered slot that holds one record. Passing `None`
+/// clears the slot.
+///
+/// The record must survive a process crash, but need not survive a power failure. The callback may block, but
+/// must not call into the broker.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
-/// Callback that writes a [`DispatchMark`] to the given slot, replacing the slot's previous mark. These slots
-/// are numbered independently of those of the [`AttemptLog`], whose other rules apply here too.
+/// Callback that records which messages were dispatched. It writes a [`DispatchMark`] to a numbered slot,
+/// replacing the slot's previous mark.
+///
+/// The durability and blocking rules of [`AttemptLog`] also apply to this callback. The two logs do not share
+/// slots.
 pub type DispatchLog = Box<dyn Fn(u32, DispatchMark) + Send + Sync>;
 
 /// Operations that are applied together.
@@ -443,7 +449,8 @@ pub struct Attempt {
 }
 
 /// A set of messages that were dispatched to consumers. During recovery, the store sets
-/// [`DeliveryState::possibly_delivered`] on each of them that still exists and has no failed delivery.
+/// [`DeliveryState::possibly_delivered`] on these messages. It skips messages that were removed or that
+/// already have a failed delivery on record.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct DispatchMark {
     /// The id that bit 0 of `bits` represents.

@@ -106,8 +106,9 @@ async fn messages_sent_from_a_delivery_callback_arrive_in_order() {
     assert_eq!(sink.inner.sequences(), [1, 2, 3, 4]);
 }
 
-/// Upper bound on the number of deliveries that one `submit` call may perform. A call handles at most 256
-/// work items, and each delivery in these tests needs three, except for one window of 10.
+/// Upper bound on the number of deliveries that one `submit` call may perform. A call executes at most 256
+/// effects, and a delivery in these tests normally takes three effects. The extra 10 allows for one prefetch
+/// window of deliveries that take fewer.
 const MAX_DELIVERIES_PER_CALL: u64 = 256 / 3 + 10;
 
 thread_local! {

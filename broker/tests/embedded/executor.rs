@@ -17,7 +17,8 @@ use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, P
 
 use crate::support::*;
 
-/// The runtime has one thread, so the test cannot end the stall if any broker call waits for the disk.
+/// Uses a single-threaded tokio runtime. A broker call that blocked on the stalled disk would therefore also
+/// block the test code that resumes the disk, and the test would fail.
 #[tokio::test]
 async fn stalled_disk_does_not_block_the_tokio_worker() {
     let files = SimFileSystem::new();

@@ -208,7 +208,7 @@ async fn broker_can_be_stopped_from_inside_a_delivery_callback() {
 }
 
 #[tokio::test]
-async fn redelivery_attempt_is_recorded_in_the_store_before_it_is_confirmed() {
+async fn redelivery_attempt_is_stored_before_the_mark_delivered_command_completes() {
     let (_broker, store) = start_on("noted", 1 << 20);
     let (connection, _sink) = connect("noted").await;
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);

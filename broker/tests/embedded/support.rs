@@ -174,7 +174,8 @@ pub(crate) fn acknowledge(number: u64, kind: AckKind) -> Command {
     Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
 }
 
-/// Flags the first delivery of subscription 1 as redelivered, and then reports that it reached the application.
+/// Simulates a redelivery attempt: flags delivery 1 of subscription 1 as redelivered, and then submits
+/// `MarkDelivered` for it. Returns the receipt of the `MarkDelivered` command.
 pub(crate) fn attempt_redelivery(connection: &dyn ProviderConnection) -> Receipt {
     connection.submit_oneway(acknowledge(1, AckKind::PossiblyDelivered));
     connection.submit(Command::MarkDelivered { subscription: SubscriptionId(1), number: 1 })

@@ -334,7 +334,7 @@ fn marked(harness: &Harness) -> Vec<u64> {
 }
 
 #[test]
-fn slot_of_a_dispatch_mark_is_reused_only_after_its_acknowledgements_are_stored() {
+fn dispatch_record_is_not_overwritten_until_acks_for_its_messages_are_stored() {
     const COUNT: u64 = 6_000;
     for store_paused in [false, true] {
         let mut harness = Harness::new();

@@ -16,8 +16,8 @@ pub struct BeanType {
     pub name: &'static str,
     /// The Rust type of the bean.
     pub bean: BeanRequest,
-    /// One entry for each framework trait, such as `MessageConverter`. The entry is `None` if the type does not
-    /// implement the trait.
+    /// The trait objects that the bean can be injected as. There is one entry per framework trait, such as
+    /// `MessageConverter`. An entry is `None` if the bean type does not implement that trait.
     pub interfaces: &'static [Option<BeanRequest>],
     /// The constructor's arguments.
     pub arguments: &'static [BeanArgument],
@@ -43,7 +43,7 @@ impl BeanType {
     }
 }
 
-/// Converts a bean to the trait object `I` of a framework trait that the bean implements.
+/// Converts a bean to the trait object type `I`, such as `dyn MessageConverter`.
 pub trait Upcast<I: ?Sized>: Send + Sync + 'static {
     /// Returns the bean as a trait object.
     fn upcast(this: Arc<Self>) -> Arc<I>;
@@ -55,18 +55,18 @@ impl<T: MessageConverter> Upcast<dyn MessageConverter> for T {
     }
 }
 
-/// The type of [`Upcast::upcast`].
+/// A function pointer with the signature of [`Upcast::upcast`].
 pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;
 
-/// Compile-time probe for whether `T` implements the trait of the trait object `I`.
+/// Detects at compile time whether `T` can be converted to the trait object type `I`.
 #[derive(Debug)]
 pub struct InterfaceProbe<T, I: ?Sized>(PhantomData<UpcastFn<T, I>>);
 
 impl<T: Upcast<I>, I: ?Sized + 'static> InterfaceProbe<T, I> {
-    /// The request that the bean satisfies.
+    /// The dependency lookup key under which the bean can be injected as `I`.
     pub const REQUEST: Option<BeanRequest> = Some(BeanRequest::of::<I>());
 
-    /// The function that converts the bean.
+    /// The function that converts the bean to the trait object `I`.
     pub const UPCAST: Option<UpcastFn<T, I>> = Some(T::upcast);
 }
 

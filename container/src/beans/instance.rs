@@ -38,7 +38,8 @@ impl BeanInstance {
         Self { type_name: (request.type_name)(), handles: vec![handle], value: |_| None, closer: None }
     }
 
-    /// Makes the bean also injectable as the trait object `I`, unless `upcast` is `None`.
+    /// Allows the bean to be injected as the trait object `I`, in addition to its concrete type. Does nothing
+    /// if `upcast` is `None`.
     #[must_use]
     pub fn and_interface<T, I: ?Sized + Send + Sync + 'static>(
         mut self,

@@ -118,8 +118,8 @@ impl Document {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
     }
 
-    /// Returns whether a file, an environment variable or [`Document::set`] sets the key with the given path,
-    /// such as `["broker", "listen"]`.
+    /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an
+    /// environment variable or [`Document::set`].
     #[must_use]
     pub fn contains(&self, path: &[&str]) -> bool {
         let (_, tree, _) = self.read_with(&[], |reader, _| Value::from(reader.tree().clone()));
@@ -240,7 +240,8 @@ impl fmt::Debug for Document {
     }
 }
 
-/// Returns the environment variables that are valid Unicode, as all configuration keys and values must be.
+/// Returns the process's environment variables. Skips variables that are not valid Unicode, because they
+/// cannot be configuration settings.
 fn process_environment() -> impl Iterator<Item = (String, String)> {
     std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))

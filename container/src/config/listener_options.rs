@@ -10,7 +10,8 @@ use corriere_core::RedeliveryOverrides;
 pub struct ListenerOptions {
     /// Whether the container receives messages as soon as it is created. Default: `true`.
     pub auto_start: bool,
-    /// The listener's position in the application's shutdown. Higher phases stop first. Default: 0.
+    /// The shutdown phase, which determines the order in which listeners stop. Higher phases stop first.
+    /// Default: 0.
     pub phase: i32,
     /// Whether workers pull each message on demand instead of prefetching. Default: `false`.
     pub poll: bool,
@@ -26,13 +27,16 @@ pub struct ListenerOptions {
     pub error_handler: Option<String>,
     /// The names of the middleware beans, outermost first.
     pub middleware: Vec<String>,
-    /// Overrides for the redelivery policy of the connection, the destination and the broker.
+    /// The listener's own redelivery settings. They override the redelivery policies of the connection, the
+    /// destination and the broker.
     pub redelivery: RedeliveryOverrides,
-    /// The minimum interval between two messages, across all workers. Default: no limit.
+    /// The rate limit, expressed as the minimum interval between two messages. All workers of the listener
+    /// share the limit. Default: no limit.
     pub rate_limit: Option<Duration>,
-    /// The circuit breaker. Default: none.
+    /// The settings of the circuit breaker, which pauses the listener after consecutive failures. Default:
+    /// disabled.
     pub circuit_breaker: Option<CircuitBreakerSettings>,
-    /// The idempotent consumer. Default: none.
+    /// The settings for skipping duplicate messages (the idempotent consumer pattern). Default: disabled.
     pub idempotent: Option<IdempotentSettings>,
     /// Maximum number of messages that a batch listener receives in one call. Default: 100.
     pub batch_size: u32,
@@ -67,9 +71,11 @@ impl Default for ListenerOptions {
 pub struct CircuitBreakerSettings {
     /// Number of consecutive failures that open the circuit. Default: 5.
     pub failures: u32,
-    /// How long the listener pauses before it tries another message. Default: 30 s.
+    /// How long the circuit stays open, with the listener paused, before a trial message is let through.
+    /// Default: 30 s.
     pub open_for: Duration,
-    /// Whether a failed trial counts as a delivery attempt. Default: only on a topic.
+    /// Whether a trial delivery that fails while the circuit is half-open counts towards the message's
+    /// redelivery limit. Default: `true` for topics and `false` for queues.
     pub count_trials: Option<bool>,
 }
 
@@ -82,11 +88,12 @@ impl Default for CircuitBreakerSettings {
 /// The settings of an idempotent consumer.
 #[derive(Clone, Debug)]
 pub struct IdempotentSettings {
-    /// The source of the key: `JMSMessageID` (the default), `JMSCorrelationID` or the name of a property.
+    /// The header or property whose value identifies duplicates: `JMSMessageID` (the default),
+    /// `JMSCorrelationID` or a property name.
     pub key: String,
-    /// The name of the key store bean. Default: a store in memory.
+    /// The name of the bean that stores the keys of processed messages. Default: an in-memory store.
     pub store: Option<String>,
-    /// Number of keys that the default store retains. Default: 100,000.
+    /// Maximum number of idempotency keys that the default in-memory store retains. Default: 100,000.
     pub capacity: u32,
 }
 

@@ -43,5 +43,5 @@ pub use tables::{
 };
 pub(crate) use value::boolean;
 
-/// The name of the template that an application gets if it defines no template.
+/// The name of the default template, which is created if the application defines none.
 pub(crate) const DEFAULT_TEMPLATE: &str = "jms_template";

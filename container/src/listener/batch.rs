@@ -1,4 +1,4 @@
-//! The argument of a batch listener.
+//! The `Batch<T>` handler argument, which lets a listener process several messages per call.
 
 use std::ops::Deref;
 
@@ -14,8 +14,10 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// the container collects messages.
 ///
 /// If the handler succeeds, the container acknowledges the whole batch. If the handler fails or a payload
-/// cannot be decoded, the container retries with smaller batches until the failing message is alone. Only that
-/// message uses up delivery attempts. The handler should therefore process a batch atomically.
+/// cannot be decoded, the container retries with smaller batches to isolate the failing message. Only the
+/// failure of a single-message batch counts towards the redelivery limit.
+///
+/// The handler should process a batch atomically, because every message of a failed batch is redelivered.
 #[derive(Debug)]
 pub struct Batch<T> {
     payloads: Vec<T>,

@@ -25,7 +25,8 @@ pub struct ListenerDef {
     pub module: &'static str,
     /// The source location of the definition, as `file:line:column`.
     pub location: &'static str,
-    /// The default values of keys in `[listeners.ID]`. Placeholders are not expanded yet.
+    /// The settings specified in code, as key-value pairs with unexpanded placeholders. The `[listeners.ID]`
+    /// table overrides them.
     pub settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
     /// The handler's arguments, used to validate bean dependencies at startup.
     pub beans: &'static [BeanArgument],
@@ -35,7 +36,8 @@ pub struct ListenerDef {
     pub blocking: bool,
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     pub batch: bool,
-    /// Returns the payload and reply types. The types of a closure are not recorded.
+    /// A function that returns the listener's payload and reply types. It returns no types if the handler is
+    /// a closure.
     pub payload_types: fn() -> PayloadTypes,
     /// The code that handles each message.
     pub handler: Handler,
@@ -44,9 +46,11 @@ pub struct ListenerDef {
 impl ListenerDef {
     /// Creates a listener that calls an async closure or function.
     ///
-    /// The handler takes up to eight [`FromDelivery`](super::FromDelivery) arguments and has the same return
-    /// types as a `#[jms_listener]` function. It is cloned for each message, so it should capture handles
-    /// such as `Arc`. Each distinct id remains allocated until the process exits.
+    /// The handler takes up to eight [`FromDelivery`](super::FromDelivery) arguments and supports the same
+    /// return types as a `#[jms_listener]` function. The handler is cloned for each message, so its captured
+    /// values should be cheap to clone, such as an `Arc`.
+    ///
+    /// The `id` is interned and never freed, so avoid generating an unbounded number of distinct ids.
     ///
     /// ```
     /// use corriere_container::listener::ListenerDef;
@@ -91,10 +95,11 @@ impl ListenerDef {
         self.unset("queue").set("topic", name)
     }
 
-    /// Sets any key of `[listeners.ID]`, such as `selector` or `reply.priority`. The application validates the
-    /// key and the value when it starts the listener.
+    /// Sets a listener option. `key` can be any key of the `[listeners.ID]` table, such as `selector` or
+    /// `reply.priority`. The key and the value are validated when the listener starts.
     ///
-    /// Placeholders in `value` are expanded. Replace `${` with `$${` in text from an untrusted source.
+    /// `${…}` placeholders in `value` are expanded. If `value` contains untrusted text, escape each `${` as
+    /// `$${` to prevent expansion.
     #[must_use]
     pub fn set(mut self, key: &'static str, value: impl Into<String>) -> Self {
         self = self.unset(key);
@@ -148,8 +153,8 @@ pub struct ListenerRegistration(pub fn() -> ListenerDef);
 
 inventory::collect!(ListenerRegistration);
 
-/// Returns a static copy of `text`, which is allocated only once per distinct value. Listener ids are static
-/// so that reports, logs and metrics can include them without a per-message cost.
+/// Interns `text`, leaking one allocation per distinct value. Listener ids are `&'static str` so that
+/// reports, logs and metrics can include them without allocating for each message.
 fn intern(text: &str) -> &'static str {
     static STRINGS: Mutex<BTreeSet<&str>> = Mutex::new(BTreeSet::new());
     let mut strings = STRINGS.lock();

@@ -7,7 +7,8 @@ use corriere_templates::{Queue, Topic};
 
 use super::{Batch, Payload, Reply};
 
-/// The value of `queue`, `topic` or `send_to`: a typed queue, a typed topic or a name.
+/// Wraps a constant that is passed to `#[jms_listener]` as `queue`, `topic` or `send_to`. The constant is a
+/// typed queue, a typed topic or a destination name.
 #[derive(Clone, Copy, Debug)]
 pub struct DestinationConstant<D>(pub D);
 
@@ -60,34 +61,38 @@ replies!(T, Option<T>, Reply<T>, Option<Reply<T>>);
 macro_rules! typed_constant {
     ($kind:ident, $is_topic:literal, $wrong_key:literal) => {
         impl<T, R> DestinationConstant<$kind<T, R>> {
-            /// Returns the logical name.
+            /// Returns the destination's logical name.
             pub const fn name(self) -> &'static str {
                 self.0.name()
             }
 
-            /// Returns whether the name must be resolved as a topic.
+            /// Returns whether the destination is a topic.
             pub const fn is_topic(self) -> bool {
                 $is_topic
             }
 
-            /// Checks that the attribute uses the key for this kind of destination.
+            /// Asserts that `#[jms_listener]` was given a queue constant for `queue = …`, or a topic constant
+            /// for `topic = …`.
             #[track_caller]
             pub const fn check_kind(self, is_topic: bool) -> Self {
                 assert!(is_topic == self.is_topic(), $wrong_key);
                 self
             }
 
-            /// Checks an argument of a handler that consumes from this destination.
+            /// Checks at compile time that the handler argument `A` is compatible with this destination's
+            /// payload type.
             pub const fn check_received<A: PayloadOf<T, IS_PAYLOAD>, const IS_PAYLOAD: bool>(self) -> Self {
                 self
             }
 
-            /// Checks the return type of a handler that consumes from this destination.
+            /// Checks at compile time that the handler's return type `O` matches the reply type that this
+            /// destination declares.
             pub const fn check_reply<O: ReplyOf<R, REPLIES>, const REPLIES: bool>(self) -> Self {
                 self
             }
 
-            /// Checks the return type of a handler that sends to this destination.
+            /// Checks at compile time that the handler's return type `O` matches the payload type of this
+            /// `send_to` destination.
             pub const fn check_sent<O: ReplyOf<T, REPLIES>, const REPLIES: bool>(self) -> Self {
                 self
             }

@@ -9,7 +9,7 @@ use corriere_templates::TemplateError;
 
 type DynError = dyn StdError + Send + Sync;
 
-/// A boxed error, or a report of `anyhow` or `eyre`.
+/// The underlying error: a boxed standard error, an `anyhow::Error` or an `eyre::Report`.
 type Source = Box<dyn AsRef<DynError> + Send + Sync>;
 
 /// A handler error, with a [`Disposition`] for the failed message.
@@ -117,8 +117,8 @@ fn chain(error: &dyn StdError) -> String {
     text
 }
 
-/// Returns the disposition of the outermost [`ListenerError`] among `error` and its causes. The default is
-/// redelivery.
+/// Returns the disposition of the first [`ListenerError`] in the source chain of `error`. If the chain
+/// contains none, the disposition is to redeliver.
 fn disposition_of(error: &(dyn StdError + 'static)) -> Disposition {
     let mut causes = std::iter::successors(Some(error), |error| (*error).source());
     let wrapper = causes.find_map(|error| error.downcast_ref::<ErrorWrapper>());
@@ -132,8 +132,9 @@ impl<E: Into<Box<DynError>> + 'static> From<E> for ListenerError {
     }
 }
 
-/// Stores the reports of `anyhow` and `eyre` unchanged. Their conversion to a boxed error hides the type of the
-/// outermost error, which the container needs to recognize a disposition or a full broker.
+/// Converts `error` to a `Source`. An `anyhow::Error` or `eyre::Report` is stored as is, because converting
+/// it to `Box<dyn Error>` would prevent downcasting. The container relies on downcasting to find the
+/// disposition and to detect that the broker is full.
 fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
     fn take<R: AsRef<DynError> + Send + Sync + 'static>(slot: &mut dyn Any) -> Option<Source> {
         Some(Box::new(slot.downcast_mut::<Option<R>>()?.take()?))
@@ -145,7 +146,8 @@ fn into_source<E: Into<Box<DynError>> + 'static>(error: E) -> Source {
     report.unwrap_or_else(|| Box::new(slot.expect("the slot is emptied only for a report").into()))
 }
 
-/// A [`ListenerError`] as a standard error, so that other error types can carry its disposition.
+/// Adapter that implements `std::error::Error` for a [`ListenerError`], so that the disposition survives
+/// conversion to another error type.
 #[derive(Debug)]
 struct ErrorWrapper(ListenerError);
 
@@ -180,8 +182,9 @@ impl From<ListenerError> for Box<dyn StdError> {
     }
 }
 
-/// Valid error types of a handler: [`ListenerError`], any [`std::error::Error`], a boxed error, a report of
-/// `anyhow` or `eyre`, or a string. The compiler infers `IS_SEND`.
+/// An error type that a handler can return: [`ListenerError`], any [`std::error::Error`], a boxed error,
+/// `anyhow::Error`, `eyre::Report` or a string. `IS_SEND` indicates whether the type is `Send`, and is
+/// inferred by the compiler.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid error type for a `#[jms_listener]` function",
     label = "expected `ListenerError`, `anyhow::Error`, `eyre::Report`, a boxed error or a `std::error::Error`",

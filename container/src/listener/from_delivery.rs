@@ -56,8 +56,8 @@ pub trait FromDelivery<Via = via::Context>: Sized {
     /// startup that these beans exist.
     const BEANS: &'static [BeanRequest] = &[];
 
-    /// Returns whether this argument is a payload of the type that the message's type id names. A listener uses
-    /// the result to select a `#[jms_handler]` method.
+    /// Returns whether the message's type id matches this argument's payload type. A listener uses the result
+    /// to choose which `#[jms_handler]` method to call.
     fn matches_type_id(_invocation: &Invocation) -> bool {
         false
     }

@@ -1,4 +1,4 @@
-//! The type-erased code of a listener, and its creation from a closure.
+//! Type-erased message handlers, and the conversion of closures into handlers.
 
 use std::any::TypeId;
 use std::fmt;
@@ -58,7 +58,7 @@ pub trait IntoHandler<Signature> {
     /// Returns whether the handler can return a reply.
     fn replies() -> bool;
 
-    /// Erases the type of the handler.
+    /// Converts the closure or function into a type-erased `Handler`.
     fn into_handler(self) -> Handler;
 }
 

@@ -8,11 +8,11 @@ use thiserror::Error;
 
 use super::ListenerError;
 
-/// The type of a `#[header("name")]` argument.
+/// A type that can be used for a `#[header("name")]` handler argument.
 ///
-/// The name is that of a message property or of a JMS header. A JMS header can be given by its standard name,
-/// such as `JMSCorrelationID`, or by Spring's name, such as `jms_correlationId`. Values are converted as
-/// described at [`FromValue`]. Unsigned integers accept the values that are in their range.
+/// `name` identifies a message property or a JMS header. For a JMS header, use either its standard name, such
+/// as `JMSCorrelationID`, or its Spring name, such as `jms_correlationId`. Values are converted as described
+/// in [`FromValue`]. Conversion to an unsigned integer fails if the value is out of range.
 #[diagnostic::on_unimplemented(
     message = "a `#[header]` argument cannot have the type `{Self}`",
     label = "expected `String`, `bool`, a number, `Value`, or an `Option` of one of these",

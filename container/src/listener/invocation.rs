@@ -76,8 +76,8 @@ impl Invocation {
         &self.delivery
     }
 
-    /// Returns all deliveries of this call. Only a batch listener has more than one, and
-    /// [`Invocation::delivery`] then returns the first.
+    /// Returns all deliveries passed to this handler call. There is exactly one, except in a batch listener.
+    /// For a batch, [`Invocation::delivery`] returns the first delivery.
     #[must_use]
     pub fn deliveries(&self) -> &[Delivery] {
         if self.batch.is_empty() { std::slice::from_ref(&self.delivery) } else { &self.batch }
@@ -91,11 +91,11 @@ impl Invocation {
         }
     }
 
-    /// Registers an action that runs once the handler's results are final.
+    /// Registers an action to run after the message has been processed successfully.
     ///
-    /// A transacted listener runs the action after its commit. Any other listener runs the action after it has
-    /// sent the reply and before it acknowledges the message. If the delivery fails before that point, the
-    /// action is dropped without running.
+    /// A transacted listener runs the action after the commit. A non-transacted listener runs it after
+    /// sending the reply and before acknowledging the message. If the handler, the reply or the commit fails,
+    /// the action does not run.
     pub fn on_success(&mut self, action: impl Future<Output = ()> + Send + 'static) {
         self.success_actions.0.get_mut().push(Box::pin(action));
     }
@@ -144,7 +144,8 @@ impl Invocation {
     }
 }
 
-/// The actions of [`Invocation::on_success`]. The mutex is never locked; it only makes `Invocation` `Sync`.
+/// The actions registered with [`Invocation::on_success`]. The mutex is never locked. It exists only so that
+/// `Invocation` implements `Sync`.
 #[derive(Default)]
 struct SuccessActions(Mutex<Vec<BoxFuture<'static, ()>>>);
 

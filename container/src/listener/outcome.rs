@@ -39,7 +39,7 @@ impl From<Result<Option<Box<OutgoingReply>>, ListenerError>> for Outcome {
     note = "a reply is any type with `#[derive(serde::Serialize)]`, an `Option` of it, or `Reply<T>`"
 )]
 pub trait IntoOutcome<Kind> {
-    /// The return type without its `Result`.
+    /// The reply type: `T` if the handler returns `Result<T, E>`, and otherwise the return type itself.
     type Reply;
 
     /// Converts the return value into an outcome, encoding any reply with `converter`.
@@ -58,7 +58,7 @@ pub mod returned {
     #[derive(Clone, Copy, Debug)]
     pub struct Fallible<Kind>(PhantomData<Kind>);
 
-    /// Marks whether the error type of a `Result` can move between threads.
+    /// Marker type that records whether a handler's error type is `Send`.
     #[derive(Clone, Copy, Debug)]
     pub enum Error<const IS_SEND: bool> {}
 
@@ -66,7 +66,8 @@ pub mod returned {
     #[derive(Clone, Copy, Debug)]
     pub enum Value {}
 
-    /// Marks a reply that is wrapped in [`Reply`](crate::listener::Reply), or that is a complete message.
+    /// Marker type for a handler that returns a [`Reply`](crate::listener::Reply) or a `Message` rather than
+    /// a plain payload.
     #[derive(Clone, Copy, Debug)]
     pub enum Decorated {}
 }

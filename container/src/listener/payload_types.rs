@@ -5,7 +5,8 @@ use std::marker::PhantomData;
 
 use super::{Batch, Payload, Reply};
 
-/// The payload types of a listener. A listener that dispatches by type id can have several of each.
+/// The payload types that a listener receives and replies with. A listener with several `#[jms_handler]`
+/// methods can have several types in each list.
 #[derive(Clone, Debug, Default)]
 pub struct PayloadTypes {
     /// The types that the handlers receive.
@@ -15,7 +16,8 @@ pub struct PayloadTypes {
 }
 
 impl PayloadTypes {
-    /// Collects the types of the arguments that are payloads and of the return values that are replies.
+    /// Builds the lists from the handlers' argument types and return types. The `bool` in each pair indicates
+    /// whether the type is a payload or reply. Types paired with `false` are omitted.
     #[doc(hidden)]
     #[must_use]
     pub fn select(arguments: &[(bool, PayloadType)], returned: &[(bool, PayloadType)]) -> Self {
@@ -37,15 +39,15 @@ pub struct PayloadType {
     pub(crate) schema: Option<fn(&mut schemars::SchemaGenerator) -> schemars::Schema>,
 }
 
-/// Compile-time probe that finds the payload type inside an argument type or a return type. If an inherent
-/// method does not apply to `T`, the compiler falls back to the method of [`PlainPayload`].
+/// Extracts the payload type from a handler's argument type or return type at compile time. The inherent
+/// methods exist only for some `T`. For all other types, method resolution falls back to [`PlainPayload`].
 #[derive(Debug)]
 pub struct PayloadProbe<T>(pub PhantomData<T>);
 
 macro_rules! wrapper {
     ($wrapper:ty $(, $parameter:ident)?) => {
         impl<T $(, $parameter)?> PayloadProbe<$wrapper> {
-            /// Returns the probe of the wrapped type.
+            /// Removes one wrapper layer, and returns a probe for the inner type `T`.
             #[must_use]
             pub fn strip_wrapper(self) -> PayloadProbe<T> {
                 PayloadProbe(PhantomData)
@@ -64,7 +66,7 @@ wrapper!(super::Valid<T>);
 
 #[cfg(feature = "asyncapi")]
 impl<T: schemars::JsonSchema> PayloadProbe<T> {
-    /// Describes `T` by its name and its schema.
+    /// Returns a `PayloadType` with the name and JSON Schema of `T`.
     #[must_use]
     pub fn payload_type(self) -> PayloadType {
         PayloadType { name: type_name::<T>(), schema: Some(schemars::SchemaGenerator::subschema_for::<T>) }
@@ -79,7 +81,7 @@ pub trait PlainPayload<T>: Sized {
         self
     }
 
-    /// Describes `T` by its name only.
+    /// Returns a `PayloadType` with the name of `T` and no JSON Schema.
     fn payload_type(self) -> PayloadType {
         PayloadType {
             name: type_name::<T>(),

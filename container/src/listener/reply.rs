@@ -12,9 +12,11 @@ use super::{ListenerError, returned};
 
 /// A reply with its own destination, quality of service, properties or headers, like Spring's `JmsResponse`.
 ///
-/// The reply is sent to the destination given to [`Reply::to`], or else to the request's `JMSReplyTo`, or else to
-/// the listener's `send_to`. By default, the reply has the request's correlation id. If the request has none, the
-/// request's message id is used.
+/// The destination is chosen in this order of precedence: [`Reply::to`], the request's `JMSReplyTo`, and the
+/// listener's `send_to`.
+///
+/// By default, the reply's correlation id is copied from the request. If the request has no correlation id,
+/// its message id is used instead.
 ///
 /// ```
 /// use corriere_container::listener::{Reply, secs};
@@ -63,14 +65,15 @@ impl<T> Reply<T> {
         self
     }
 
-    /// Sets the priority, from 0 (lowest) to 9 (highest). With a higher value, the request is dead-lettered.
+    /// Sets the reply's priority, from 0 (lowest) to 9 (highest). A value above 9 is invalid and causes the
+    /// request message to be dead-lettered.
     #[must_use]
     pub fn priority(mut self, level: u8) -> Self {
         self.priority = Some(level);
         self
     }
 
-    /// Sets the time after which the reply expires. With zero, the reply never expires.
+    /// Sets the reply's time to live. Zero means that the reply never expires.
     #[must_use]
     pub fn time_to_live(mut self, time_to_live: Duration) -> Self {
         self.options.time_to_live = Some(time_to_live);
@@ -114,7 +117,8 @@ impl<T> Reply<T> {
 /// Valid reply types of a `#[jms_listener]` function: any [`Serialize`] type, [`Reply`], [`Message`], or an
 /// `Option` of one of these. `()` and `None` send no reply.
 ///
-/// A `Result` nested in the handler's `Result` fails the invocation.
+/// The reply itself must not be a `Result`. If a handler returns a nested `Result`, the invocation fails at
+/// run time.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` is not a valid reply type for a `#[jms_listener]` function",
     label = "expected `()` or a reply",

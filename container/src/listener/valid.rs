@@ -8,9 +8,10 @@ use serde::de::DeserializeOwned;
 use super::from_delivery::payload;
 use super::{FromDelivery, Invocation, ListenerError};
 
-/// A payload that has passed its [`garde`] rules, like a parameter with `@Valid` in Spring.
+/// A payload that has passed [`garde`] validation, like a parameter with `@Valid` in Spring.
 ///
-/// An invalid message is dead-lettered without calling the handler, and the dead letter lists the violations.
+/// If validation fails, the handler is not called. The message is dead-lettered, with the violations recorded
+/// as the failure cause.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Valid<T>(pub T);
 
@@ -37,7 +38,7 @@ impl<T: DeserializeOwned + Validate<Context: Default> + Send> FromDelivery for V
     }
 }
 
-/// Formats the violations on one line, because a failure is logged as one line.
+/// Formats the validation errors as a single line, for use in a log entry.
 fn describe(report: &Report) -> String {
     format!("invalid payload: {}", report.to_string().trim_end().replace('\n', "; "))
 }

@@ -6,10 +6,11 @@ use corriere_core::{Consumer, Delivery};
 
 use crate::config::ListenerOptions;
 
-/// Collects batches for one worker.
+/// Collects messages into batches for one worker.
 ///
-/// The size limit halves after a failed batch and doubles after any other batch. A message that fails every
-/// batch therefore ends up alone, where the usual failure handling applies to it.
+/// The batch size is halved after a failed batch. Otherwise it is doubled, up to the configured size. A
+/// poison message is therefore eventually isolated in a batch of one, where normal redelivery and
+/// dead-lettering apply.
 pub(super) struct Batcher {
     size: usize,
     linger: Duration,
@@ -22,8 +23,8 @@ impl Batcher {
         Self { size, linger: options.batch_linger, limit: size }
     }
 
-    /// Adds messages to `batch`, which holds the first message, until it is full or the linger time has
-    /// elapsed. Cancel safe.
+    /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must
+    /// already contain its first message. Cancel safe.
     pub(super) async fn fill(&self, batch: &mut Vec<Delivery>, consumer: &Consumer) {
         let receive = async {
             // A redelivered message is likely to fail again or to crash the process, so it ends the batch.
@@ -49,7 +50,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn size_limit_recovers_after_a_batch_of_one_message_fails() {
+    fn batch_size_grows_back_to_maximum_after_a_failed_single_message_batch() {
         let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4 };
         batcher.record(1, true);
         batcher.record(1, false);

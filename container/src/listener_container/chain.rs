@@ -13,7 +13,7 @@ use crate::middleware::{
     MemoryKeyStore, Middleware, Pause, RateLimit, Timeout,
 };
 
-/// The application objects that a container needs to call its handler.
+/// The beans, middleware and error handler that a container uses when it calls the listener's handler.
 #[derive(Default)]
 pub(super) struct Chain {
     pub(super) beans: Arc<Beans>,
@@ -54,7 +54,8 @@ impl Chain {
         Ok(Self { beans, layers, error_handler })
     }
 
-    /// Returns the pause that the middleware currently requests. A fault takes precedence over throttling.
+    /// Returns the pause that the middleware currently requests, if any. If several layers request a pause, a
+    /// pause caused by a fault (such as an open circuit breaker) takes precedence over rate limiting.
     pub(super) fn pause(&self, clock: &Clock) -> Option<Pause> {
         let pauses = self.layers.iter().filter_map(|layer| catch_panic_sync(|| layer.pause()).ok()?);
         pauses

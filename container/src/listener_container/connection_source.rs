@@ -1,7 +1,8 @@
 //! Opens the connections of listener containers.
 //!
-//! A broker accepts only one connection per client id. Containers with the same factory and client id
-//! therefore share a connection, which the last of them closes. Every other container has its own connection.
+//! A broker accepts only one connection per client id, so containers with the same factory and client id
+//! share a connection. The last container to stop closes the shared connection. A container without a client
+//! id has its own connection.
 
 use std::sync::{Arc, Weak};
 
@@ -11,10 +12,11 @@ use tokio::sync::Mutex as AsyncMutex;
 
 use super::{ContainerSettings, DeliveryObserver, SlowListener};
 
-/// The sources of all containers that have a client id.
+/// The `ConnectionSource` of every container that has a client id. A new container searches this list for a
+/// connection to share.
 static SOURCES: Mutex<Vec<Weak<ConnectionSource>>> = Mutex::new(Vec::new());
 
-/// One container's access to its connection.
+/// Supplies one listener container with a connection, which may be shared with other containers.
 #[derive(Debug)]
 pub(super) struct ConnectionSource {
     listener: &'static str,
@@ -24,7 +26,7 @@ pub(super) struct ConnectionSource {
     slot: Arc<Slot>,
 }
 
-/// The state that the users of one connection share.
+/// A connection and the list of containers that share it.
 #[derive(Debug, Default)]
 struct Slot {
     /// The current connection. A container holds the lock while it connects, so the other containers wait.
@@ -54,8 +56,8 @@ impl ConnectionSource {
         list.push(Arc::downgrade(self));
     }
 
-    /// Returns the open connection of another container, or else opens a connection. The caller that releases
-    /// the last `Arc` must close the connection.
+    /// Returns the shared connection if it is already open, and otherwise opens a new connection. The caller
+    /// that releases the last `Arc` must close the connection.
     pub(super) async fn connect(&self) -> Result<Arc<Connection>, Error> {
         let mut current = self.slot.connection.lock().await;
         if let Some(open) = current.upgrade().filter(|connection| connection.is_open()) {
@@ -71,7 +73,8 @@ impl ConnectionSource {
 }
 
 impl Slot {
-    /// Reports a slow consumer to the observers of the listeners that consume from its destination.
+    /// Forwards a slow-consumer event to the observer of each listener that consumes from the affected
+    /// destination.
     fn report(&self, slow: &SlowConsumer) {
         let users: Vec<_> = self.users.lock().iter().filter_map(Weak::upgrade).collect();
         for user in users.iter().filter(|user| user.destination.name() == slow.destination.name()) {

@@ -68,13 +68,15 @@ impl ListenerContainer {
     }
 
     /// Starts a container that was stopped or that has `auto_start = false`. Does nothing if the container is
-    /// running or paused. If the container is still stopping, this method first waits for it. Cancel safe.
+    /// running or paused. If the container is still stopping, this method first waits until it has stopped.
+    /// Cancel safe.
     ///
     /// The container connects in the background. Its counters and the state of its middleware are preserved.
     ///
     /// # Errors
-    /// Returns [`ContainerError::Stopped`] if the application is shutting down, or if the caller is a handler
-    /// that the stopping container is waiting for.
+    /// Returns [`ContainerError::Stopped`] if the application is shutting down. Also returns this error if
+    /// one of the container's own handlers calls this method while the container is stopping, because waiting
+    /// would deadlock.
     pub async fn restart(&self) -> Result<(), ContainerError> {
         if !self.is_current() {
             let mut state = self.shared().state.subscribe();
@@ -115,7 +117,8 @@ impl ListenerContainer {
         shared.fill();
     }
 
-    /// Returns the settings that the container was created with, except for the beans.
+    /// Returns the settings that the container was created with. The returned settings do not include the
+    /// beans.
     #[must_use]
     pub fn settings(&self) -> &ContainerSettings {
         &self.shared().settings

@@ -29,7 +29,7 @@ use corriere_core::panic::{catch_panic, catch_panic_sync};
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionState {
     Usable,
-    /// The session is usable, but its batch failed and was requeued.
+    /// The batch failed and its messages were returned to the broker. The session can still be used.
     Requeued,
     Broken,
 }
@@ -146,7 +146,9 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 /// Calls the handler, sends its reply and settles the message.
 ///
 /// Must run inside `Session::run_handler`, which keeps the session open until the message is settled, even if
-/// the handler calls `close`. The less common steps are boxed, because this future is moved for every message.
+/// the handler calls `close`.
+///
+/// This future is moved once per message, so its rarely used branches are boxed to keep it small.
 async fn call_and_settle(
     shared: &Shared,
     chain: &Chain,
@@ -231,8 +233,8 @@ async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
     if delivery.is_settled() { Ok(()) } else { delivery.acknowledge_pipelined().await }
 }
 
-/// Returns a failed batch to the broker. No attempt is counted, because the message that caused the failure is
-/// not known yet.
+/// Returns the messages of a failed batch to the broker. The failure does not count towards their redelivery
+/// limit, because the container does not yet know which message caused it.
 async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure: Failure) -> Settlement {
     let (outcome, session_state) = match session.requeue().await {
         Ok(()) => {

@@ -53,10 +53,10 @@ pub enum ContainerError {
         listener: String,
         /// A description of the invalid combination.
         found: &'static str,
-        /// A description of the remedy.
+        /// A description of a valid configuration to use instead.
         expected: &'static str,
     },
-    /// A listener was registered with an id that is in use.
+    /// Another listener is already registered with the same id.
     #[error(
         "the application already has a listener with id `{listener}`; unregister it or choose another id"
     )]

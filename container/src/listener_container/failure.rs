@@ -38,7 +38,8 @@ impl Failure {
         Self { kind, text: text.unwrap_or_else(|panic| panic), disposition, panicked }
     }
 
-    /// Converts a handler error after the error handler, if any, has chosen its disposition.
+    /// Builds a `Failure` from a listener error. If an error handler is configured, it is called first and
+    /// can change the error's disposition.
     pub(super) async fn resolve(
         mut error: ListenerError,
         invocation: &Invocation,

@@ -4,8 +4,8 @@ use metrics::{Counter, Histogram, counter, histogram};
 
 use super::{DeliveryOutcome, DeliveryReport};
 
-/// The metric handles of one listener. They are registered when the container is created, so every counter
-/// starts at zero and recording a message needs no lookup.
+/// The metric handles of one listener. The metrics are registered when the container is created, so that they
+/// are exported before the first message arrives and can be updated without a registry lookup.
 #[derive(Debug)]
 pub(super) struct ListenerMetrics {
     success: Counter,

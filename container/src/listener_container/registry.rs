@@ -1,4 +1,4 @@
-//! Controls listeners by id.
+//! A registry for starting, stopping, pausing and resuming listeners by id.
 
 use std::sync::{Arc, Weak};
 
@@ -72,7 +72,7 @@ pub(crate) struct ContainerSet(Arc<Mutex<Members>>);
 #[derive(Debug, Default)]
 struct Members {
     containers: Vec<ListenerContainer>,
-    /// Whether the application has begun to stop, so that no container may be added.
+    /// Whether the application has begun to stop. If `true`, new containers are rejected.
     is_sealed: bool,
 }
 
@@ -81,8 +81,8 @@ impl ContainerSet {
         self.0.lock().containers.clone()
     }
 
-    /// Starts a container and adds it to the set. The lock covers both steps, so a rejected listener never
-    /// receives a message and a concurrent shutdown never misses a container.
+    /// Starts a container and adds it to the set. The set stays locked throughout, so that a container is
+    /// never started and then rejected, and a concurrent shutdown sees every started container.
     pub(crate) fn start(
         &self,
         listener: ListenerDef,

@@ -27,15 +27,18 @@ pub struct ContainerSettings {
     pub acknowledge: AckMode,
     /// Minimum and maximum number of workers. Must be 1 for a topic. Default: 1.
     pub concurrency: Concurrency,
-    /// Prefetch size per worker, in messages. With 0, each message is pulled on demand. Default: the
-    /// destination's `consumer.prefetchSize` option, or else `None`, which adapts the size to the speed of the
-    /// handler. In `manual` mode, `None` means 10.
+    /// Prefetch size per worker, in messages. Default: the destination's `consumer.prefetchSize` option if
+    /// set, and otherwise `None`.
+    ///
+    /// A size of 0 makes workers pull each message on demand. `None` adapts the size to the speed of the
+    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10.
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
     /// The quality of service of replies. Default: persistent, priority 4, no expiry.
     pub reply_options: SendOptions,
-    /// The resolver for the names that handlers pass to `Reply::to`. Default: names are physical names.
+    /// The resolver for destination names that handlers pass to `Reply::to`. The default resolver treats each
+    /// name as a physical destination name.
     pub destination_resolver: Arc<dyn DestinationResolver>,
     /// The message converter that decodes payloads and encodes replies.
     pub converter: Arc<dyn MessageConverter>,
@@ -53,7 +56,7 @@ pub struct ContainerSettings {
     pub options: ListenerOptions,
     /// The registry that supplies `Bean<T>` arguments.
     pub beans: Arc<Beans>,
-    /// The clock used to measure `idle_timeout` and the pauses of middleware.
+    /// The clock that measures `idle_timeout` and the pauses that middleware requests.
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
     pub observer: Option<Arc<dyn DeliveryObserver>>,
@@ -93,7 +96,8 @@ impl ContainerSettings {
         }
     }
 
-    /// Describes a combination of features that could lose messages or replies, and its remedy.
+    /// Checks for a combination of settings that could lose messages or replies. Returns descriptions of the
+    /// conflict and of a valid alternative, or `None` if there is no conflict.
     pub(crate) fn conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
         let is_manual = self.acknowledge == AckMode::Manual;
         if listener.batch && listener.replies {

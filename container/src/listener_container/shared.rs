@@ -29,13 +29,13 @@ pub(super) struct Shared {
     /// The container's lifecycle state. The channel is also used to wake the workers when the concurrency
     /// limits change.
     pub(super) state: watch::Sender<ContainerState>,
-    /// The worker counts, published when a worker starts, stops or subscribes. Read the number of busy workers
-    /// from the pool instead.
+    /// The worker counts, published when a worker starts, stops or subscribes. The number of busy workers in
+    /// this snapshot can be stale, so read that number from the pool.
     pub(super) summary: watch::Sender<Summary>,
-    /// The result of the next or latest stop. A restart replaces the channel, so that a task that waits for the
-    /// previous stop cannot miss its report.
+    /// The channel that publishes the `StopReport` when the container has stopped. A restart creates a new
+    /// channel instead of resetting this one, so that tasks still waiting for the previous report receive it.
     pub(super) report: Mutex<watch::Sender<Option<StopReport>>>,
-    /// Whether the container's owner has shut down. A closed container cannot be restarted.
+    /// Whether the container has been stopped permanently and cannot be restarted.
     pub(super) is_closed: AtomicBool,
     /// Number of connection failures since a worker last subscribed.
     pub(super) connection_failures: AtomicU32,
@@ -56,7 +56,7 @@ pub(super) struct Counters {
 }
 
 impl Shared {
-    /// Creates the state of a stopped container.
+    /// Creates the shared state of a container, which is initially stopped.
     pub(super) fn new(
         listener: ListenerDef,
         settings: ContainerSettings,
@@ -92,7 +92,8 @@ impl Shared {
         Arc::clone(&self.chain.lock())
     }
 
-    /// Drops the container's references to the beans if it is closed. Called after the workers have stopped.
+    /// Releases the beans if the container has been stopped permanently. Called after the workers have
+    /// stopped.
     pub(super) fn drop_beans_if_closed(&self) {
         if self.is_closed.load(Ordering::SeqCst) {
             let chain = std::mem::take(&mut *self.chain.lock());
@@ -101,7 +102,7 @@ impl Shared {
         }
     }
 
-    /// Passes a failure outside the handler to the listener's error handler, if it has one.
+    /// Passes a container error, such as a lost connection, to the listener's error handler, if it has one.
     pub(super) fn report_error(&self, error: &Error) {
         let listener = self.listener.id;
         if let Some(handler) = &self.chain().error_handler
@@ -111,8 +112,8 @@ impl Shared {
         }
     }
 
-    /// Returns the error that keeps the container from receiving. A container that was paused or stopped on request
-    /// has no such error, even if the request came during an outage.
+    /// Returns the connection error that currently prevents the container from receiving. Returns `None` if
+    /// the container was paused or stopped explicitly, even if the broker was unreachable at the time.
     pub(super) fn connection_error(&self) -> Option<String> {
         let is_running = self.state() == ContainerState::Running;
         let failures = self.connection_failures.load(Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! The process span, which follows the OpenTelemetry messaging conventions.
+//! The tracing span for a handler invocation. It follows the OpenTelemetry messaging conventions for the
+//! `process` operation.
 
 use corriere_core::Delivery;
 #[cfg(feature = "opentelemetry")]
@@ -9,8 +10,9 @@ use tracing::{Span, info_span};
 
 use super::{ContainerSettings, DeliveryOutcome};
 
-/// Creates the span of one handler invocation. The span continues the trace of a single message. A span has
-/// only one parent, so the span of a batch links to the traces of its messages instead.
+/// Creates the span for one handler invocation. For a single message, the span's parent is the message's
+/// trace context. For a batch, the span links to each message's trace context instead, because a span can
+/// have only one parent.
 pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
     let single = deliveries.first().filter(|_| deliveries.len() == 1);
     // The macro evaluates the fields only if a subscriber has enabled the span.

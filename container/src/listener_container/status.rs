@@ -40,7 +40,8 @@ pub struct ContainerStatus {
     pub connection_error: Option<String>,
     /// Number of handlers that have been running for longer than `stall_threshold`.
     pub stalled: usize,
-    /// The fault for which middleware has paused the listener, such as an open circuit breaker.
+    /// A description of the fault, such as an open circuit breaker, that caused middleware to pause the
+    /// listener.
     pub suspended: Option<String>,
 }
 

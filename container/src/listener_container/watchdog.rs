@@ -5,7 +5,8 @@ use std::time::Instant;
 
 use super::shared::Shared;
 
-/// Number of checks per `stall_threshold`. Periodic checks avoid a timer for each message.
+/// How many times the watchdog checks for stalled handlers during one `stall_threshold` interval. Polling
+/// avoids starting a timer for each message.
 const CHECKS_PER_THRESHOLD: u32 = 20;
 
 /// Logs one warning for each invocation that exceeds the stall threshold. Returns when the container stops.

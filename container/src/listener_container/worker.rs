@@ -22,10 +22,12 @@ use crate::listener::AckMode;
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
 const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
-/// The default prefetch size of listeners that hold several unacknowledged messages, and so cannot adapt it.
+/// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
+/// adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
-/// The multiple of its adaptive prefetch size above which a worker returns its buffered messages. A single slow
-/// message does not shrink the size by this much.
+/// A worker returns its buffered messages to the broker when their number exceeds this factor times the
+/// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger a
+/// return.
 const SURPLUS_FACTOR: usize = 8;
 
 /// Receives and handles messages until the container stops or removes this worker from the pool.
@@ -329,8 +331,11 @@ impl Worker {
         }
     }
 
-    /// Returns `true` if the adaptive prefetch has shrunk so far that the buffered messages should go back to
-    /// the queue. Reopening a topic consumer or an exclusive consumer would change which messages it receives.
+    /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size now
+    /// allows. If so, the worker reopens the consumer to return the messages to the queue.
+    ///
+    /// Always returns `false` for topic consumers and exclusive consumers, because reopening them would
+    /// change which messages they receive.
     fn has_surplus(&self, consumer: &Consumer) -> bool {
         let destination = &self.shared.settings.destination;
         self.prefetch().is_none()

@@ -1,4 +1,4 @@
-//! The circuit breaker.
+//! Circuit breaker middleware, which pauses a listener that keeps failing.
 
 use std::time::Duration;
 
@@ -10,7 +10,8 @@ use super::layer::{Middleware, Next, Pause};
 use crate::config::CircuitBreakerSettings;
 use crate::listener::{Disposition, Invocation, Outcome};
 
-/// The longest postponement of a failed trial message, in multiples of `open_for`.
+/// Maximum redelivery delay for a message that fails while the circuit is half-open, as a multiple of
+/// `open_for`.
 const MAX_POSTPONED_PERIODS: u32 = 10;
 
 /// Pauses a listener after consecutive transient failures.
@@ -27,8 +28,9 @@ enum State {
     Closed {
         failures: u32,
     },
-    /// The circuit has been open for `periods` consecutive periods. After `until`, it is half-open: the next
-    /// result either closes it or starts another period.
+    /// The circuit is open, and becomes half-open at `until`. A successful delivery then closes the circuit,
+    /// and a failed delivery reopens it. `periods` is the number of times in a row that the circuit has
+    /// opened.
     Open {
         until: Timestamp,
         periods: u32,
@@ -58,8 +60,8 @@ impl CircuitBreaker {
         *state = State::Closed { failures: 0 };
     }
 
-    /// Records a failure. Returns the delay by which to postpone the message, or `None` if the failure counts
-    /// as a delivery attempt.
+    /// Records a handler failure. Returns `Some(delay)` if the message should be redelivered after `delay`
+    /// without counting towards its redelivery limit. Returns `None` if normal failure handling applies.
     fn on_failure(&self, listener: &str) -> Option<Duration> {
         let now = self.clock.now();
         let until = now.saturating_add(self.open_for);

@@ -7,7 +7,8 @@ use async_trait::async_trait;
 use crate::beans::Upcast;
 use crate::listener::{Disposition, Invocation, ListenerError};
 
-/// The name of the bean that handles the errors of listeners without an `error_handler` setting.
+/// The bean name of the default error handler, which applies to listeners that have no `error_handler`
+/// setting.
 pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 
 /// Receives the errors of listeners, like Spring's `ErrorHandler` and the JMS `ExceptionListener`.
@@ -16,17 +17,19 @@ pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 /// container logs the panic and applies the error's own disposition.
 #[async_trait]
 pub trait ErrorHandler: Send + Sync + 'static {
-    /// Decides what happens to a message after its conversion, middleware, handler or reply failed. Return
-    /// `error.disposition()` to keep the default behaviour.
+    /// Decides what happens to a message whose processing failed. The error can come from payload conversion,
+    /// middleware, the handler or sending the reply. Return `error.disposition()` to keep the default
+    /// behaviour.
     ///
-    /// The container rolls back a transacted listener after this method returns. Use a `detached()` template
-    /// to send a message that must survive the rollback.
+    /// For a transacted listener, the container rolls back the transaction after this method returns. Use a
+    /// `detached()` template to send a message that must survive the rollback.
     async fn on_error(&self, error: &ListenerError, invocation: &Invocation) -> Disposition;
 
-    /// Reports a failure outside a handler, such as a lost connection, a failed reconnect attempt or a failed
-    /// commit. `listener` is the id of the affected listener, if the failure concerns a single listener.
+    /// Called when an error occurs outside a message handler, such as a lost connection, a failed reconnect
+    /// attempt or a failed commit. `listener` is the id of the affected listener, or `None` if the error is
+    /// not specific to one listener.
     ///
-    /// The container logs the failure and recovers by itself. This method must not block.
+    /// The container logs the error and recovers automatically. This method must not block.
     fn on_container_error(&self, listener: Option<&str>, error: &corriere_core::Error) {
         let _ = (listener, error);
     }

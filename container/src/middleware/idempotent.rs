@@ -1,4 +1,4 @@
-//! The idempotent consumer.
+//! Middleware that skips duplicate messages (the idempotent consumer pattern).
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -12,7 +12,8 @@ use super::key_store::KeyStore;
 use super::layer::{Middleware, Next};
 use crate::listener::{Invocation, ListenerError, OrListenerError, Outcome};
 
-/// Skips messages whose key the listener has already processed.
+/// Middleware that skips a message if the listener has already processed another message with the same
+/// idempotency key.
 pub(crate) struct IdempotentConsumer {
     /// The name of the header or property that holds the key.
     key_name: String,
@@ -80,7 +81,8 @@ impl Middleware for IdempotentConsumer {
     }
 }
 
-/// The keys that workers are currently processing. A concurrent duplicate waits for the result of the original.
+/// Locks on the idempotency keys of the messages being processed. A worker that receives a duplicate of such
+/// a message waits until processing of the original has finished.
 #[derive(Default)]
 struct KeyLocks {
     locked: Mutex<HashSet<String>>,

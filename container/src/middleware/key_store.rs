@@ -15,13 +15,14 @@ pub trait KeyStore: Send + Sync + 'static {
     /// Returns whether `listener` has processed a message with this key.
     ///
     /// # Errors
-    /// An error fails the delivery, and the handler is not called.
+    /// If this method returns an error, the delivery fails and the handler is not called.
     async fn contains(&self, listener: &str, key: &str) -> Result<bool, ListenerError>;
 
     /// Records that `listener` has processed a message with this key.
     ///
     /// # Errors
-    /// An error is logged. The message is still acknowledged, because its handler has succeeded.
+    /// If this method returns an error, the container logs it. The message is still acknowledged, because the
+    /// handler has already succeeded.
     async fn insert(&self, listener: &str, key: &str) -> Result<(), ListenerError>;
 }
 

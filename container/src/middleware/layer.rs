@@ -34,16 +34,17 @@ use crate::listener::{Invocation, ListenerDef, Outcome};
 /// ```
 #[async_trait]
 pub trait Middleware: Send + Sync + 'static {
-    /// Processes one message or batch. Call `next.run(invocation)` to continue towards the handler.
+    /// Processes one message or batch. Call `next.run(invocation)` to run the remaining middleware and the
+    /// handler.
     ///
     /// The container drops the returned future if the shutdown timeout expires.
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome;
 
-    /// Returns a [`Pause`] to keep the workers from receiving messages. Messages that wait during a pause do
-    /// not use up delivery attempts.
+    /// Returns a [`Pause`] to stop the workers from receiving messages temporarily, or `None` to let them
+    /// continue. A pause does not count towards the redelivery limit of any waiting message.
     ///
     /// Workers call this method before every receive, so it must be fast and free of side effects. The
-    /// container ignores a pause that has already ended.
+    /// container ignores a pause whose end time has passed.
     fn pause(&self) -> Option<Pause> {
         None
     }
@@ -55,7 +56,7 @@ impl<T: Middleware> Upcast<dyn Middleware> for T {
     }
 }
 
-/// The bean that holds a middleware which applies to every listener of the application.
+/// Wrapper bean for middleware that applies to every listener in the application.
 pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 
 /// A period during which a listener receives no messages.
@@ -63,8 +64,9 @@ pub(crate) struct ApplicationMiddleware(pub(crate) Arc<dyn Middleware>);
 pub struct Pause {
     /// The end of the pause, according to the application's clock.
     pub until: Timestamp,
-    /// The fault that caused the pause, or `None` for normal throttling. During a fault, the container reports
-    /// this text in its status and releases prefetched queue messages to other consumers.
+    /// A description of the fault that caused the pause, or `None` for normal throttling. If a fault is
+    /// given, the container shows the description in its status. A queue listener also releases its
+    /// prefetched messages so that other consumers can receive them.
     pub fault: Option<&'static str>,
 }
 

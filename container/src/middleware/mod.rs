@@ -12,7 +12,8 @@ mod layer;
 mod rate_limit;
 mod timeout;
 
-/// The attribute that implementations of [`Middleware`], [`ErrorHandler`] and [`KeyStore`] require.
+/// Re-export of `#[async_trait]`. Put this attribute on every implementation of [`Middleware`],
+/// [`ErrorHandler`] and [`KeyStore`].
 pub use async_trait::async_trait;
 pub(crate) use circuit_breaker::CircuitBreaker;
 pub(crate) use error_handler::DEFAULT_ERROR_HANDLER;

@@ -1,4 +1,4 @@
-//! The rate limit.
+//! Middleware that limits how many messages a listener processes per second.
 
 use std::time::Duration;
 
@@ -9,16 +9,16 @@ use parking_lot::Mutex;
 use super::layer::{Middleware, Next, Pause};
 use crate::listener::{Invocation, Outcome};
 
-/// How far the workers may fall behind the schedule and still catch up. Timers fire late, which would
-/// otherwise lower the rate.
+/// The maximum timer lateness that the rate limiter compensates for. Without this compensation, late timers
+/// would push the actual rate below the configured rate.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
 
-/// Spaces the messages of a listener evenly.
+/// Rate limiter that starts a listener's messages at evenly spaced times.
 pub(crate) struct RateLimit {
     interval: Duration,
     clock: Clock,
-    /// The earliest start of the next message, since the Unix epoch. A `Timestamp` is too coarse for more than
-    /// 1,000 messages per second.
+    /// The earliest time at which the next message may be processed, measured from the Unix epoch. This is a
+    /// `Duration` because `Timestamp` has only millisecond resolution.
     next_slot: Mutex<Duration>,
 }
 
@@ -27,7 +27,8 @@ impl RateLimit {
         Self { interval, clock, next_slot: Mutex::default() }
     }
 
-    /// Reserves a slot for each message, and returns the time until the first of these slots.
+    /// Reserves one time slot per message. Returns how long the caller must wait until the first reserved
+    /// slot begins.
     fn reserve(&self, messages: usize) -> Duration {
         let now = self.clock.now();
         let elapsed = now.since(Timestamp(0));

@@ -1,4 +1,4 @@
-//! The handler timeout.
+//! Middleware that cancels a handler that runs for too long.
 
 use std::time::Duration;
 
@@ -12,8 +12,8 @@ use crate::listener::{Invocation, Outcome};
 #[error("the handler exceeded its `timeout` of {0:?}")]
 pub struct HandlerTimeout(Duration);
 
-/// Cancels a handler after a time limit. The limit uses real time even with a manual test clock, because the
-/// handler's own work does too.
+/// Middleware that cancels a handler after a time limit. The limit is always measured in real time, because a
+/// manual test clock does not affect how long a handler runs.
 pub(crate) struct Timeout(pub(crate) Duration);
 
 #[async_trait]

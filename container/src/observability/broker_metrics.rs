@@ -28,8 +28,11 @@ const COUNTERS: &[Metric<DestinationStats>] = &[
     ("corriere_destination_dropped_total", "Messages dropped.", |stats| stats.discarded + stats.evicted),
 ];
 
-/// The previous sample. The counters are advanced by the difference to it, because several destinations can
-/// share a label and because the statistics of a recreated destination restart at zero.
+/// Publishes broker statistics as metrics.
+///
+/// Each counter is incremented by the change since the previous sample. Absolute values would be wrong,
+/// because several destinations can share a label and a recreated destination restarts its statistics at
+/// zero.
 #[derive(Default)]
 pub(super) struct BrokerMetrics {
     previous: HashMap<Destination, DestinationStats>,

@@ -21,7 +21,8 @@ const BUCKET_SECONDS: &[f64] = &[
     0.0001, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 5.0, 10.0, 30.0, 60.0,
 ];
 
-/// How often histogram samples are added to their buckets. Until then, the recorder stores every sample.
+/// How often the Prometheus recorder aggregates raw histogram samples into buckets. Raw samples accumulate in
+/// memory between aggregations.
 const UPKEEP_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The global recorder, or the reason why it could not be installed.
@@ -46,7 +47,8 @@ fn install_recorder() -> Result<PrometheusHandle, Box<dyn std::error::Error>> {
     Ok(handle)
 }
 
-/// Binds the endpoint's socket and installs the recorder. Returns the socket and its actual address.
+/// Binds the management endpoint's socket and installs the global Prometheus recorder. Returns the socket and
+/// its bound address.
 pub(super) fn bind(address: SocketAddr) -> io::Result<(TcpListener, SocketAddr)> {
     let socket = std::net::TcpListener::bind(address)?;
     socket.set_nonblocking(true)?;

@@ -91,8 +91,8 @@ impl Health {
     }
 }
 
-/// Runs the checks that need no I/O. `unavailable` is the status of a component that does not work now but
-/// can recover without a restart.
+/// Runs the health checks that need no I/O. The `unavailable` argument is the status to report for a
+/// component with a temporary outage.
 fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
     let application = match phase {
         Phase::Starting => ComponentHealth::new(unavailable, "starting"),
@@ -169,7 +169,8 @@ impl HealthReport {
         Self { status: status.unwrap_or(HealthStatus::Up), components }
     }
 
-    /// Returns whether a probe should fail. A degraded application passes its probes.
+    /// Returns `true` if the overall status is `Down`, in which case a health probe should fail. Returns
+    /// `false` for `Degraded`.
     #[must_use]
     pub fn is_down(&self) -> bool {
         self.status == HealthStatus::Down
@@ -182,7 +183,7 @@ impl HealthReport {
 pub struct ComponentHealth {
     /// The status of the component.
     pub status: HealthStatus,
-    /// The reason for the status, unless the component is running normally.
+    /// An explanation of the status, or `None` if the component is running normally.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub detail: Option<String>,
 }

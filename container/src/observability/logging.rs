@@ -1,8 +1,8 @@
 //! The default `tracing` subscriber of `#[corriere::main]`.
 //!
 //! A process can set its global subscriber only once. The default subscriber is therefore installed late, so
-//! that the first statements of `main` can install a different one. Until then, a bootstrap subscriber that
-//! applies only to the main thread writes the log.
+//! that the first statements of `main` can install a custom subscriber. In the meantime, a temporary
+//! bootstrap subscriber logs the events of the main thread.
 
 use std::cell::Cell;
 use std::io::IsTerminal;
@@ -26,8 +26,8 @@ pub(crate) fn begin_bootstrap() {
     BOOTSTRAP.set(Some(set_default(standard_error())));
 }
 
-/// Installs the default subscriber, unless the program has installed its own. Does nothing if the current
-/// thread has no bootstrap subscriber.
+/// Removes the temporary bootstrap subscriber, then installs the default global subscriber if the program has
+/// not installed one. Does nothing unless `begin_bootstrap` was called on this thread.
 pub(crate) fn finish_bootstrap() {
     if BOOTSTRAP.take().is_none() {
         return;
@@ -75,8 +75,8 @@ pub fn log_filter() -> Targets {
         .unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO))
 }
 
-/// Installs `subscriber` globally, unless a subscriber is already installed, and reports an invalid
-/// `RUST_LOG` to it.
+/// Installs `subscriber` as the global subscriber, then logs a warning if `RUST_LOG` is invalid. Does nothing
+/// if a global subscriber is already installed.
 pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
     let value = std::env::var("RUST_LOG").unwrap_or_default();
     if set_global_default(subscriber).is_ok() && parse_filter(&value).is_none() {

@@ -25,8 +25,10 @@ impl Monitor {
         }
     }
 
-    /// Starts the monitor. The application calls this function before it starts the broker, so that liveness
-    /// probes succeed during a long recovery and the metrics recorder exists before the first send.
+    /// Starts the monitor.
+    ///
+    /// The monitor must start before the broker for two reasons. Liveness probes must succeed while the
+    /// broker recovers its store, and the metrics recorder must exist before the first message is sent.
     pub(crate) fn start(config: &ManagementConfig) -> Result<Self, ConfigError> {
         #[cfg_attr(not(feature = "metrics"), expect(unused_mut, reason = "this build starts no tasks"))]
         let mut monitor =

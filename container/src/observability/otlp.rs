@@ -15,7 +15,8 @@ use tracing_subscriber::registry::LookupSpan;
 
 static PROVIDER: OnceLock<SdkTracerProvider> = OnceLock::new();
 
-/// Creates the layer that exports spans. Returns `None` if the environment does not request an export.
+/// Creates the `tracing` layer that exports spans. Returns `None` if the `OTEL_*` variables specify no
+/// endpoint or disable the export.
 pub(super) fn layer<S>() -> Result<Option<impl Layer<S>>, String>
 where
     S: Subscriber + for<'a> LookupSpan<'a>,
@@ -54,7 +55,8 @@ fn variable(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
-/// Reads a setting of the exporter. The variable for traces overrides the variable for all signals.
+/// Reads the environment variable `OTEL_EXPORTER_OTLP_TRACES_{name}`, falling back to
+/// `OTEL_EXPORTER_OTLP_{name}`.
 fn exporter_setting(name: &str) -> Option<String> {
     variable(&format!("OTEL_EXPORTER_OTLP_TRACES_{name}"))
         .or_else(|| variable(&format!("OTEL_EXPORTER_OTLP_{name}")))

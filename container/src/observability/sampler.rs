@@ -1,5 +1,5 @@
-//! Publishes the state of the listeners and of the embedded broker as metrics. Sampling keeps these metrics
-//! off the message path.
+//! Publishes the state of the listeners and of the embedded broker as metrics. The state is sampled
+//! periodically, so these metrics add no per-message overhead.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -41,7 +41,7 @@ impl Sampler {
         }
     }
 
-    /// Takes samples until the future is dropped.
+    /// Updates the sampled metrics periodically until the future is dropped.
     pub(super) async fn run(self: Arc<Self>) {
         loop {
             tokio::time::sleep(SAMPLE_INTERVAL).await;

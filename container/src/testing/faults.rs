@@ -32,7 +32,7 @@ fn open(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
 pub(super) struct FaultProvider {
     broker: String,
     clock: Clock,
-    /// The destination of each send that must fail.
+    /// The pending injected send failures. Each entry makes one send to that destination fail.
     failing_sends: Arc<Mutex<Vec<Destination>>>,
     connections: Mutex<Vec<Weak<FaultConnection>>>,
 }
@@ -104,7 +104,8 @@ struct FaultConnection {
 }
 
 impl FaultConnection {
-    /// Returns the connection to forward `command` to, or the injected error.
+    /// Returns the broker connection that should receive `command`. Fails if the test has dropped the
+    /// connection or has injected a failure for this send.
     fn route(&self, command: &Command) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let broker = self.broker.lock().clone().ok_or(ProviderError::ConnectionLost)?;
         let Command::Send(send) = command else { return Ok(broker) };

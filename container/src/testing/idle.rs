@@ -11,8 +11,8 @@ use crate::listener::ListenerDef;
 use crate::listener_container::{ContainerSettings, ListenerContainer};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(2);
-/// Number of consecutive polls that must return the same statistics before a queue with undeliverable
-/// messages is considered idle.
+/// The number of consecutive polls with unchanged statistics after which a non-empty queue is considered
+/// idle. Applies when delivery is blocked, for example by a redelivery delay.
 const STABLE_POLLS: u32 = 10;
 
 impl RunningTestApp {
@@ -81,7 +81,8 @@ impl RunningTestApp {
         }
     }
 
-    /// Returns the statistics of the listener's destination and its number of delayed messages.
+    /// Waits until the listener is idle. Returns the statistics of the listener's destination and the number
+    /// of delayed messages in that destination.
     async fn wait_until_idle(&self, container: &ListenerContainer) -> (DestinationStats, u64) {
         let ContainerSettings { destination, selector, .. } = container.settings();
         let broker = self.broker();

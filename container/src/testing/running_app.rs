@@ -73,9 +73,11 @@ impl RunningTestApp {
             .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
     }
 
-    /// Makes the application's next send to a destination fail. Call this method repeatedly to fail several
-    /// sends. Replies are affected, but the test's own [`send`](Self::send) and [`template`](Self::template) are
-    /// not.
+    /// Injects a failure into the application's next send to `destination`. Call this method repeatedly to
+    /// fail several sends.
+    ///
+    /// A listener's reply can also trigger the failure. Messages that the test sends through
+    /// [`send`](Self::send) or [`template`](Self::template) never trigger it.
     ///
     /// # Panics
     /// Panics if the destination name is unknown.

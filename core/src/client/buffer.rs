@@ -128,7 +128,8 @@ pub(super) struct Buffer {
     /// The prefetch size (0 for a pull consumer) in the low 32 bits, plus the [`PREFETCH_OVERRIDDEN`] flag.
     prefetch: AtomicU64,
     state: Mutex<BufferState>,
-    /// The length of the queue in `state`, which a listener reads several times for each message.
+    /// The cached length of the queue in `state`. The cache avoids locking, because a listener checks the
+    /// length several times per message.
     len: AtomicUsize,
     changed: Notify,
 }

@@ -100,8 +100,10 @@ impl Consumer {
         self.next("receive_unacked_timeout", false, wait).await
     }
 
-    /// Takes a message from the prefetch buffer without acknowledging it or contacting the broker. Returns
-    /// `None` if no message can be taken. [`Consumer::receive_unacked`] then waits or reports the error.
+    /// Takes a message from the prefetch buffer without acknowledging it or contacting the broker.
+    ///
+    /// Returns `None` if no message is available or the consumer cannot receive. In that case, call
+    /// [`Consumer::receive_unacked`] to wait for a message or to get the error.
     #[must_use]
     pub fn try_receive_unacked(&self) -> Option<Delivery> {
         if self.has_listener.load(Ordering::Acquire) {

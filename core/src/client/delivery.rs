@@ -72,11 +72,12 @@ impl Delivery {
         Self { individual_ack: true, ..self }
     }
 
-    /// Waits until the broker has recorded the attempt to deliver a redelivered message. Returns immediately
-    /// for a first delivery. Dropping the future does not cancel the recording.
+    /// Waits until the broker has recorded this delivery attempt. Returns immediately unless the message is a
+    /// redelivery. The broker records the attempt even if the future is dropped.
     ///
-    /// Listeners call this before they run a handler. Call it after `receive` if processing the message can
-    /// crash the process. Otherwise, the crash might not count towards the redelivery limit.
+    /// An attempt that crashes the process is only certain to count towards the redelivery limit if it was
+    /// recorded first. Call this method after `receive` if processing the message might cause a crash.
+    /// Listeners call it automatically before they run a handler.
     pub async fn attempt_recorded(&self) {
         if self.headers().redelivered()
             && let Some(receipt) = self.session.inner().take_attempt(self.subscription)

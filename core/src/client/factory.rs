@@ -31,7 +31,7 @@ pub struct ConnectionFactory {
     /// factory.
     url: Arc<FactoryUrl>,
     clock: Option<Clock>,
-    /// The client id, which is initially the URL's `jms.clientID`.
+    /// The client id for new connections. Defaults to the URL's `jms.clientID` option.
     client_id: Option<Arc<str>>,
     exception_listener: ExceptionListener,
 }
@@ -86,7 +86,8 @@ impl ConnectionFactory {
         Self { client_id: Some(client_id.into()), ..self }
     }
 
-    /// Removes the client id, so that new connections do not conflict with the connection that has it.
+    /// Returns a factory whose connections have no client id. Use it to open additional connections, because
+    /// only one connection at a time can use a given client id.
     #[must_use]
     pub fn without_client_id(self) -> Self {
         Self { client_id: None, ..self }
@@ -94,8 +95,8 @@ impl ConnectionFactory {
 
     /// Returns a factory that connects as `user`, overriding the URL's `jms.userName` and `jms.password`.
     ///
-    /// The result is not [the same factory](Self::is_same), so a template that uses it never sends through
-    /// the session of a listener that is connected as another user.
+    /// [`is_same`](Self::is_same) treats the new factory as different from the original. This prevents a
+    /// template from reusing the session of a listener that is connected as another user.
     ///
     /// ```
     /// let shared = corriere_core::ConnectionFactory::from_url("tcp://mq.example.com:61616")?;

@@ -11,10 +11,12 @@ tokio::task_local! {
     static SCOPE: Scope;
 }
 
-/// The session of the innermost handler call on a task.
+/// Task-local context of the running message handler. If handler calls are nested, it holds the session of
+/// the innermost call.
 struct Scope {
     session: Session,
-    /// The `Handlers` ids of the enclosing handler calls.
+    /// The outer handler calls in which this call is nested, each identified by the id of its `Handlers`
+    /// value.
     enclosing: Vec<u64>,
 }
 

@@ -85,15 +85,20 @@ impl Producer {
     /// Sends a copy of `message` to the producer's destination and returns the assigned message id. A
     /// persistent send outside a transaction waits until the broker has stored the message.
     ///
-    /// A non-persistent send may return before a remote broker has accepted the message. A rejection is then
-    /// reported to the [exception listener](crate::ConnectionFactory::set_exception_listener). The send does
-    /// wait if it is made by a message handler, has a timeout, goes to a temporary destination or exceeds
-    /// `jms.producerWindowSize`, or if `jms.alwaysSyncSend` is set.
+    /// A non-persistent send may return before a remote broker has accepted the message. If the broker later
+    /// rejects the message, the [exception listener](crate::ConnectionFactory::set_exception_listener)
+    /// receives the error. However, a non-persistent send waits for the broker in these cases:
+    ///
+    /// - The caller is a message handler.
+    /// - The send has a timeout.
+    /// - The destination is temporary.
+    /// - The send would exceed `jms.producerWindowSize`.
+    /// - `jms.alwaysSyncSend` is set.
     ///
     /// If the future is dropped after its first poll, the message may or may not be sent.
     ///
-    /// A failed or cancelled send marks the current transaction as rollback-only. The exception is a send to
-    /// a deleted temporary destination, which fails without affecting the transaction.
+    /// A failed or cancelled send marks the current transaction as rollback-only. However, a send to a
+    /// deleted temporary destination fails without affecting the transaction.
     ///
     /// # Errors
     /// Fails if the producer is closed or has no destination, or if the broker rejects the message. Also

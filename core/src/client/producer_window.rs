@@ -1,12 +1,16 @@
 //! Flow control for asynchronous sends.
 //!
-//! A producer's window starts closed, so its first send waits for the broker. Each confirmed send opens the
-//! window, and the following sends return without waiting until they have used it up. The broker accepts a
-//! producer's messages in order, so a confirmation also shows that no earlier message is still blocked.
+//! The producer window is the number of bytes that a producer may send without waiting for the broker. It
+//! starts at zero, so the first send is synchronous. The broker's response refills the window, and later
+//! sends are asynchronous until the window is exhausted again.
+//!
+//! The broker accepts a producer's messages in order, so a response also proves that no earlier send is still
+//! blocked.
 
 use parking_lot::Mutex;
 
-/// The least that a message counts against the window, which also bounds the number of small messages.
+/// The minimum number of window bytes that a message consumes. This minimum limits how many small messages
+/// can be in flight.
 const MIN_MESSAGE_BYTES: usize = 1024;
 
 /// The number of bytes that a producer may still send without waiting for the broker.
@@ -18,7 +22,8 @@ impl ProducerWindow {
         *self.0.lock() = bytes;
     }
 
-    /// Reserves space for a message. If the message does not fit, closes the window and returns `false`.
+    /// Deducts a message's size from the window. If too few bytes remain, sets the window to zero and returns
+    /// `false`.
     pub(super) fn try_reserve(&self, bytes: usize) -> bool {
         let mut available = self.0.lock();
         let remaining = available.checked_sub(bytes.max(MIN_MESSAGE_BYTES));

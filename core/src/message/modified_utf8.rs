@@ -7,7 +7,8 @@ use std::borrow::Cow;
 
 use super::MessageError;
 
-/// Returns `true` if the UTF-8 text in `bytes` is the same in modified UTF-8.
+/// Returns `true` if the UTF-8 string in `bytes` has an identical encoding in Java's modified UTF-8 and
+/// therefore needs no conversion.
 fn is_unchanged(bytes: &[u8]) -> bool {
     // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop.
     bytes.iter().fold(true, |is_unchanged, byte| is_unchanged & (1..0xf0).contains(byte))

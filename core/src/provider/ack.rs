@@ -110,8 +110,10 @@ pub enum CauseKind {
     /// After a message's first conversion failure, the provider requeues it immediately, with its delivery
     /// count and redelivered flag unchanged. Further conversion failures count towards the redelivery limit.
     Conversion,
-    /// The failure is not attributed to the message, for example because the handler tried to send while the
-    /// broker was full. The message is redelivered after the requested delay or the initial redelivery delay.
-    /// The failure does not count towards the redelivery limit.
+    /// Processing failed because a resource was unavailable, not because the message is faulty. For example,
+    /// the handler tried to send while the broker was full.
+    ///
+    /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
+    /// redelivery delay. The failure does not count towards the redelivery limit.
     Resource,
 }

@@ -37,8 +37,8 @@ pub enum Capability {
     /// Virtual topics: a message sent to `VirtualTopic.X` is copied to every queue that matches
     /// `Consumer.*.VirtualTopic.X`.
     VirtualTopics,
-    /// Non-persistent sends that complete before the broker has accepted the message, which saves a network
-    /// round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
+    /// The provider can complete a non-persistent send before the broker has accepted the message. This saves
+    /// a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
     AsyncSend,
 }
 

@@ -87,12 +87,14 @@ pub enum Command {
     Send(SendMessage),
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
-    /// Tells the provider that a message has been passed to the application, which extends the consumer's
-    /// prefetch window. For a redelivered message, the command completes when the delivery attempt is
-    /// recorded and would survive a crash of the process.
+    /// Notifies the provider that a message has been passed to the application. The provider then extends the
+    /// consumer's prefetch window.
     ///
-    /// The client sends this command before the application sees a redelivered message. It reports first
-    /// deliveries only when the prefetch window requires it, because an ack also implies delivery.
+    /// For a redelivery, the client sends this command before the application sees the message. The command
+    /// completes once the recorded delivery attempt would survive a process crash.
+    ///
+    /// For a first delivery, the command is usually unnecessary because the ack implies delivery. The client
+    /// sends it only to keep the prefetch window from filling up.
     MarkDelivered {
         /// The subscription that received the message.
         subscription: SubscriptionId,
@@ -305,11 +307,13 @@ pub struct SendMessage {
 }
 
 impl SendMessage {
-    /// The [`timeout`](Self::timeout) of an asynchronous send. The application has already been told that
-    /// such a send succeeded, so flow control must delay the message instead of rejecting it.
+    /// The [`timeout`](Self::timeout) value that marks a send as asynchronous. The application treats an
+    /// asynchronous send as successful immediately, so flow control must delay the message instead of
+    /// rejecting it.
     ///
-    /// A provider with [`Capability::AsyncSend`](super::Capability::AsyncSend) completes the receipt at once,
-    /// and reports a later rejection with [`Event::CommandFailed`](super::Event::CommandFailed). The caller
-    /// must limit the size of its asynchronous sends.
+    /// A provider with [`Capability::AsyncSend`](super::Capability::AsyncSend) completes the receipt at once.
+    /// If the broker later rejects the message, the provider emits
+    /// [`Event::CommandFailed`](super::Event::CommandFailed). The caller must limit the total size of the
+    /// asynchronous sends in flight.
     pub const NO_TIMEOUT: Duration = Duration::MAX;
 }

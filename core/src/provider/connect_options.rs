@@ -14,13 +14,15 @@ pub struct ConnectOptions {
     pub connection: ConnectionId,
     /// The client id that scopes durable subscriptions.
     pub client_id: Option<Arc<str>>,
-    /// The user name that the client claims. See [`RemotePeer::verified_user`].
+    /// The unverified user name that the client supplied. For the authenticated name, see
+    /// [`RemotePeer::verified_user`].
     pub user: Option<Arc<str>>,
     /// The password.
     pub password: Option<Password>,
     /// The certificates for a connection that uses TLS.
     pub tls: TlsFiles,
-    /// The remote client on whose behalf an acceptor connects, or `None` for a client in this process.
+    /// The remote client, if an acceptor is opening this connection for a network client. `None` for an
+    /// in-process client.
     pub peer: Option<RemotePeer>,
 }
 
@@ -48,11 +50,12 @@ pub struct RemotePeer {
 /// The PEM files that a client uses for TLS.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TlsFiles {
-    /// The CAs that may issue the broker's certificate. Default: the operating system's trust store.
+    /// The file with the trusted CA certificates for verifying the broker's certificate. Default: the
+    /// operating system's trust store.
     pub ca: Option<PathBuf>,
     /// The client's certificate chain, for brokers that require one.
     pub certificate: Option<PathBuf>,
-    /// The private key of the certificate. Default: the key in the certificate's file.
+    /// The file with the client's private key. By default, the key is read from the `certificate` file.
     pub private_key: Option<PathBuf>,
 }
 

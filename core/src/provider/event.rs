@@ -35,8 +35,11 @@ pub enum Event {
         /// The cause of the failure.
         error: ProviderError,
     },
-    /// A remote broker rejected a command that has no pending receipt, such as an asynchronous send or a
-    /// one-way acknowledgement. Also sent if the connection is lost after an asynchronous send.
+    /// A remote broker rejected a command that no caller is waiting for, such as an asynchronous send or a
+    /// one-way acknowledgement.
+    ///
+    /// The provider also emits this event if the connection is lost after an asynchronous send, because the
+    /// message may not have arrived.
     CommandFailed {
         /// The broker's error.
         error: ProviderError,

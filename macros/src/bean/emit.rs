@@ -180,7 +180,8 @@ fn close_method_error(bean: &Bean, constructor: &Constructor) -> Option<TokenStr
     checked.as_ref().err().map(|error| error.clone().write_errors())
 }
 
-/// Generates a probe for each framework trait that a bean can be injected as.
+/// Generates one `InterfaceProbe` type per injectable framework trait, such as `Middleware`. Each probe
+/// detects whether the bean implements that trait.
 fn interface_probes() -> [TokenStream; 4] {
     let private = quote!(::corriere::__private);
     [quote!(MessageConverter), quote!(Middleware), quote!(ErrorHandler), quote!(KeyStore)]

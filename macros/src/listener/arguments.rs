@@ -11,7 +11,8 @@ use super::ack_mode::AckMode;
 use super::concurrency::Concurrency;
 use crate::argument::has_name;
 
-/// The keys that `#[jms_listener]` accepts. The key `reply.priority` is written `reply(priority = 7)`.
+/// The keys that `#[jms_listener]` accepts. A dot denotes nesting: `reply.priority` appears in the attribute
+/// as `reply(priority = 7)`.
 const KEYS: &[&str] = &[
     "queue",
     "topic",
@@ -65,7 +66,8 @@ const KEYS: &[&str] = &[
 const FLAGS: &[&str] =
     &["durable", "poll", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
 
-/// Tables for which `key` is short for `key(enabled = true)`.
+/// Nested settings that can be enabled by name alone. For example, `idempotent` is short for
+/// `idempotent(enabled = true)`.
 const FEATURES: &[&str] = &["circuit_breaker", "idempotent"];
 
 const DURATION_KEYS: &[&str] = &[
@@ -99,15 +101,15 @@ pub(super) struct Setting {
 
 #[derive(Clone)]
 pub(super) enum Value {
-    /// A literal in its string form.
+    /// A literal value, converted to a string.
     Text(String),
     /// The path of a destination constant.
     Constant(ExprPath),
 }
 
 impl Listener {
-    /// Removes and parses the `#[jms_listener]` attributes of an item. `first` holds the arguments of the
-    /// attribute that is being expanded, which the compiler has already removed.
+    /// Removes all `#[jms_listener]` attributes from an item and parses them. The compiler strips the
+    /// attribute that triggered the expansion, so its arguments are passed separately in `first`.
     pub(super) fn take_all(first: Option<TokenStream>, attributes: &mut Vec<Attribute>) -> Result<Vec<Self>> {
         let further = attributes.extract_if(.., |attribute| has_name(attribute, "jms_listener"));
         let further = further.map(|attribute| match attribute.meta {
@@ -181,8 +183,8 @@ impl Listener {
         Ok(())
     }
 
-    /// Rejects keys that contradict the kind of destination. A durable listener may omit `client_id`, because
-    /// the configuration can supply it.
+    /// Rejects keys that do not apply to the destination type, such as `durable` on a queue. Does not require
+    /// `client_id` for a durable listener, because the configuration file can supply it.
     fn check_combination(&self) -> Result<()> {
         let reject = |setting: &Setting, text: &str| Err(Error::custom(text).with_span(&setting.span));
         if self.get("queue").is_some() {
@@ -254,8 +256,8 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
     Ok(Value::Text(text))
 }
 
-/// Rejects the common invalid values at compile time. The application validates all values again at startup,
-/// after it has expanded their placeholders.
+/// Checks the value of `key` for common errors at compile time. Full validation happens at application
+/// startup, after placeholders have been expanded.
 fn check_text(key: &str, text: &str) -> Result<()> {
     let has_placeholder = text.contains("${");
     let reason = match key {
@@ -318,7 +320,8 @@ pub(super) fn constant_name(id: &str) -> String {
     start.chars().chain(letters).collect()
 }
 
-/// Returns whether `item` tries to set the destination. Spring's key `destination` has its own error.
+/// Returns whether `item` has the key `queue`, `topic` or `destination`. Spring's `destination` key is not
+/// supported, but that error is reported separately.
 fn is_destination(item: &NestedMeta) -> bool {
     let NestedMeta::Meta(meta) = item else { return false };
     ["queue", "topic", "destination"].iter().any(|key| meta.path().is_ident(key))

@@ -13,9 +13,10 @@ use super::invoke::{self, is_payload, metadata};
 pub(super) struct Handler<'a> {
     /// The listener id to use if the attribute has no `id`.
     pub(super) default_id: String,
-    /// The functions that can be called. A listener has several if it dispatches by type id.
+    /// The listener's handler functions. There is more than one if the listener selects a function by each
+    /// message's type id.
     pub(super) functions: Vec<&'a Function>,
-    /// An expression of type `HandlerFn`.
+    /// The generated `HandlerFn` expression that calls the handler.
     pub(super) invoke: TokenStream,
 }
 
@@ -29,11 +30,12 @@ impl<'a> Handler<'a> {
     }
 }
 
-/// Generates a constant of the type `owner` for each listener, and the code that registers the listeners.
+/// Generates an associated `ListenerDef` constant on `owner` for each listener, and the code that registers
+/// the listeners.
 ///
 /// The output avoids `#[allow]` attributes, because they would conflict with a `#![forbid]` in the user's
-/// crate. Helper items have a `__corriere` prefix to prevent name clashes, because macro hygiene does not
-/// apply to item names.
+/// crate. Macro hygiene does not apply to item names, so helper items have a `__corriere` prefix to prevent
+/// name clashes.
 pub(super) fn listeners(
     owner: &impl ToTokens,
     name: &str,
@@ -59,7 +61,8 @@ pub(super) fn listeners(
     }
 }
 
-/// Returns the names of the listeners' constants: `name` for a single listener, and otherwise their ids.
+/// Returns the name of each listener's `ListenerDef` constant. A single listener uses `name`. If there are
+/// several listeners, each constant is named after the listener's id.
 pub(super) fn constant_names(name: &str, listeners: &[Listener]) -> Vec<Ident> {
     let names = listeners.iter().map(|listener| match &listener.id {
         Some(id) if listeners.len() > 1 => constant_name(id),
@@ -119,8 +122,9 @@ fn setting(key: &str, value: &impl ToTokens) -> TokenStream {
     quote!((#key, ::std::borrow::Cow::Borrowed(#value)))
 }
 
-/// Generates the settings for `queue = ORDERS`, `topic = PRICES` or `send_to = EMAILS`. The generated
-/// expression compiles only if the handlers use the types that the constant declares.
+/// Generates the settings for a destination that is given as a constant, such as `queue = ORDERS` or
+/// `send_to = EMAILS`. The generated code compiles only if the handler's payload or reply type matches the
+/// constant's message type.
 fn destination_constant(
     key: &str,
     path: &ExprPath,

@@ -23,7 +23,7 @@ pub(super) struct Function {
     pub(super) returned: Output,
 }
 
-/// The way in which the value of a handler argument is obtained.
+/// The source of a handler argument's value.
 pub(super) enum Source {
     /// The argument's type implements `FromDelivery`.
     Extractor,
@@ -95,8 +95,8 @@ fn replace_self(tokens: TokenStream, owner: &Type) -> TokenStream {
     tokens.into_iter().map(replace).collect()
 }
 
-/// Rejects `Header<T>` arguments. The function then loses its arguments and its body, so that the compiler does
-/// not also report the unknown type and each of its uses.
+/// Reports an error for arguments of the unsupported type `Header<T>`. On error, also strips the function's
+/// arguments and body to suppress follow-up compiler errors about the unknown type.
 fn no_header_wrappers(signature: &mut Signature, body: &mut Block) -> Result<()> {
     let is_wrapper =
         |input: &&FnArg| matches!(input, FnArg::Typed(argument) if is_header_wrapper(&argument.ty));

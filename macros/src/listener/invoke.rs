@@ -129,7 +129,8 @@ pub(super) fn is_payload(ty: &Type) -> TokenStream {
     quote!((#probe::IS_PAYLOAD || (#probe::IS_BODY && !#probe::IS_CONTEXT)))
 }
 
-/// Generates `<T as FromDelivery<Via>>` with the marker type that applies to `ty`.
+/// Generates the qualified path `<T as FromDelivery<Via>>` for an argument of type `ty`. `Via` is a marker
+/// type that selects the appropriate `FromDelivery` implementation.
 pub(super) fn extractor(ty: &Type) -> TokenStream {
     let (private, span) = (quote!(::corriere::__private), ty.span());
     // Use the argument's span throughout, so that the compiler merges duplicate errors.

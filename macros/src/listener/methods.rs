@@ -57,7 +57,8 @@ pub(super) fn annotated<'a>(
     })
 }
 
-/// Checks that the block belongs to exactly one type, so that the application can find its bean.
+/// Rejects trait `impl` blocks and generic `impl` blocks. Listener methods need a concrete type, because the
+/// application looks up the bean by type.
 pub(super) fn check_block(block: &ItemImpl) -> Result<()> {
     if let Some((name, _)) = &block.trait_ {
         let text = "a trait method cannot be a listener; call it from a listener in a plain `impl` block";

@@ -14,13 +14,13 @@ use super::invoke::{self, extractor, is_payload};
 use super::methods::{annotated, check_block};
 use crate::argument::{both, has_name};
 
-/// The messages that a `#[jms_handler]` method receives.
+/// The rule that selects which messages are routed to a `#[jms_handler]` method.
 #[derive(PartialEq)]
 enum Route {
-    /// Messages with the type id that the converter maps to the method's payload type.
+    /// Matches a message if the converter maps its type id to the method's payload type.
     PayloadType,
     TypeId(String),
-    /// Messages that no other method receives.
+    /// Matches any message that no other route matches.
     Default,
 }
 
@@ -116,15 +116,16 @@ fn dispatcher(methods: &[(Route, Function)]) -> TokenStream {
     quote!(|#invocation| { #(#branches)* (#default)(#invocation) })
 }
 
-/// Generates a compile-time assertion that an argument is not a batch, whose messages could have different types.
+/// Generates a compile-time assertion that an argument is not a `Batch`. A batch cannot be routed by type id,
+/// because its messages could have different types.
 fn reject_batch(ty: &Type) -> TokenStream {
     let message =
         "a `#[jms_handler]` method cannot take a `Batch`; use a separate listener with a `selector`";
     quote_spanned!(ty.span()=> const _: () = ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message);)
 }
 
-/// Generates compile-time assertions that the method has a payload, and that no earlier method is selected
-/// by the same payload type.
+/// Generates two compile-time assertions: the method has a payload argument, and no method in `earlier`
+/// already handles that payload type.
 fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStream {
     let text = |ty: &Type| ty.to_token_stream().to_string();
     let earlier = earlier.iter().filter(|(route, _)| *route == Route::PayloadType);
@@ -143,7 +144,8 @@ fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStr
     quote_spanned!(function.name.span()=> #(#duplicates)* const _: () = ::core::assert!(#has_payload, #message);)
 }
 
-/// Returns the name of the type in snake case: `OrderEvents` becomes `order_events`.
+/// Returns the default listener id, which is the type name in snake case: `OrderEvents` becomes
+/// `order_events`.
 fn default_id(owner: &Type) -> String {
     let segment = if let Type::Path(ty) = owner { ty.path.segments.last() } else { None };
     let name =

@@ -16,9 +16,9 @@ use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Export {
-    /// The file to create.
+    /// The file to write the export to.
     file: PathBuf,
-    /// Export only this queue, or the durable subscriptions of `topic://NAME`.
+    /// Export only this queue. Pass `topic://NAME` to export only the durable subscriptions of a topic.
     #[arg(long)]
     destination: Option<String>,
     #[command(flatten)]
@@ -40,7 +40,8 @@ impl Export {
     }
 }
 
-/// Writes an export through a temporary file, so that a failed export never replaces an earlier backup.
+/// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
+/// replaces an earlier backup.
 fn save(export: impl Read, path: &Path) -> Result<u64> {
     let path = std::path::absolute(path)?;
     let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;

@@ -1,4 +1,5 @@
-//! `corriere broker` and `corriere check`. The server is an ordinary [`Application`] without listeners.
+//! The `corriere broker` and `corriere check` commands. The standalone broker runs as an ordinary
+//! [`Application`] that has no message listeners.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -14,7 +15,8 @@ use crate::terminal::Terminal;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// Configuration file. `CORRIERE__*` variables override the file, and the other options override both.
+    /// Configuration file. `CORRIERE__*` environment variables override the file. Command-line options take
+    /// precedence over both.
     #[arg(long, short, value_name = "FILE", env = "CORRIERE_CONFIG")]
     config: Option<PathBuf>,
     /// URL on which to accept clients; may be repeated. Default: `tcp://127.0.0.1:61616`.

@@ -17,7 +17,8 @@ use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages in one request.
 const BATCH_MESSAGES: u64 = 500;
-/// The total body size at which a batch is sent even though it has fewer than `BATCH_MESSAGES` messages.
+/// The size threshold for a batch, in bytes. A batch is sent as soon as its message bodies reach this total
+/// size.
 const BATCH_BYTES: usize = 256 * 1024;
 const PREVIEW_CHARS: usize = 60;
 
@@ -110,7 +111,7 @@ impl Send {
         Ok(())
     }
 
-    /// Returns the message bodies. With `--bytes`, they are encoded in Base64.
+    /// Returns the bodies of the messages to send. The bodies are Base64-encoded if `--bytes` is set.
     fn bodies(&self) -> Result<Box<dyn Iterator<Item = io::Result<String>> + '_>> {
         let mut input: Box<dyn Read> = match (&self.body, &self.file) {
             (Some(body), _) => Box::new(body.as_bytes()),

@@ -9,7 +9,7 @@ pub(crate) mod resources;
 pub(crate) mod store;
 pub(crate) mod user;
 
-/// The error of a command that ran to its end but achieved only part of its goal. The exit code is 1.
+/// The error for a command that only partially succeeded. The program exits with code 1.
 #[derive(Debug, thiserror::Error)]
 #[error("{0}")]
 pub(crate) struct Incomplete(String);

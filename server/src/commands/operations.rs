@@ -10,7 +10,7 @@ use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Selection {
-    /// The queue that holds the messages.
+    /// The queue to select messages from.
     queue: String,
     /// Include only the messages that match this JMS selector.
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new())]
@@ -85,7 +85,7 @@ pub(crate) struct Move {
     selection: Selection,
     /// The target queue, or `topic://NAME`.
     to: String,
-    /// Keep the messages in the source queue.
+    /// Copy the messages instead of moving them.
     #[arg(long)]
     copy: bool,
 }

@@ -71,7 +71,8 @@ impl Options {
         )
     }
 
-    /// Returns the latency of each message in microseconds, and the total time.
+    /// Runs the benchmark. Returns the latency of each message in microseconds, and the duration of the whole
+    /// run.
     async fn measure(
         &self,
         template: &JmsTemplate,

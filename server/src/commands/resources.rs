@@ -11,11 +11,12 @@ use ureq::http::Method;
 use crate::api::{Endpoint, encode};
 use crate::terminal::Terminal;
 
-/// The command-line arguments that identify a broker resource, and the table layout for resources of that kind.
+/// A kind of broker resource that can be listed and deleted, such as a queue. The implementing type holds the
+/// command-line arguments that identify one resource, and defines the table that `list` prints.
 pub(crate) trait Resource: Args {
     type Info: Serialize + DeserializeOwned;
     const HEADER: &[&str];
-    /// The side effect of a deletion, for the confirmation prompt.
+    /// The phrase in the confirmation prompt that describes the side effect of deleting the resource.
     const CONSEQUENCE: &str = "discard its messages";
 
     fn row(info: &Self::Info) -> Vec<String>;
@@ -40,7 +41,7 @@ enum Action<R: Resource> {
 }
 
 impl<R: Resource> Manage<R> {
-    /// Runs the command. `kind` is the singular name of the API collection, such as `queue`.
+    /// Runs the `list` or `delete` command. `kind` is the resource type in singular form, such as `queue`.
     pub(crate) fn run(self, kind: &str, terminal: Terminal) -> Result<()> {
         let api = self.endpoint.client()?;
         let Some(Action::Delete(resource)) = self.action else {
@@ -112,7 +113,7 @@ impl Resource for SubscriptionName {
 
 #[derive(Debug, Args)]
 pub(crate) struct ConnectionNumber {
-    /// The id that `corriere connections list` shows.
+    /// Connection id, as shown by `corriere connections list`.
     id: String,
 }
 

@@ -1,4 +1,5 @@
-//! `corriere user`: edits the file that `broker.users_file` names. A running broker reloads the file.
+//! The `corriere user` command, which edits the users file (`broker.users_file`). A running broker picks up
+//! the changes automatically.
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
@@ -12,7 +13,7 @@ use crate::terminal::Terminal;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Options {
-    /// The users file. Set `broker.users_file` to the same path.
+    /// The users file to edit. The broker uses this file only if `broker.users_file` points to it.
     #[arg(long, short, global = true, env = "CORRIERE__BROKER__USERS_FILE", default_value = "users.toml")]
     file: PathBuf,
     #[command(subcommand)]
@@ -27,7 +28,7 @@ enum Action {
     Add {
         /// User name.
         name: String,
-        /// Group of the user; may be repeated. Members of `admins` have all permissions.
+        /// Group to add the user to; may be repeated. Members of `admins` have all permissions.
         #[arg(long = "group", short, value_name = "GROUP")]
         groups: Vec<String>,
     },

@@ -57,7 +57,7 @@ fn dead_letter_can_be_retried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn export_restores_queues_and_subscriptions_on_another_broker() {
+async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker() {
     let directory = tempdir().unwrap();
     let source = Server::start(directory.path(), "--in-memory");
     let listener = ListenerDef::new("audit", async |_: Message| {}).topic("prices");

@@ -20,7 +20,7 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
 }
 
 #[test]
-fn options_override_the_configuration_file_which_overrides_the_defaults() {
+fn config_precedence_is_command_line_then_file_then_defaults() {
     let directory = tempdir().unwrap();
     let check = |options: &str| finish(&mut corriere(directory.path(), &format!("check {options}")), "", 0);
     std::fs::write(directory.path().join("config.toml"), "[broker]\nlisten = ['tcp://127.0.0.1:7001']")
@@ -83,6 +83,6 @@ fn user_added_with_the_user_command_can_log_in() {
 }
 
 #[test]
-fn completion_script_covers_the_subcommands() {
+fn shell_completion_script_lists_the_subcommands() {
     assert!(finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions"));
 }

@@ -6,11 +6,11 @@ use corriere_core::Message;
 
 use super::{ConversionError, JsonConverter, MessageConverter, TypeIds, Visit};
 
-/// Selects one of several converters for each message.
+/// A converter that delegates each message to one of several converters.
 ///
-/// A message is read by the first converter that [matches its content type](MessageConverter::matches_content_type).
-/// If no converter matches, they are tried in order. A value is written by the first converter that can
-/// represent it.
+/// For an incoming message, it uses the first converter that [matches the message's content
+/// type](MessageConverter::matches_content_type). If none matches, it tries all converters in order. For an
+/// outgoing value, it uses the first converter that can serialise the value.
 #[derive(Clone, Debug)]
 pub struct CompositeConverter {
     converters: Vec<Arc<dyn MessageConverter>>,
@@ -25,7 +25,8 @@ impl CompositeConverter {
 }
 
 impl Default for CompositeConverter {
-    /// Combines JSON with XML and MessagePack, as far as their features are enabled.
+    /// Creates a composite converter that supports JSON, plus XML and MessagePack if the `xml` and `msgpack`
+    /// features are enabled.
     fn default() -> Self {
         Self::new(vec![
             Arc::new(JsonConverter::new()),

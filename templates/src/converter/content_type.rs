@@ -2,8 +2,9 @@
 
 use corriere_core::{Message, Properties, Value};
 
-/// Returns `true` if the content type of `message` names `format`, either as its subtype (`text/xml`) or as
-/// its suffix (`application/soap+xml`). Parameters and case are ignored.
+/// Returns `true` if `format` is the subtype or the suffix of the message's content type. For example, `xml`
+/// matches both `text/xml` and `application/soap+xml`. The comparison ignores case and parameters such as
+/// `charset`.
 pub(super) fn declares_format(message: &Message, format: &str) -> bool {
     let content_type = message.properties().get(Properties::CONTENT_TYPE).and_then(Value::as_str);
     let media_type = content_type.and_then(|text| text.split(';').next()).unwrap_or_default();

@@ -12,7 +12,8 @@ use super::{ConversionError, MessageConverter, Visit};
 
 pub(super) const APPLICATION_JSON: &str = "application/json";
 
-/// The properties of a new JSON message. Messages share them until another property is set.
+/// The initial properties of every outgoing JSON message. They are shared between messages and copied on
+/// write.
 static PROPERTIES: LazyLock<Properties> = LazyLock::new(|| {
     let mut properties = Properties::default();
     properties.set_unchecked(Properties::CONTENT_TYPE, APPLICATION_JSON.into());

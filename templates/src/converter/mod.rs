@@ -113,13 +113,15 @@ pub trait MessageConverter: Any + Debug + Send + Sync {
         false
     }
 
-    /// Returns the type ids that this converter writes and checks. Default: `None`.
+    /// Returns this converter's type id settings, or `None` if it does not use type ids. The default
+    /// implementation returns `None`.
     fn type_ids(&self) -> Option<&TypeIds> {
         None
     }
 }
 
-/// Calls `visit` with `deserializer`. Errors include the path of the failing field.
+/// Runs `visit` on `deserializer` while tracking the current field path, so that an error can name the field
+/// that failed to deserialise.
 #[cfg(any(feature = "xml", feature = "msgpack"))]
 fn read_tracked<'de>(
     message: &Message,

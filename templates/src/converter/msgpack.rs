@@ -7,7 +7,7 @@ use super::content_type::declares_format;
 use super::read_value::read_null;
 use super::{ConversionError, MessageConverter, Visit, read_tracked};
 
-/// The nesting limit, which is the same as for JSON and XML.
+/// The maximum nesting depth of a MessagePack value. The JSON and XML converters have the same limit.
 const MAX_DEPTH: usize = 128;
 
 /// Converts values to and from bytes messages that contain MessagePack.

@@ -54,7 +54,7 @@ fn converter(name: &str) -> Arc<dyn MessageConverter> {
     (ConverterType::named(name).next().unwrap().build)()
 }
 
-/// Returns a JSON converter that maps `Order` to `shop.order`.
+/// Returns a JSON converter that uses the type id `shop.order` for `Order`.
 fn with_type_ids(mut ids: TypeIds) -> Arc<dyn MessageConverter> {
     ids.mappings.insert("Order".into(), "shop.order".into());
     Arc::new(TypeIdConverter::new(converter("json"), ids))
@@ -273,7 +273,7 @@ fn built_in_converters_are_registered() {
 }
 
 #[test]
-fn type_id_is_the_mapped_id_or_the_serde_name_or_the_fallback() {
+fn type_id_precedence_is_mapping_then_serde_name_then_fallback() {
     let json = with_type_ids(TypeIds {
         property: "kind".into(),
         fallback: Some("any".into()),

@@ -1,4 +1,4 @@
-//! Type ids, which name the payload's type in a message property.
+//! Support for type ids. A type id is a message property that identifies the type of the payload.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,13 +14,17 @@ use super::{ConversionError, MessageConverter, Visit};
 pub struct TypeIds {
     /// The name of the property that holds the type id. Default: `_type`.
     pub property: String,
-    /// Type ids by serde type name, which is the name of the struct or enum, or its `#[serde(rename)]` value.
-    /// A type without a mapping has its serde name as its id.
+    /// A map from serde type name to type id. The serde type name is the name of the struct or enum, unless
+    /// `#[serde(rename)]` overrides it. A type that is not in the map uses its serde type name as its type
+    /// id.
     pub mappings: BTreeMap<String, String>,
-    /// The id for values that have no serde name, such as strings, lists and maps. Default: no id is written.
+    /// The type id to write for values that have no serde type name, such as strings, lists and maps. By
+    /// default, such values are sent without a type id.
     pub fallback: Option<String>,
-    /// The ids that incoming messages may have, in addition to the mapped ids. A trailing `*` matches any
-    /// suffix. Default: `None`, which accepts any id and also messages without an id.
+    /// An allow-list of type ids for incoming messages. The ids in `mappings` are always allowed. A trailing
+    /// `*` matches any suffix.
+    ///
+    /// The default, `None`, disables the check, so a message may have any type id or no type id.
     pub allowed: Option<Vec<String>>,
 }
 
@@ -50,10 +54,11 @@ impl TypeIds {
     }
 }
 
-/// Adds type ids to another converter, in the form that Spring's `MappingJackson2MessageConverter` uses.
+/// A converter that wraps another converter and adds a type id property to each message. The property is
+/// compatible with Spring's `MappingJackson2MessageConverter`.
 ///
-/// The caller always chooses the Rust type to read. If that type has a mapping, a message with a different
-/// type id is rejected.
+/// On receipt, the caller chooses the Rust type to deserialise, and the type id serves only as a check. If
+/// `TypeIds::mappings` has an id for the chosen type, the converter rejects messages with a different id.
 ///
 /// ```
 /// use std::sync::Arc;
@@ -77,7 +82,8 @@ pub struct TypeIdConverter {
 }
 
 impl TypeIdConverter {
-    /// Creates a converter that delegates the message body to `inner`.
+    /// Creates a converter that handles type ids according to `ids` and uses `inner` to convert the message
+    /// body.
     #[must_use]
     pub fn new(inner: Arc<dyn MessageConverter>, ids: TypeIds) -> Self {
         Self { inner, ids }
@@ -137,8 +143,8 @@ impl dyn MessageConverter {
         message.properties().get(self.type_id_property()).and_then(Value::as_str)
     }
 
-    /// Returns the type id of `T`, which is its mapped id or else its serde name. A type without a serde name
-    /// has the [fallback id](TypeIds::fallback), if any.
+    /// Returns the type id that is configured for `T`, which defaults to the serde type name of `T`. If `T`
+    /// has no serde type name, returns the [fallback id](TypeIds::fallback), if one is set.
     #[must_use]
     pub fn type_id_of<T: DeserializeOwned>(&self) -> Option<&str> {
         let name = deserialized_name(|probe| drop(T::deserialize(probe)));

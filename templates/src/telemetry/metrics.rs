@@ -1,4 +1,4 @@
-//! Send metrics, and the limit on the number of `destination` label values.
+//! Records metrics for sent messages and limits the cardinality of the `destination` label.
 
 use std::collections::HashMap;
 use std::sync::{Arc, LazyLock, OnceLock};
@@ -8,8 +8,8 @@ use corriere_core::Destination;
 use metrics::{Counter, Histogram, Label, counter, histogram};
 use parking_lot::RwLock;
 
-/// The number of destinations that get a label value of their own. Recorders keep every series forever, so
-/// generated destination names would otherwise exhaust the memory.
+/// The maximum number of destinations that get their own `destination` label value. Metrics recorders never
+/// remove a time series, so dynamically generated destination names could otherwise exhaust memory.
 const MAX_LABELLED_DESTINATIONS: usize = 1000;
 
 const KINDS: [&str; 2] = ["queue", "topic"];
@@ -22,12 +22,14 @@ pub fn destination_labels(destination: &Destination) -> Vec<Label> {
     REGISTRY.series(destination).labels.clone()
 }
 
-/// Caches the metric handles, so that a send neither builds labels nor searches the recorder.
+/// A per-destination cache of metric handles. The cache avoids building labels and looking up metrics on
+/// every send.
 struct Registry {
     named: RwLock<HashMap<Destination, Arc<Series>>>,
-    /// The shared series of temporary queues and of temporary topics.
+    /// One metric series for all temporary queues, and one for all temporary topics.
     temporary: [Arc<Series>; 2],
-    /// The shared series of the queues and of the topics beyond the limit.
+    /// Catch-all metric series for new destinations once `MAX_LABELLED_DESTINATIONS` is reached: one for
+    /// queues and one for topics.
     overflow: [Arc<Series>; 2],
 }
 
@@ -53,7 +55,8 @@ impl Registry {
     }
 }
 
-/// The send metrics of one label value. They are registered on the first send.
+/// The send metrics for one value of the `destination` label. They are registered with the recorder lazily,
+/// on the first send.
 #[derive(Debug)]
 struct Series {
     labels: Vec<Label>,
@@ -73,7 +76,7 @@ impl Series {
     }
 }
 
-/// Measures one send.
+/// A timer that measures the duration of one send.
 #[derive(Debug)]
 pub(super) struct SendTimer {
     series: Arc<Series>,

@@ -1,5 +1,5 @@
-//! The span, trace context and metrics of a send. Templates and listener containers share this module. It is
-//! not public API.
+//! Tracing and metrics for outgoing messages, used by both templates and listener containers. This module is
+//! not part of the public API.
 
 #[cfg(feature = "metrics")]
 pub mod metrics;
@@ -11,14 +11,15 @@ use corriere_core::{Destination, Error, Message, MessageId};
 use tracing::field::{Empty, display};
 use tracing::{Span, info_span};
 
-/// The `tracing` target of the send and process spans.
+/// The `tracing` target of the spans for sending and processing messages.
 pub const SPAN_TARGET: &str = "corriere::messaging";
 
-/// Replaces the names of temporary destinations in span names and metric labels, because those names are
-/// never reused.
+/// The placeholder for a temporary destination's name in span names and metric labels. The real names are
+/// unique, so using them would cause unbounded cardinality.
 const TEMPORARY: &str = "(temporary)";
 
-/// Returns the name that represents `destination` in the name of a span.
+/// Returns the destination name to use in span names. Returns a fixed placeholder for a temporary
+/// destination.
 #[must_use]
 pub fn span_destination(destination: &Destination) -> &str {
     if destination.is_temporary() { TEMPORARY } else { destination.name() }
@@ -80,14 +81,14 @@ impl SendObservation {
     }
 }
 
-/// Marks a send or process span as failed.
+/// Marks `span` as failed and records the error's type and description on it.
 pub fn record_error(span: &Span, error_type: &str, description: &str) {
     span.record("otel.status_code", "ERROR");
     span.record("otel.status_description", description);
     span.record("error.type", error_type);
 }
 
-/// Classifies a send error for the `error.type` attribute, which must have few distinct values.
+/// Maps a send error to a low-cardinality value for the OpenTelemetry `error.type` attribute.
 fn error_type(error: &Error) -> &'static str {
     match error {
         Error::Provider(error) if error.is_resource_exhausted() => "resource_exhausted",

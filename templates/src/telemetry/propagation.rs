@@ -8,11 +8,11 @@ use opentelemetry_sdk::propagation::TraceContextPropagator;
 use tracing::Span;
 use tracing_opentelemetry::OpenTelemetrySpanExt;
 
-/// Makes `span` a child of the span that a caller identified with the W3C headers `traceparent` and
-/// `tracestate`. The function `header` returns the value of a header, for example from an HTTP request.
+/// Continues a distributed trace by setting the parent of `span` from the W3C headers `traceparent` and
+/// `tracestate`. The `header` closure looks up a header by name, for example in an incoming HTTP request.
 ///
-/// Call this function before `span` is first entered. It has no effect if `traceparent` is missing or
-/// invalid, or if traces are not being exported.
+/// Call `continue_trace` before `span` is first entered. The call has no effect if `traceparent` is missing
+/// or invalid, or if traces are not being exported.
 pub fn continue_trace<'a>(span: &Span, header: impl Fn(&str) -> Option<&'a str>) {
     if let Some(context) = extract(header) {
         // This fails if the subscriber has no OpenTelemetry layer, which is a valid setup.
@@ -32,7 +32,7 @@ pub fn add_link(span: &Span, message: &Message) {
     }
 }
 
-/// Writes the context of a send span to `message`.
+/// Writes the trace context of `span` to the properties of the outgoing `message`.
 pub(super) fn inject(span: &Span, message: &mut Message) {
     // A message that is forwarded outside of any span stays in its original trace.
     if Span::current().is_none() {

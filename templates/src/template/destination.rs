@@ -18,15 +18,17 @@ pub enum DestinationRef {
     Destination(Destination),
     /// A destination name that has not been resolved to a queue or topic yet.
     Name(Arc<str>),
-    /// The name of a [`Queue`](super::Queue) or [`Topic`](super::Topic), which must resolve to the given kind.
+    /// The kind and name of a typed [`Queue`](super::Queue) or [`Topic`](super::Topic). Resolution fails if
+    /// the name refers to a destination of a different kind.
     Typed(DestinationKind, &'static str),
 }
 
 impl DestinationRef {
-    /// Returns the destination, using `resolver` to look up a name.
+    /// Resolves this reference to a destination. Names are looked up with `resolver`.
     ///
     /// # Errors
-    /// Returns [`TemplateError::Destination`] if the name is unknown or refers to another kind of destination.
+    /// Returns [`TemplateError::Destination`] if the name is unknown, or if a typed queue resolves to a topic
+    /// or vice versa.
     pub fn resolve(&self, resolver: &dyn DestinationResolver) -> Result<Destination, TemplateError> {
         let resolved = match self {
             Self::Destination(destination) => Ok(destination.clone()),
@@ -50,8 +52,9 @@ pub trait DestinationResolver: Debug + Send + Sync {
     /// Fails if the name is unknown. The error should list the valid names.
     fn resolve(&self, name: &str) -> Result<Destination, Box<dyn Error + Send + Sync>>;
 
-    /// Returns the destination for a name that is declared as a queue or a topic. The template rejects a result
-    /// of another kind. The default implementation calls [`resolve`](Self::resolve).
+    /// Resolves a name for which the caller expects a specific kind of destination (queue or topic). The
+    /// template reports an error if the returned destination is of a different kind. The default
+    /// implementation calls [`resolve`](Self::resolve).
     ///
     /// # Errors
     /// Fails if the name is unknown.

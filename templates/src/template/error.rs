@@ -47,10 +47,11 @@ pub enum TemplateError {
     /// request. The next request creates a new queue.
     #[error("the temporary reply queue was lost before the reply arrived: {0}")]
     ReplyQueueLost(#[source] Error),
-    /// `reply_to` was set on a request whose reply the template has to receive.
+    /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the template must
+    /// direct the reply to its own reply queue.
     #[error("`reply_to` cannot be combined with `send_and_receive`: set `reply_destination` on the template")]
     ReplyToOnRequest,
-    /// A send failed in a batch that was not part of a transaction.
+    /// A non-transacted batch send failed. Some of the messages may have been sent.
     #[error("only {} of {} messages in the batch were confirmed: {source}", .confirmed.iter().flatten().count(), .confirmed.len())]
     Batch {
         /// The id of each message in the batch, or `None` if its send failed or was not attempted.

@@ -220,14 +220,17 @@ impl JmsTemplate {
         self.to(destination).convert_and_send(value).await
     }
 
-    /// Waits until the broker has accepted the template's asynchronous sends, and closes its connection. Calls
-    /// in progress on clones of this template fail, and a later call opens a new connection.
+    /// Waits until the broker has accepted all pending asynchronous sends, then closes the template's
+    /// connection. Dropping the future does not discard the pending sends.
     ///
-    /// An application closes its templates when it stops. Dropping the future does not discard any sends.
+    /// Clones share the connection, so any calls that are in progress on a clone fail. The template remains
+    /// usable: the next call opens a new connection. An application closes its templates automatically when
+    /// it stops.
     ///
     /// # Errors
-    /// Fails if the broker rejects the close. A failed send is reported to its completion, or else to the
-    /// [exception listener](corriere_core::ConnectionFactory::set_exception_listener).
+    /// Fails if the broker rejects the close request. Send failures are not returned here. They are reported
+    /// through the send's `SendCompletion` if it has one, and otherwise to the [exception
+    /// listener](corriere_core::ConnectionFactory::set_exception_listener).
     pub async fn close(&self) -> Result<(), TemplateError> {
         self.replies.close();
         Ok(self.sessions.close().await?)

@@ -1,4 +1,5 @@
-//! Batch sends and asynchronous sends, which submit a message before the previous message is confirmed.
+//! Batch sends and asynchronous sends. Both are pipelined: the template submits each message without waiting
+//! for the broker to confirm the previous message.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,9 +13,11 @@ use super::send::transmit;
 use super::session_pool::{MAX_UNCONFIRMED_SENDS, Purpose};
 use super::{Carries, SendBuilder, TemplateError};
 
-/// A future for the result of an [asynchronous send](SendBuilder::send_async), like a JMS `CompletionListener`.
+/// A future for the result of an [asynchronous send](SendBuilder::send_async), like a JMS
+/// `CompletionListener`.
 ///
-/// Dropping the completion does not cancel the send. A failure that is never awaited is logged.
+/// Dropping this future does not cancel the send. If the send fails and the future is never awaited, the
+/// error is logged.
 #[derive(Debug)]
 #[must_use = "await the completion to learn whether the broker accepted the message"]
 pub struct SendCompletion(oneshot::Receiver<Result<MessageId, Error>>);
@@ -49,17 +52,22 @@ impl<D> SendBuilder<'_, D> {
         self.batch(messages).await
     }
 
-    /// Submits a copy of `message` and returns without waiting for the broker's confirmation. The completion
-    /// resolves when [`SendBuilder::send`] would have returned. Successive asynchronous sends keep their order.
+    /// Submits a copy of `message` without waiting for the broker's confirmation. Await the returned
+    /// `SendCompletion` to get the same result and guarantees as from [`SendBuilder::send`]. Successive
+    /// asynchronous sends reach the broker in order.
     ///
-    /// The call waits if the template already has 1,000 unconfirmed asynchronous sends. Inside a listener, the
-    /// call also waits for the confirmation, so that the listener's message is not acknowledged first.
+    /// This method waits in two cases:
     ///
-    /// If this future is dropped, the message may or may not be sent.
+    /// - If the template already has 1,000 unconfirmed asynchronous sends, it waits until one of them
+    ///   completes.
+    /// - Inside a listener, it waits for the broker's confirmation. Otherwise, the incoming message could be
+    ///   acknowledged before the send has succeeded.
+    ///
+    /// If the call is cancelled, the message may or may not be sent.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send`](super::JmsTemplate::send). The completion reports any error that occurs
-    /// after this call has returned.
+    /// See [`JmsTemplate::send`](super::JmsTemplate::send). The `SendCompletion` reports any error that
+    /// occurs after this call has returned.
     pub async fn send_async(self, message: &Message) -> Result<SendCompletion, TemplateError> {
         self.submit(message.clone()).await
     }
@@ -165,7 +173,8 @@ enum StartedFuture<F: Future> {
     Pending(Pin<Box<F>>),
 }
 
-/// Polls `send` once. A session submits a message on the first poll, which fixes the order of the messages.
+/// Starts the `send` future by polling it once. The first poll submits the message, so messages are sent in
+/// the order of the calls to this function.
 async fn start<F: Future>(send: F) -> StartedFuture<F> {
     let mut send = Box::pin(send);
     match poll_fn(|context| Poll::Ready(send.as_mut().poll(context))).await {

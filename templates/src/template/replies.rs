@@ -14,13 +14,14 @@ use super::waiters::{Registration, Waiters};
 /// The pause between attempts to resume consuming from a fixed reply queue.
 const RECONNECT_INTERVAL: Duration = Duration::from_millis(250);
 
-/// Routes replies to the calls that are waiting for them.
+/// Routes each reply to the caller that sent the request.
 ///
-/// A call [registers](Self::register) to get a correlation id, gets the current [consumer](Self::consumer),
-/// sends its request, and waits for the reply or for the [loss](Self::lost) of the reply queue.
+/// A caller first [registers](Self::register) to get a correlation id and obtains the reply
+/// [consumer](Self::consumer). The caller then sends the request and waits until the reply arrives or the
+/// reply queue is [lost](Self::lost).
 ///
-/// The consumer is created and run by a background task, so a cancelled call cannot leave a temporary queue
-/// behind. The task ends when its connection is lost or the router is dropped.
+/// A background task creates and runs the consumer, so cancelling a request cannot leak a temporary queue.
+/// The task exits when its connection is lost or the router is dropped.
 pub(super) struct ReplyRouter {
     sessions: Arc<SessionPool>,
     /// The fixed reply queue, or `None` to use a temporary queue.
@@ -60,13 +61,15 @@ impl ReplyRouter {
         self.waiters.pending()
     }
 
-    /// Fails the waiting calls, which would otherwise reconnect to a fixed reply queue.
+    /// Fails all requests that are waiting for a reply. Without this, requests that use a fixed reply queue
+    /// would reopen the connection after the template is closed.
     pub(super) fn close(&self) {
         *self.consumer.lock() = None;
         self.closing.notify_waiters();
     }
 
-    /// Returns a future that completes at the next [`close`](Self::close), even if it has not been polled by then.
+    /// Returns a future that completes when [`close`](Self::close) is next called. The future also detects a
+    /// call that happens before its first poll.
     pub(super) fn closed(&self) -> impl Future<Output = Error> {
         let notified = self.closing.notified();
         async move {
@@ -75,7 +78,7 @@ impl ReplyRouter {
         }
     }
 
-    /// Returns the running consumer, or starts a new consumer.
+    /// Returns a handle to the reply consumer, and starts the consumer if it is not running.
     pub(super) fn consumer(&self) -> ReplyConsumer {
         let mut current = self.consumer.lock();
         if let Some(consumer) = current.as_ref().filter(|consumer| consumer.is_running()) {
@@ -95,8 +98,11 @@ impl ReplyRouter {
         current.insert(ReplyConsumer(receiver)).clone()
     }
 
-    /// Waits until replies sent to the queue of `consumer` can no longer be received, and returns the cause.
-    /// A fixed queue outlives the connection, so for a fixed queue this method reconnects and never returns.
+    /// Waits until the temporary reply queue of `consumer` is lost, and returns the error that caused the
+    /// loss.
+    ///
+    /// A fixed reply queue survives connection failures. With a fixed queue, this method therefore reconnects
+    /// after each failure and never returns.
     pub(super) async fn lost(&self, mut consumer: ReplyConsumer) -> Error {
         loop {
             let error = consumer.failure().await;

@@ -36,8 +36,10 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 /// # }
 /// ```
 ///
-/// Invalid settings, such as a priority of 10, are reported when the message is sent. `D` is the type of the
-/// destination argument, which [restricts the payload type](Carries).
+/// Invalid settings, such as a priority of 10, cause an error when the message is sent.
+///
+/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>` [restricts the
+/// payload type](Carries) at compile time.
 #[must_use = "nothing is sent until one of the `send` methods is awaited"]
 pub struct SendBuilder<'a, D = DestinationRef> {
     pub(super) template: &'a JmsTemplate,
@@ -241,9 +243,10 @@ impl<D> fmt::Debug for SendBuilder<'_, D> {
     }
 }
 
-/// Passes a finished message to the client. Every send of a template goes through this function.
+/// Sends a fully prepared message through the session. All template sends go through this function.
 ///
-/// Batch and asynchronous sends keep their order only if the message is submitted on the first poll.
+/// This function must submit the message on its first poll, because batch sends and asynchronous sends rely
+/// on that to preserve message order.
 pub(super) async fn transmit(
     session: &Session,
     destination: &Destination,

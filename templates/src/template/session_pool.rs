@@ -11,7 +11,8 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use super::Propagation;
 use super::error::TemplateError;
 
-/// The limit on unconfirmed sends, for each batch and for all asynchronous sends of a template.
+/// The maximum number of sends that may await the broker's confirmation. The limit applies separately to each
+/// batch and to a template's asynchronous sends as a whole.
 pub(super) const MAX_UNCONFIRMED_SENDS: usize = 1_000;
 
 /// A pool of sessions that share one connection. The connection is opened lazily and reopened after a
@@ -25,7 +26,8 @@ pub(super) struct SessionPool {
     limit: usize,
     send_permits: Arc<Semaphore>,
     async_permits: Arc<Semaphore>,
-    /// The session of all asynchronous sends. Brokers guarantee the order of messages only within a session.
+    /// The session that all asynchronous sends share. A single session is used because brokers preserve
+    /// message order only within a session.
     async_session: tokio::sync::Mutex<Option<Session>>,
     connect_lock: tokio::sync::Mutex<()>,
     state: Mutex<State>,
@@ -131,7 +133,7 @@ impl SessionPool {
         }
     }
 
-    /// Leases an idle session if that requires no waiting.
+    /// Leases an idle session from the pool. Returns `None` if no session is immediately available.
     fn try_lease_idle(self: &Arc<Self>, purpose: Purpose) -> Option<Lease> {
         let permit = purpose.needs_permit().then(|| Arc::clone(&self.send_permits).try_acquire_owned());
         let permit = permit.transpose().ok()?;
@@ -164,7 +166,8 @@ impl SessionPool {
         session.inspect_err(|error| self.discard_if_lost(current.generation, error))
     }
 
-    /// Returns the session for asynchronous sends, and a permit to hold until the send is confirmed.
+    /// Returns the shared session for asynchronous sends, and a permit that limits the number of sends in
+    /// flight. The caller must hold the permit until the broker confirms the send.
     pub(super) async fn async_session(
         &self,
         propagation: Propagation,

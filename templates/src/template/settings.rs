@@ -112,15 +112,15 @@ impl JmsTemplateBuilder {
 
     /// Sets a fixed queue for the replies to [`JmsTemplate::send_and_receive`]. Default: a temporary queue.
     ///
-    /// With a fixed queue, a call continues to wait for its reply while the template reconnects. Any number of
-    /// templates and application instances can share the queue.
+    /// A fixed queue survives a connection failure, so pending requests keep waiting for their replies while
+    /// the template reconnects. Any number of templates and application instances can share the queue.
     pub fn reply_destination(mut self, destination: impl Into<DestinationRef>) -> Self {
         self.reply_destination = Some(destination.into());
         self
     }
 
-    /// Sets whether a receive from a topic skips the messages that were published on this template's
-    /// connection. Default: `false`.
+    /// Sets the JMS `noLocal` flag. If `true`, the template does not receive topic messages that were
+    /// published on its own connection. Default: `false`.
     pub fn no_local(mut self, no_local: bool) -> Self {
         self.settings.no_local = no_local;
         self

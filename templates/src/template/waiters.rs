@@ -10,9 +10,10 @@ use corriere_core::{ConnectionId, Message, MessageId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
-/// The waiting calls of one template. Calls are numbered in the order of their registration.
+/// Registry of a template's request/reply calls that are waiting for a reply. Each call is identified by a
+/// sequence number.
 pub(super) struct Waiters {
-    /// The start of every correlation id. It is unique to this template and process.
+    /// Prefix of every generated correlation id. It is unique to this template and process.
     pub(super) prefix: String,
     state: Mutex<State>,
 }
@@ -22,13 +23,15 @@ struct State {
     last_call: u64,
     senders: HashMap<u64, oneshot::Sender<Message>>,
     calls_by_message_id: HashMap<String, u64>,
-    /// The calls whose send has not returned yet.
+    /// Sequence numbers of the calls that are still sending their request, and so do not know its message id
+    /// yet.
     sending: BTreeSet<u64>,
-    /// Replies that may belong to a call in `sending`, each with the value of `last_call` at its arrival.
+    /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply is paired
+    /// with the sequence number of the newest call at the time the reply arrived.
     unmatched: VecDeque<(u64, Message)>,
 }
 
-/// The registration of a waiting call. Dropping it unregisters the call.
+/// RAII guard for a call that is waiting for its reply. Dropping the guard unregisters the call.
 pub(super) struct Registration<'a> {
     waiters: &'a Waiters,
     call: u64,
@@ -86,7 +89,8 @@ impl State {
         }
     }
 
-    /// Discards the unmatched replies that arrived before the oldest unfinished send began.
+    /// Discards the unmatched replies that can no longer match a request because they arrived before every
+    /// in-flight send began.
     fn discard_late_replies(&mut self) {
         let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
         let count = self.unmatched.partition_point(|(last_call, _)| *last_call < oldest);
@@ -141,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_that_arrives_before_the_send_returns_is_matched_and_late_replies_are_not_retained() {
+    fn early_replies_are_matched_and_late_replies_are_discarded() {
         let waiters = Waiters::new();
         let (mut registration, mut receiver) = waiters.register();
         for id in ["ID:producer:1", "ID:producer:2"] {

@@ -117,7 +117,7 @@ async fn optimized_acks_are_flushed_at_65_percent_of_prefetch() {
 }
 
 #[tokio::test]
-async fn first_deliveries_are_reported_only_by_their_batched_ack() {
+async fn client_sends_only_a_batched_ack_for_first_time_deliveries() {
     for (fixture, ack) in
         [(Fixture::optimized(7).await, "STANDARD 1-7"), (Fixture::dups_ok(7).await, "STANDARD 1-5")]
     {

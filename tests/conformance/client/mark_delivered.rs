@@ -25,7 +25,8 @@ fn trace(broker: &TestBroker) -> Vec<String> {
     entries.collect()
 }
 
-/// Sends messages and fails their first delivery.
+/// Sends `count` messages and receives them without acknowledging them, so that the next consumer gets them
+/// as redeliveries.
 async fn send_redelivered(broker: &TestBroker, destination: &Destination, count: usize) {
     broker.send_numbered(destination, count).await;
     let session = broker.session(Client).await;

@@ -64,7 +64,7 @@ async fn rejected_asynchronous_send_is_reported_to_the_exception_listener() {
 }
 
 #[tokio::test]
-async fn rejection_is_returned_to_a_handler_and_to_a_caller_that_opted_out() {
+async fn send_returns_the_broker_error_inside_a_handler_or_if_async_sends_are_disabled() {
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     for options in ["jms.alwaysSyncSend=true", "jms.sendTimeout=5000", "jms.producerWindowSize=1"] {
@@ -92,7 +92,7 @@ async fn queued_sends_are_written_when_the_runtime_shuts_down() {
 }
 
 #[tokio::test]
-async fn full_broker_fails_the_send_that_exceeds_the_window_and_keeps_the_earlier_sends() {
+async fn full_broker_rejects_only_the_send_that_exceeds_the_producer_window() {
     let config = BrokerConfig { memory_limit: 400_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), AcceptorOptions::default())
@@ -123,7 +123,7 @@ async fn full_broker_fails_the_send_that_exceeds_the_window_and_keeps_the_earlie
 }
 
 #[tokio::test]
-async fn rejection_is_returned_by_a_completion_a_batch_and_a_request() {
+async fn template_returns_the_broker_error_for_async_sends_batches_and_requests() {
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();

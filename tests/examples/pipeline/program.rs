@@ -53,7 +53,7 @@ pub(crate) struct Program {
     directory: TempDir,
 }
 
-/// A child process that does not outlive a failed test.
+/// RAII guard that kills a child process on drop, so that a failed test does not leave the process running.
 struct KillOnDrop(Child);
 
 impl Drop for KillOnDrop {

@@ -8,7 +8,7 @@ use corriere::prelude::*;
 
 use crate::program::Program;
 
-/// SA-01.
+/// Covers SA-01.
 #[test]
 fn mailbox_prints_one_email_and_exits() {
     // The second run gives the listener the default converter.
@@ -20,9 +20,9 @@ fn mailbox_prints_one_email_and_exits() {
     }
 }
 
-/// SA-01.
+/// Covers SA-01.
 #[corriere::test]
-async fn mailbox_configuration_dead_letters_an_unknown_type_id(app: TestApp) {
+async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: TestApp) {
     #[derive(Deserialize)]
     struct Email {}
 
@@ -40,9 +40,9 @@ async fn mailbox_configuration_dead_letters_an_unknown_type_id(app: TestApp) {
     assert_eq!(dead_letter.property::<String>("_type").unwrap().unwrap(), "hello.Unknown");
 }
 
-/// SA-02.
+/// Covers SA-02.
 #[test]
-fn chat_keeps_lines_for_an_offline_user_and_does_not_echo() {
+fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_sender() {
     let mut broker = Program::start("broker", ["--listen", "tcp://127.0.0.1:0"]);
     let url = format!("tcp://{}", broker.wait_for_line("listening on tcp://"));
     let join = |user| {
@@ -64,7 +64,7 @@ fn chat_keeps_lines_for_an_offline_user_and_does_not_echo() {
     assert_eq!(bob.wait().stdout, "alice: 1\nalice: 2\nalice: 3\nalice: 4\nalice: 5\n");
 }
 
-/// SA-02.
+/// Covers SA-02.
 #[test]
 fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
     for (environment, expected) in [(&[][..], "CHAT_USER"), (&[("CHAT_USER", "O'Neil")], "selector")] {
@@ -73,9 +73,9 @@ fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
     }
 }
 
-/// SA-06.
+/// Covers SA-06.
 #[test]
-fn priority_lanes_handle_each_order_once_and_in_order() {
+fn priority_lanes_example_processes_orders_exactly_once_and_in_sequence() {
     let output = Program::start("priority_lanes", [""; 0]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     for (lane, remainders) in [("high", 0..1), ("low", 1..2), ("catch-all", 2..4)] {
@@ -91,9 +91,9 @@ fn priority_lanes_handle_each_order_once_and_in_order() {
     assert!(output.stdout.lines().skip(150).all(|line| line.starts_with("catch-all")));
 }
 
-/// SA-06.
+/// Covers SA-06.
 #[corriere::test]
-async fn priority_lanes_send_both_statuses_or_neither(app: TestApp) {
+async fn priority_lanes_example_sends_both_status_messages_atomically(app: TestApp) {
     let app = app.listeners([lanes::high_lane::DEF]).start().await;
     app.fail_next_send("status2");
     app.send_message("orders", Message::text("7").set_property("priority", "high").unwrap()).await;

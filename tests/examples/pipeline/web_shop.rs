@@ -1,4 +1,4 @@
-//! Tests the `web_shop` example, and with it the trace export, the management endpoint and the shutdown order.
+//! Tests the `web_shop` example, including its trace export, management endpoint and shutdown sequence.
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
@@ -71,7 +71,7 @@ fn attribute<'a>(attributes: &'a [KeyValue], key: &str) -> &'a str {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn one_order_is_exported_as_one_trace_from_the_http_request_to_the_email() {
+async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
     let (sender, exports) = mpsc::channel();
     let collect = move |body: Bytes| async move {
         sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
@@ -133,7 +133,7 @@ async fn one_order_is_exported_as_one_trace_from_the_http_request_to_the_email()
 }
 
 #[test]
-fn metrics_count_sends_outcomes_and_dead_letters() {
+fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
     let mut shop = Shop::start(tempdir().unwrap(), &[]);
     shop.order(1, "ada@example.com", "");
     shop.order(2, "invalid", "");

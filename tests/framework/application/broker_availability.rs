@@ -55,7 +55,7 @@ async fn startup_does_not_wait_for_external_broker() {
     external.stop();
 }
 
-/// Takes the factory's client id before the listeners start.
+/// Opens a connection so that the factory's client id is already in use when the listeners start.
 #[corriere::bean(type = "client_id_holder")]
 async fn hold_client_id(factory: Bean<ConnectionFactory>) -> Result<Connection, Error> {
     Ok(factory.create_connection().await?)

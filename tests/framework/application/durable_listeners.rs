@@ -1,4 +1,4 @@
-//! Several durable listeners and a template on a connection factory with one client id.
+//! Tests several durable listeners and a template that share one connection factory and its client id.
 
 use corriere::prelude::*;
 

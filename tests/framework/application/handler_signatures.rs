@@ -1,4 +1,5 @@
-//! Header and validated arguments, replies with their own destination, and typed destinations.
+//! Tests handler signatures: header arguments, validated payloads, replies that specify a destination, and
+//! typed destinations.
 
 use corriere::core::{DeliveryMode, Destination};
 use corriere::prelude::*;
@@ -51,14 +52,14 @@ async fn on_quantity(quantity: u32) -> Message {
 }
 
 #[corriere::test]
-async fn typed_constants_connect_a_template_and_two_listeners(app: TestApp) {
+async fn template_and_listeners_exchange_messages_through_typed_destination_constants(app: TestApp) {
     let app = app.listeners([on_valid_order::DEF, on_quantity::DEF]).start().await;
     app.template().convert_and_send_to(ORDERS, &Order { quantity: 3 }).await.unwrap();
     assert_eq!(app.take_one::<String>(OUT).await, "3 items");
 }
 
 #[corriere::test]
-async fn invalid_payload_is_dead_lettered_with_its_violations(app: TestApp) {
+async fn invalid_payload_is_dead_lettered_with_its_validation_errors(app: TestApp) {
     let app = app.listeners([on_valid_order::DEF]).start().await;
     app.send("orders", &Order { quantity: 0 }).await;
     let stats = app.settled(on_valid_order::DEF).await;
@@ -71,7 +72,7 @@ async fn routes(destination: String) -> Reply<u8> {
 }
 
 #[corriere::test]
-async fn reply_overrides_reply_to_and_the_listener_quality_of_service(app: TestApp) {
+async fn handler_can_override_the_destination_and_qos_of_its_reply(app: TestApp) {
     let config = "[destinations]\nin = { queue = 'in' }\nexpress = { queue = 'shop.express' }";
     let app = app.config(config).listeners([routes::DEF]).start().await;
     for destination in ["express", "unknown"] {

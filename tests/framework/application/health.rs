@@ -10,7 +10,8 @@ use tokio::sync::Notify;
 
 use crate::{application, startup_errors};
 
-/// Waits for a liveness status and a readiness status, and returns the readiness report.
+/// Polls until the health checks report the given `liveness` and `readiness` statuses. Returns the readiness
+/// report.
 async fn wait_for(health: &Health, liveness: HealthStatus, readiness: HealthStatus) -> HealthReport {
     or_timeout(async {
         loop {

@@ -67,7 +67,7 @@ impl LenientEvents {
 }
 
 #[tokio::test]
-async fn type_id_selects_the_method_in_queue_order() {
+async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
     let config = "[message_converters.typed]\ntype = 'json'\ntype_id_property = 'kind'\n\
                   type_id_mappings = { Placed = 'com.acme.Placed' }\n\
                   [templates.events]\nmessage_converter = 'typed'\ndefault_destination = 'events'";
@@ -104,7 +104,7 @@ fn multiplier(factor: Arc<u32>) -> ListenerDef {
 }
 
 #[test]
-fn closure_added_to_the_builder_is_overridden_by_the_configuration() {
+fn configuration_overrides_the_destination_of_a_closure_listener() {
     let builder = crate::application("[listeners.multiplier]\ntopic = 'other'").bean(1_u32).listeners([]);
     let report = builder.add_listener(multiplier(Arc::new(2))).check().unwrap();
     assert_eq!(report.listeners[0].settings.destination.to_string(), "topic://other");

@@ -87,7 +87,7 @@ async fn rejected_asynchronous_send_reaches_the_error_handler_before_the_applica
 }
 
 #[tokio::test]
-async fn application_stops_although_the_broker_does_not_answer_its_template() {
+async fn application_stops_even_if_the_broker_does_not_respond_to_a_template() {
     let config =
         "[broker]\nname = 'unresponsive'\nlisten = ['tcp://127.0.0.1:0?wireFormat.maxInactivityDuration=0']";
     let remote = application(config).listeners([]).start().await.unwrap();

@@ -145,7 +145,7 @@ fn client_id_of_a_durable_listener_defaults_to_the_connection_factory_client_id(
 }
 
 #[test]
-fn listeners_with_one_client_id_need_distinct_subscriptions_and_the_same_factory() {
+fn listeners_sharing_a_client_id_need_distinct_subscriptions_and_the_same_factory() {
     let same_client = "[listeners.on_audit_copy]\nclient_id = 'auditor'\n";
     let other_factory = "connection_factory = 'other'\n[listeners.on_audit]\nconnection_factory = 'main'\n\
                          [connection_factories.other]\nurl = 'tcp://127.0.0.1:1'";
@@ -164,7 +164,7 @@ fn listeners_with_one_client_id_need_distinct_subscriptions_and_the_same_factory
 async fn with_placeholders() {}
 
 #[test]
-fn placeholders_in_the_attribute_are_expanded_and_validated() {
+fn placeholders_in_the_listener_attribute_are_expanded_and_validated() {
     let check = |variables: &[(&str, &str)]| {
         let document = Document::new().with_environment(variables.iter().copied());
         let report = Application::from_document(document).listeners([with_placeholders::DEF]).check();

@@ -1,4 +1,4 @@
-//! Tests starting and stopping listeners, and the test kit's view of a pipeline.
+//! Tests starting and stopping listeners, and the test kit's idle detection and fake beans.
 
 use corriere::listener_container::{ContainerError, ContainerState};
 use corriere::prelude::*;
@@ -51,7 +51,7 @@ async fn phased(text: String, log: Bean<Log>) {
 }
 
 #[corriere::test]
-async fn lower_phase_keeps_running_until_the_higher_phase_has_stopped(app: TestApp) {
+async fn lower_phase_listeners_keep_running_until_higher_phase_listeners_have_stopped(app: TestApp) {
     let app = app.listeners(phased::DEFS).bean(Log::default()).start().await;
     let (registry, log) = (app.application().listener_registry(), app.bean_by_type::<Bean<Log>>());
     let _broker = app.broker().clone();
@@ -96,7 +96,7 @@ async fn rally(hops: u32, log: Bean<Log>) -> Option<u32> {
 }
 
 #[corriere::test]
-async fn idle_waits_for_messages_that_move_between_listeners(app: TestApp) {
+async fn test_app_is_not_idle_while_messages_move_between_listeners(app: TestApp) {
     let app = app.listeners(rally::DEFS).bean(Log::default()).start().await;
     app.send("ping", &19).await;
     assert_eq!(app.idle().await.bean_by_type::<Bean<Log>>().all().len(), 20);

@@ -65,7 +65,7 @@ async fn exporting() -> Result<(), ExportError> {
 }
 
 #[corriere::test]
-async fn listener_policy_limits_the_attempts_and_each_failure_logs_one_line(app: TestApp) {
+async fn listener_redelivery_policy_limits_attempts_and_each_failure_is_logged_once(app: TestApp) {
     let lines = LogCapture::global(Level::INFO);
     let app = app.set("listener_containers.default.redelivery.delay", "0s");
     let app = app.set("listeners.exporting.redelivery.maximum_redeliveries", 2);
@@ -87,7 +87,7 @@ async fn stalling(text: String, log: Bean<Log>) -> String {
 }
 
 #[corriere::test]
-async fn handler_that_does_not_return_causes_a_warning_and_degrades_the_status(app: TestApp) {
+async fn hung_handler_causes_a_warning_and_a_degraded_listener_status(app: TestApp) {
     let lines = LogCapture::global(Level::INFO);
     let app = app.listeners([stalling::DEF]).bean(Log::default()).start().await;
     let container = app.application().listener_registry().get("stalling").unwrap();
@@ -100,7 +100,7 @@ async fn handler_that_does_not_return_causes_a_warning_and_degrades_the_status(a
 }
 
 #[corriere::test]
-async fn dropped_connection_is_reported_and_its_message_is_redelivered(app: TestApp) {
+async fn connection_loss_is_reported_and_the_in_flight_message_is_redelivered(app: TestApp) {
     let app = app.listeners([stalling::DEF]).set("listeners.stalling.stall_threshold", "1h");
     let app = app.customize(|app| app.error_handler(Log::default())).start().await;
     let log: Bean<Log> = app.bean_by_type();

@@ -122,7 +122,7 @@ async fn topic_listener_misses_no_messages_during_an_early_pause_or_a_blocking_t
 async fn throttled() {}
 
 #[corriere::test]
-async fn rate_limit_spaces_messages_and_does_not_delay_shutdown(app: TestApp) {
+async fn rate_limit_throttles_deliveries_but_does_not_delay_shutdown(app: TestApp) {
     let app = app.listeners([throttled::DEF]).start().await;
     for _ in 0..5 {
         app.send("in", "text").await;
@@ -145,7 +145,7 @@ async fn guarded(text: String, is_down: Bean<AtomicBool>) -> Result<(), Listener
 }
 
 #[corriere::test]
-async fn open_circuit_pauses_the_listener_without_using_up_attempts(app: TestApp) {
+async fn open_circuit_breaker_pauses_the_listener_without_using_up_delivery_attempts(app: TestApp) {
     let app = app.listeners([guarded::DEF]).bean(AtomicBool::new(true)).start().await;
     let container = app.application().listener_registry().get("guarded").unwrap();
     for _ in 0..3 {
@@ -186,7 +186,7 @@ async fn send_keyed(app: &RunningTestApp, key: &str) {
 }
 
 #[corriere::test]
-async fn concurrent_duplicates_are_handled_once_and_a_missing_key_is_dead_lettered(app: TestApp) {
+async fn concurrent_duplicates_are_handled_once_and_messages_without_a_key_are_dead_lettered(app: TestApp) {
     let app = app.listeners([deduplicated::DEF]).start().await;
     for _ in 0..8 {
         send_keyed(&app, "a").await;
@@ -210,7 +210,7 @@ impl KeyStore for Log {
 }
 
 #[tokio::test]
-async fn key_is_stored_only_after_the_reply_was_sent() {
+async fn idempotency_key_is_stored_only_after_the_reply_is_sent() {
     for mode in ["auto", "transacted"] {
         let app = TestApp::new().listeners([deduplicated::DEF]).set("listeners.deduplicated.ack", mode);
         let app = app.set("listeners.deduplicated.idempotent.store", "keys");
@@ -234,7 +234,7 @@ async fn rolls_back_once(delivery: Delivery, log: Bean<Log>) {
 }
 
 #[corriere::test]
-async fn message_that_its_handler_rolled_back_is_not_a_duplicate(app: TestApp) {
+async fn redelivery_after_a_handler_rollback_is_not_treated_as_a_duplicate(app: TestApp) {
     let app = app.listeners([rolls_back_once::DEF]).bean(Log::default()).start().await;
     app.send("in", "text").await;
     assert_eq!(log(app.idle().await).all().len(), 2);

@@ -104,7 +104,7 @@ async fn slow_job(text: String, log: Bean<Log>) {
 }
 
 #[tokio::test]
-async fn listener_returns_its_backlog_to_the_queue_when_its_jobs_become_slow() {
+async fn listener_returns_prefetched_messages_to_the_queue_when_its_handler_slows_down() {
     let fixture = Fixture::new().await;
     for text in ["fast"; 200].into_iter().chain(["slow"; 400]) {
         fixture.send("c", text).await;

@@ -35,7 +35,7 @@ async fn batch_is_submitted_without_waiting_for_the_store_and_keeps_its_order() 
 }
 
 #[tokio::test]
-async fn failed_batch_is_rolled_back_in_a_transaction_and_otherwise_reports_the_confirmed_messages() {
+async fn failed_batch_rolls_back_if_transacted_and_otherwise_reports_partial_success() {
     let config = BrokerConfig { memory_limit: 100_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let builder = JmsTemplate::builder(vm_factory(&broker, ""));
@@ -74,7 +74,7 @@ async fn asynchronous_sends_are_bounded_and_ordered_and_complete_when_stored() {
 }
 
 #[tokio::test]
-async fn completion_reports_a_rejected_send() {
+async fn completion_future_returns_an_error_if_the_broker_rejects_the_send() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let deleted =

@@ -13,7 +13,8 @@ use tokio::task::JoinHandle;
 
 use crate::support::*;
 
-/// A responder whose steps are controlled by the test.
+/// The replying side of a request/reply exchange. The test controls when it receives requests and when it
+/// replies.
 struct Responder(JmsTemplate);
 
 impl Responder {
@@ -36,7 +37,7 @@ impl Responder {
         }
     }
 
-    /// Makes one call through `template` and checks its reply.
+    /// Sends one request through `template`, replies to it, and checks that the caller receives the reply.
     async fn round_trip(&self, template: &JmsTemplate, number: usize) {
         let pending = call(template, number);
         self.echo(&self.receive(1).await).await;
@@ -152,7 +153,7 @@ async fn callers_can_use_duplicate_and_unusual_correlation_ids() {
 }
 
 #[tokio::test]
-async fn request_from_a_transaction_is_visible_before_the_commit() {
+async fn request_sent_inside_a_transaction_is_delivered_before_the_commit() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let connection = fixture.factory.create_connection().await.unwrap();
@@ -221,7 +222,7 @@ async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
 }
 
 #[tokio::test]
-async fn lost_temporary_queue_fails_the_waiting_call_and_is_replaced() {
+async fn pending_call_fails_if_the_temporary_reply_queue_is_lost_and_the_queue_is_recreated() {
     let fixture = Fixture::start();
     let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
     let (template, responder) = (builder.build().unwrap(), Responder::new(&fixture));

@@ -104,7 +104,7 @@ async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_r
 }
 
 #[tokio::test]
-async fn blocked_async_send_outlasts_the_send_timeout_while_acks_can_be_read() {
+async fn blocked_async_send_does_not_time_out_while_the_broker_can_still_read_acks() {
     let server = small_server().await;
     let (mut peer, dispatch) = fill_memory(&server).await;
     send_async(&mut peer, 1).await;

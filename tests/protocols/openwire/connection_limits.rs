@@ -20,7 +20,7 @@ async fn connection_limit_applies_across_listen_addresses() {
 
 #[cfg(target_os = "linux")]
 #[tokio::test]
-async fn leaked_connections_leave_file_descriptors_for_the_store() {
+async fn leaked_connections_cannot_starve_the_store_of_file_descriptors() {
     use std::io::{BufRead, BufReader};
     use std::process::{Command, Stdio};
 

@@ -152,9 +152,12 @@ impl Model {
         });
     }
 
-    /// Checks the delivery attempts that the broker recorded before a crash. No attempt may overstate a
-    /// message's delivery count, and each consumer's most recent redelivery must be included. A first
-    /// delivery must be in `marked` instead.
+    /// Checks the delivery state that the broker recorded before a crash:
+    ///
+    /// - No entry in `attempts` may exceed the message's actual delivery count.
+    /// - `attempts` must include each consumer's most recent redelivery.
+    /// - A message on its first delivery must instead be in `marked`, the list of messages marked as
+    ///   dispatched.
     fn check_attempts(&self, attempts: &[Attempt], marked: &[StoredId]) -> CheckResult {
         for attempt in attempts {
             let entry = self.entries.iter().find(|entry| entry.stored == Some(attempt.stored));

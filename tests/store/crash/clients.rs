@@ -430,9 +430,11 @@ impl Harness {
         self.submit(connection, request_id, Command::Acknowledge(ack))
     }
 
-    /// Tells the oracle which message each consumer is currently processing. If the broker process is then
-    /// killed, the oracle requires that attempt to count if it is a redelivery, and requires every
-    /// unacknowledged message to be flagged.
+    /// Records in the oracle which message each consumer is currently processing.
+    ///
+    /// If the broker process is then killed, the oracle expects recovery to flag every unacknowledged message
+    /// as redelivered. If a consumer was processing a redelivery, the recovered delivery count must also
+    /// include that attempt.
     pub(crate) fn record_in_flight_attempts(&mut self) {
         for consumer in &self.clients.consumers {
             consumer.unacked.iter().for_each(|it| self.oracle.require_flag(&consumer.from, &id_of(it)));

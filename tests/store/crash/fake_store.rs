@@ -30,7 +30,7 @@ pub(crate) enum StoreBug {
     Reorders,
     /// Increments a delivery count although no delivery took place.
     OvercountsDeliveries,
-    /// Does not flag dispatched messages as redelivered.
+    /// Simulates a store bug: recovery does not flag previously dispatched messages as redelivered.
     ForgetsDispatches,
     /// Commits open transactions during recovery.
     CommitsOpenTransactions,

@@ -73,7 +73,8 @@ pub(crate) struct Harness {
     submitted: Vec<SubmittedBatch>,
     /// The delivery attempt records written to the store since the last restart.
     attempt_writes: Vec<AttemptWrite>,
-    /// The messages that were ever marked as dispatched. A power failure can bring back an erased mark.
+    /// Ids of all messages that were ever marked as dispatched. An id stays in this set after the store
+    /// erases the mark, because a power failure can undo the erasure.
     marked: BTreeSet<StoredId>,
     /// The number of messages that are being loaded from the store.
     loading: usize,

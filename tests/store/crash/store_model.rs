@@ -416,7 +416,7 @@ impl StoreModel {
         }
     }
 
-    /// Flags a message that was marked as dispatched before a crash.
+    /// Sets the redelivered flag on a message that the broker marked as dispatched before a crash.
     pub(crate) fn apply_mark(&mut self, stored: StoredId) {
         for message in self.messages_mut().filter(|message| message.stored == stored) {
             message.state.possibly_delivered |= message.state.failed_deliveries == 0;

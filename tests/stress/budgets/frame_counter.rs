@@ -8,13 +8,13 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-/// The length of a frame's size prefix, type code, command id and `responseRequired` flag.
+/// Combined length in bytes of a frame's size prefix, type code, command id and `responseRequired` flag.
 const HEADER_BYTES: usize = 10;
 
 #[derive(Debug, Default)]
 pub(crate) struct FrameCounter {
     pub(crate) commands: AtomicUsize,
-    /// The commands that require a response.
+    /// Number of client commands that required a response from the broker.
     pub(crate) round_trips: AtomicUsize,
 }
 

@@ -1,8 +1,9 @@
-//! Guards the cost of a message on its way from a `JmsTemplate` to a `#[jms_listener]` with default settings.
+//! Performance regression test for sending a message from a `JmsTemplate` to a `#[jms_listener]` with default
+//! settings.
 //!
-//! The test counts allocations, commands and network round trips instead of measuring time. The clock is
-//! manual, and the queue is filled before it is drained, so the counts do not depend on the machine's speed.
-//! Run the test with `--nocapture` to see them.
+//! The test counts allocations, commands and network round trips instead of measuring time. It uses a manual
+//! clock and fills the queue before consuming from it, so the counts do not depend on the machine's speed.
+//! Run the test with `--nocapture` to print the counts.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
@@ -35,7 +36,8 @@ const MESSAGES: u32 = 3_000;
 const PAYLOAD_BYTES: usize = 1_024;
 const COSTS: [&str; 4] = ["allocations", "allocated bytes", "client commands", "round trips"];
 
-/// The highest allowed `COSTS` per message, for the client and the broker together.
+/// Per-message cost limits for each transport and delivery mode. Each array has one limit per metric in
+/// `COSTS`. The limits cover the client and the broker combined.
 const BUDGETS: [(Transport, DeliveryMode, [f64; 4]); 4] = [
     (Transport::Embedded, NonPersistent, [16.0, 6_500.0, 0.0, 0.0]),
     (Transport::Embedded, Persistent, [22.0, 7_500.0, 0.0, 0.0]),
@@ -55,7 +57,7 @@ async fn on_message(payload: String) {
     HANDLED.add_permits(1);
 }
 
-/// Returns the `COSTS` per message.
+/// Measures the average cost per message. Returns one value for each metric in `COSTS`.
 async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = start_unique_broker(BrokerConfig::default(), Arc::new(MemoryStore), clock.clone());
@@ -90,7 +92,8 @@ async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
         .map(|total| total as f64 / f64::from(MESSAGES))
 }
 
-/// This must be the only test in the binary, because the allocator counts for the whole process.
+/// This must be the only test in the binary, because the allocation counters are process-wide and would
+/// include allocations by other tests.
 #[tokio::test]
 async fn cost_per_message_stays_within_its_budget() {
     let mut exceeded = Vec::new();

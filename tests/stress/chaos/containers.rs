@@ -49,7 +49,7 @@ struct Invocation {
     message_id: Option<MessageId>,
     count: u32,
     handle: DeliveryHandle,
-    /// Whether the listener acknowledges the message itself if it succeeds.
+    /// Whether the listener explicitly acknowledges each message after processing it successfully.
     acknowledges: bool,
     transaction: Option<TransactionNumber>,
 }

@@ -71,7 +71,10 @@ async fn optional_payload(Payload(order): Payload<Option<Order>>) -> Option<Rece
 }
 
 #[jms_listener(queue = "c", ack = "manual")]
-async fn optional_reply(_order: Option<Order>, #[header] _private: bool) -> Result<Option<Reply<Receipt>>, std::io::Error> {
+async fn optional_reply(
+    _order: Option<Order>,
+    #[header] _private: bool,
+) -> Result<Option<Reply<Receipt>>, std::io::Error> {
     Ok(None)
 }
 

@@ -1,4 +1,4 @@
-//! Errors in listen addresses.
+//! Errors from parsing or binding a listen address.
 
 use std::io;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ pub enum BindError {
     Tls {
         /// The URL, without options.
         url: String,
-        /// The missing setting.
+        /// A description of the missing TLS setting.
         reason: &'static str,
     },
     /// Resolving the host or binding the socket failed.

@@ -1,4 +1,4 @@
-//! Admits a remote client to the broker.
+//! Authenticates a remote client and connects it to the broker.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use crate::network::Network;
 use crate::registry::Registration;
 use crate::user_id::UserIdConnection;
 
-/// The remote end of an accepted socket.
+/// A remote client whose socket a listener has accepted.
 #[derive(Debug)]
 pub struct Client {
     network: Network,
@@ -40,8 +40,10 @@ impl Client {
         self.stopping.clone()
     }
 
-    /// Returns the signal that requires the protocol to close the connection. It is notified when the client
-    /// reconnects on another socket, and when its user is removed or changes groups.
+    /// Returns the eviction signal. When it fires, the protocol implementation must close this connection.
+    ///
+    /// The signal fires when the client reconnects on another socket. It also fires when the client's user is
+    /// removed or the user's group membership changes.
     #[must_use]
     pub fn eviction(&self) -> Arc<Notify> {
         Arc::clone(&self.eviction)
@@ -51,9 +53,12 @@ impl Client {
         self.has_connected.load(Ordering::Relaxed)
     }
 
-    /// Authenticates the client, closes its previous connection if that is still open, and connects it to
-    /// `provider`. The returned connection enforces the user's permissions and sets `JMSXUserID`. The caller
-    /// must drop the connection before the registration. Dropping the future leaks neither.
+    /// Authenticates the client and connects it to `provider`. If the client's previous connection is still
+    /// open, it is closed first.
+    ///
+    /// Returns the provider connection and a registration guard that reserves the connection id. The
+    /// connection enforces the user's permissions and sets `JMSXUserID` on sent messages. The caller must
+    /// drop the connection before dropping the guard. Cancelling this call leaks no resources.
     ///
     /// # Errors
     /// Returns [`ProviderError::Security`] if the credentials are invalid or another client is using the

@@ -98,7 +98,8 @@ impl<P: Protocol> ListenUrl<P> {
         Ok(options)
     }
 
-    /// Returns the encryption that the URL selects, or an error if `network` cannot provide it.
+    /// Returns the encryption mode that the URL specifies. Fails if `network` lacks the TLS configuration for
+    /// that mode.
     #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS depends on the network"))]
     pub(crate) fn encryption(&self, network: &Network) -> Result<Encryption, BindError> {
         let error = |reason| BindError::Tls { url: self.url.clone(), reason };

@@ -28,8 +28,11 @@ pub struct Listener {
 }
 
 impl Listener {
-    /// Starts listening on `url`. `create_protocol` receives the URL that was bound and the protocol's options.
-    /// When the listener stops, its connections get `shutdown_timeout` to close. This function is cancel safe.
+    /// Starts listening on `url`. This function is cancel safe.
+    ///
+    /// `create_protocol` builds the protocol handler from the bound URL and the protocol-specific URL
+    /// options. `shutdown_timeout` limits how long the listener waits for open connections to close when it
+    /// stops.
     ///
     /// # Errors
     /// Fails if the URL is invalid or requires certificates that `network` lacks. See also [`Network::bind`].
@@ -174,7 +177,8 @@ impl<P: Protocol> AcceptLoop<P> {
         }
     }
 
-    /// Performs the TLS handshake if the listener uses TLS. Logs a failure and returns `None`.
+    /// Performs the TLS handshake if the listener uses TLS, and returns the stream. If the handshake fails,
+    /// logs the error and returns `None`.
     #[cfg_attr(
         not(feature = "tls"),
         allow(unused_variables, clippy::unused_async, reason = "used only by TLS")

@@ -21,8 +21,9 @@ use crate::tls::ServerTls;
 /// forces clients to retransmit their SYN, which delays the connection by a second or more.
 const BACKLOG: u32 = 5_000;
 
-/// The maximum number of excess connections that are being sent an error. Further sockets are closed without
-/// an error, because these connections use reserved file descriptors.
+/// Maximum number of over-limit connections that may be kept open at once to receive a rejection error. The
+/// number is capped because each of these connections uses a reserved file descriptor. Any further connection
+/// is closed silently.
 const MAX_CONCURRENT_REJECTIONS: usize = 16;
 
 /// The settings of a [`Network`].
@@ -40,7 +41,8 @@ pub struct NetworkOptions {
     /// Time after which a client that has not authenticated is disconnected. It applies only if users are
     /// configured. Default: 60 s.
     pub authentication_timeout: Duration,
-    /// Whether clients without credentials are admitted on any address. Default: `false`.
+    /// Whether clients may connect without credentials, even on non-loopback listen addresses. Default:
+    /// `false`.
     pub allow_anonymous: bool,
     /// The users and their permissions. If `None`, any credentials are accepted.
     #[cfg(feature = "security")]
@@ -133,24 +135,26 @@ impl Network {
         self.0.frame_budget.clone()
     }
 
-    /// Reserves memory for the blocked sends of a client that has disconnected. Returns `None` if
-    /// [`NetworkOptions::max_orphaned_send_bytes`] would be exceeded.
+    /// Reserves memory for orphaned sends, which are sends that are still blocked by flow control after their
+    /// client has disconnected. Returns `None` if the reservation would exceed
+    /// [`NetworkOptions::max_orphaned_send_bytes`].
     #[must_use]
     pub fn reserve_orphaned_sends(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
         Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(bytes).ok()
     }
 
-    /// Binds `HOST:PORT` for a server that runs its own accept loop. Its connections do not count towards the
-    /// connection limit. This method is cancel safe.
+    /// Binds a TCP socket to `address` (`HOST:PORT`) for a server that runs its own accept loop. That
+    /// server's connections are exempt from the broker's connection limit. This method is cancel safe.
     ///
     /// # Errors
-    /// Fails if the address cannot be bound. Also fails if it is not a loopback address, unless users are
-    /// configured or anonymous access is allowed.
+    /// Fails if the address cannot be bound. A non-loopback address is rejected unless users are configured
+    /// or anonymous access is allowed.
     pub async fn bind(&self, address: &str) -> Result<TcpListener, BindError> {
         self.bind_url(address, address).await
     }
 
-    /// Binds the first usable address of `target`. Errors name `url`.
+    /// Resolves `target` and listens on the first address that can be bound. `url` is used only in error
+    /// messages.
     pub(crate) async fn bind_url(&self, url: &str, target: &str) -> Result<TcpListener, BindError> {
         let io_error = |error| BindError::Io { url: url.to_owned(), error };
         let candidates: Vec<_> = lookup_host(target).await.map_err(io_error)?.collect();
@@ -163,10 +167,13 @@ impl Network {
         result.map_err(io_error)
     }
 
-    /// Checks that binding one of `candidates` would not expose an unprotected broker by accident.
+    /// Checks that listening on `candidates` would not accidentally expose a broker without authentication to
+    /// other machines. The check always passes if users are configured or anonymous access is explicitly
+    /// allowed.
     ///
     /// # Errors
-    /// Returns [`BindError::NotLoopback`], which names `url`.
+    /// Returns [`BindError::NotLoopback`] if the check finds a non-loopback address. `url` is used only in
+    /// the error message.
     pub fn check_exposure(&self, url: &str, candidates: &[SocketAddr]) -> Result<(), BindError> {
         match candidates.iter().find(|candidate| !candidate.ip().is_loopback()) {
             Some(&address) if !self.has_users() && !self.0.options.allow_anonymous => {
@@ -176,7 +183,8 @@ impl Network {
         }
     }
 
-    /// Counts a connection towards the limit. The error names the setting that imposes the limit.
+    /// Acquires a permit for one connection. If the connection limit has been reached, returns an error
+    /// message that identifies the setting to raise.
     pub(crate) fn reserve_connection(&self) -> Result<OwnedSemaphorePermit, String> {
         Arc::clone(&self.0.connections).try_acquire_owned().map_err(|_| {
             let maximum = self.0.max_connections;
@@ -205,13 +213,14 @@ impl Network {
         self.0.options.security.as_ref()
     }
 
-    /// Verifies the credentials of a client at `address`. Verifying the same password again is cheap. If no
-    /// users are configured, every client is an anonymous principal with all permissions.
+    /// Verifies the credentials of a client at `address` and returns the client's principal. Successful
+    /// verifications are cached, so repeated logins are cheap. If no users are configured, every client gets
+    /// an anonymous principal with all permissions.
     ///
-    /// If the future is dropped during verification, the attempt counts as a failure.
+    /// If the future is dropped during verification, login throttling treats the attempt as failed.
     ///
     /// # Errors
-    /// Fails if the credentials are invalid, or if too many attempts for this user and address have failed.
+    /// Fails if the credentials are invalid, or if this user has had too many failed logins from `address`.
     pub async fn authenticate(
         &self,
         user: Option<&str>,
@@ -228,8 +237,8 @@ impl Network {
         }
     }
 
-    /// Rereads the users file, and disconnects the users that were removed or changed groups. This method
-    /// blocks on file I/O.
+    /// Reloads the users file. Closes the connections of any user who was removed or whose group membership
+    /// changed. This method blocks on file I/O.
     ///
     /// # Errors
     /// Fails if the file is unreadable or invalid. The previous users then remain in effect.

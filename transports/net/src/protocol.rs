@@ -20,7 +20,8 @@ pub trait Protocol: Send + Sync + 'static {
     const SCHEMES: &'static [&'static str];
     /// The URL schemes that select the protocol over TLS.
     const TLS_SCHEMES: &'static [&'static str];
-    /// The URL options that the protocol accepts in addition to the options of every listener.
+    /// The protocol-specific URL options. They are accepted in addition to the options common to all
+    /// listeners.
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<Self::Options>>];
 
     /// Serves a client until it disconnects, [`Client::eviction`] is notified or [`Client::stopping`] becomes
@@ -28,7 +29,8 @@ pub trait Protocol: Send + Sync + 'static {
     /// timeout expires.
     async fn serve(self: Arc<Self>, stream: Stream, client: Arc<Client>);
 
-    /// Sends `reason` to a client that exceeds a connection limit. The implementation must apply a timeout.
+    /// Rejects a client because a connection limit has been reached, and sends `reason` as the error message.
+    /// Implementations must apply their own timeout.
     async fn reject(self: Arc<Self>, stream: Stream, reason: String);
 }
 

@@ -122,7 +122,8 @@ impl SimFileSystem {
         self.state().faults.add(fault);
     }
 
-    /// Runs `wait`, and blocks every file operation until it returns. `wait` must not use this file system.
+    /// Simulates a stalled disk: all file operations block while the `wait` closure runs. The closure must
+    /// not use this file system, or it will deadlock.
     pub fn stall<T>(&self, wait: impl FnOnce() -> T) -> T {
         let _state = self.state();
         wait()

@@ -242,7 +242,9 @@ impl Index {
         }
     }
 
-    /// Counts the attempts that a crash interrupted, and flags the other dispatched messages as redelivered.
+    /// Updates the messages that were in flight when the broker crashed. Each recorded delivery attempt is
+    /// treated as a failed delivery. Dispatched messages with no failed delivery are only flagged as
+    /// redelivered.
     pub(crate) fn apply_in_flight(&mut self, InFlight { attempts, dispatched }: InFlight) {
         attempts.into_iter().for_each(|attempt| self.apply_attempt(attempt));
         self.page_in_all(&dispatched);

@@ -275,8 +275,10 @@ impl Index {
         }
     }
 
-    /// Loads the paged index entries of `ids` into memory, reading each page at most once. Skips corrupt
-    /// pages, which the broker quarantines when it reaches them. [`Index::check`] reports other read errors.
+    /// Loads the paged-out index entries for `ids` into memory, reading each page at most once.
+    ///
+    /// Corrupt pages are skipped here, because the broker quarantines them when it later tries to load them.
+    /// Any other read error is saved and reported by [`Index::check`].
     pub(super) fn page_in_all(&mut self, ids: &BTreeSet<StoredId>) {
         let has_candidate =
             |page: &Page| ids.range(page.min_id..).next().is_some_and(|id| *id <= page.max_id);

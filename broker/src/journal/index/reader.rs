@@ -19,12 +19,14 @@ use crate::journal::format::record::{StoredMessage, read_change, record_at};
 use crate::journal::segments::Segments;
 use crate::store::{StoreError, StoredId};
 
-/// Maximum size of one read that covers several records.
+/// Maximum size of a coalesced read, which fetches several journal records with one system call.
 const MAX_SPAN_BYTES: u64 = 256 << 10;
-/// Maximum distance between two records of one read. Copying a larger gap costs more than another read.
+/// Maximum gap between two records that are fetched in one coalesced read. For a larger gap, a second system
+/// call is cheaper than reading the unneeded bytes.
 const MAX_GAP_BYTES: u64 = 4 << 10;
 
-/// A range of the journal that was read with one system call, because it holds several requested messages.
+/// A read-ahead buffer that holds a contiguous range of the journal, so that several messages can be loaded
+/// with one system call.
 #[derive(Debug, Default)]
 pub(super) struct Span {
     start: u64,
@@ -32,10 +34,11 @@ pub(super) struct Span {
 }
 
 impl Span {
-    /// Returns a message from this span. If the span does not hold the record, first reads a new span that also
-    /// covers the nearby `following` records.
+    /// Decodes a message from this read-ahead buffer. If the message's record is not buffered, refills the
+    /// buffer with that record and any nearby records from `following`.
     ///
-    /// Returns `None` for an isolated record, a large message and any error. Use [`read_message`] for those.
+    /// Returns `None` if a refill finds no nearby record, if the payload is in a separate file, or if an
+    /// error occurs. The caller must then fall back to [`read_message`].
     pub(super) fn message<'a>(
         &mut self,
         segments: &Segments,

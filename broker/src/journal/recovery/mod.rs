@@ -1,9 +1,9 @@
-//! Recovers the store at startup by loading the checkpoint and replaying the journal records written after
-//! it.
+//! Recovers the store at startup by loading the last checkpoint and replaying all later journal records.
 //!
-//! Open transactions are rolled back and prepared transactions are kept. Dispatched messages are flagged as
-//! redelivered, and a redelivery that was in progress counts as a failed attempt. Finally, recovery increments
-//! the epoch (the startup counter) and writes a checkpoint.
+//! Open transactions are rolled back and prepared transactions are kept. Messages that were dispatched but
+//! not acknowledged are flagged as redelivered. If a crash interrupted the redelivery of a message, the
+//! message's delivery count is incremented. Finally, recovery increments the epoch (the startup counter) and
+//! writes a checkpoint.
 
 pub(super) mod read_buffer;
 pub(super) mod scan;

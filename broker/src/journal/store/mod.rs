@@ -290,7 +290,8 @@ impl Core {
         }
     }
 
-    /// Writes the acks in the fast-path queue and runs their completion callbacks, without an fsync.
+    /// Writes the queued non-transacted acks to the journal and runs their completion callbacks. This is the
+    /// ack fast path, which does not fsync.
     fn write_acks(&self, is_ack_thread: bool) {
         let mut committer = self.committer.lock();
         let acks = self.write_queue.take_fast_path(is_ack_thread, |acks| committer.can_write_fast_path(acks));

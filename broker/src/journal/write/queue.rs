@@ -17,9 +17,11 @@ const MAX_STAGED_BYTES: usize = 256 << 10;
 
 /// The queue of submissions waiting to be written to the journal.
 ///
-/// The writer thread takes all queued submissions at once and commits them as a group. Non-transacted
-/// acknowledgements need no fsync and go into a separate fast-path queue. If a client is waiting for one of
-/// them while the writer thread is in an fsync, the ack thread writes them.
+/// The writer thread takes all queued submissions at once and writes them in one group commit.
+///
+/// Non-transacted acks need no fsync, so they go into a separate fast-path queue. While the writer thread is
+/// blocked in an fsync, a dedicated ack thread can write the fast-path queue instead. The ack thread does so
+/// only if a client is waiting for an ack to complete.
 #[derive(Debug, Default)]
 pub(crate) struct WriteQueue {
     state: Mutex<State>,
@@ -138,10 +140,12 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Takes the acks in the fast-path queue if `can_write` accepts them. Otherwise leaves them for the next
-    /// group commit. The caller must hold the committer lock, so that acks are written in order.
+    /// Removes and returns the acks in the fast-path queue. If `can_write` returns `false`, the acks stay
+    /// queued for the next group commit. The caller must hold the committer lock, so that acks are written in
+    /// order.
     ///
-    /// The ack thread gets nothing once the fsync has ended, because the writer thread may hold earlier acks.
+    /// The ack thread may take acks only while the writer thread is in an fsync. At any other time, the
+    /// writer thread may have dequeued earlier acks that must be written first.
     pub(crate) fn take_fast_path(
         &self,
         is_ack_thread: bool,
@@ -157,7 +161,8 @@ impl WriteQueue {
         can_write.then(|| std::mem::take(&mut state.fast_path))
     }
 
-    /// Runs `sync` on the writer thread, and lets the ack thread write acks in the meantime.
+    /// Runs the `sync` closure, which performs the writer thread's fsync. While the closure runs, the ack
+    /// thread may write acks to the journal.
     pub(crate) fn while_syncing<T>(&self, sync: impl FnOnce() -> T) -> T {
         let mut state = self.state.lock();
         state.is_syncing = true;
@@ -217,8 +222,8 @@ impl WriteQueue {
         self.state.lock().unsynced_since.is_some()
     }
 
-    /// Takes all submissions, with the acks first. `empty` becomes the queue's new buffer, which avoids an
-    /// allocation.
+    /// Removes and returns all queued submissions, ordered with fast-path acks first. The queue reuses the
+    /// `empty` argument as its new buffer to avoid an allocation.
     pub(crate) fn take(&self, empty: WriteGroup) -> WriteGroup {
         let mut state = self.state.lock();
         if !state.fast_path.waiters.is_empty() {

@@ -29,7 +29,8 @@ pub(crate) struct Consumer {
     pub(super) session: SessionId,
     queue: QueueKey,
     policy: Arc<RedeliveryPolicy>,
-    /// The selector, for monitoring. The dispatcher or the topic applies it.
+    /// The consumer's message selector, kept here only for monitoring. Filtering is done by the queue's
+    /// dispatcher or by the topic.
     selector: Option<Selector>,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.

@@ -110,7 +110,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Enqueues an imported message. The other subscribers of a subscription's topic do not receive it.
+    /// Enqueues an imported message. If the target is a durable subscription, the message is added only to
+    /// that subscription and is not published to the topic.
     pub(super) fn complete_import(&mut self, request: RequestId, mut routed: RoutedMessage) {
         let Some((subscription, copy)) = routed.copies.pop() else {
             return self.complete_admin_transfer(request, routed, None);

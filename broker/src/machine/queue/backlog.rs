@@ -34,13 +34,14 @@ pub struct BrowseCursor {
 }
 
 impl BrowseCursor {
-    /// Returns a token from which [`Self::from_token`] creates a cursor that continues after `location`.
+    /// Encodes the browse position after `location` as a pagination token. [`Self::from_token`] decodes the
+    /// token into a cursor.
     pub(crate) fn token_after(self, location: Location) -> String {
         let position = location.at.position;
         format!("{}-{}-{}", position.priority().unwrap_or_default().level(), position.sequence(), self.end)
     }
 
-    /// Parses an untrusted token. Returns `None` if the token is invalid.
+    /// Decodes a client-supplied pagination token into a cursor. Returns `None` if the token is invalid.
     pub(crate) fn from_token(token: &str) -> Option<Self> {
         let mut parts = token.splitn(3, '-');
         let priority = Priority::new(parts.next()?.parse().ok()?).ok()?;
@@ -120,7 +121,8 @@ impl Backlog {
         self.scheduled.range((after, Position::MIN)..).count() as u64
     }
 
-    /// Returns the earliest end of a redelivery delay after `now`. Parked messages are ignored.
+    /// Returns the time of the next scheduled redelivery after `now`. Ignores parked messages, which wait for
+    /// an operator instead of a timer.
     pub(crate) fn next_redelivery(&self, now: Timestamp) -> Option<Timestamp> {
         let after = now.saturating_add(Duration::from_millis(1));
         let (time, _) = self.scheduled.range((after, Position::MIN)..).next()?;

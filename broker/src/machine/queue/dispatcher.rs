@@ -363,7 +363,7 @@ impl Dispatcher {
         self.unfinished_lane(key, backlog).map(|lane| lane.skipped_in_scan)
     }
 
-    /// Returns whether every consumer that may receive messages has a selector and has skipped a message.
+    /// Returns whether the selector of every eligible consumer has rejected the message at `position`.
     pub(crate) fn is_unmatched(&self, position: Position) -> bool {
         let members = self.members.iter().filter(|(key, _)| !self.is_locked_out(**key));
         let mut lanes = members.filter_map(|(_, member)| self.lanes.get(&member.lane));

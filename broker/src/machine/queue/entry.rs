@@ -121,7 +121,7 @@ impl Entry {
         self.state
     }
 
-    /// Returns the state as it is reported to operators.
+    /// Converts the entry's internal state to the `MessageState` that the admin API reports.
     pub(crate) fn public_state(&self) -> MessageState {
         match self.state {
             EntryState::Ready => MessageState::Ready,

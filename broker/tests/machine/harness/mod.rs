@@ -69,9 +69,11 @@ pub(crate) struct Harness {
     /// The slow-consumer events that the broker emitted, each with the connection that it was sent to.
     pub(crate) slow_consumers: Vec<(ConnectionKey, Event)>,
     pub(crate) admin_results: Vec<(RequestId, Result<Managed, ProviderError>)>,
-    /// The latest dispatch mark in each slot.
+    /// The store's records of which messages were dispatched, keyed by slot number. A new record overwrites
+    /// its slot.
     pub(crate) marks: BTreeMap<u32, DispatchMark>,
-    /// All updates to the store's delivery attempt slots, in order.
+    /// All writes to the store's log of delivery attempts, in order. Each entry holds a consumer's slot in
+    /// that log and the new value, where `None` clears the slot.
     pub(crate) attempts: Vec<(AttemptSlot, Option<Attempt>)>,
     outcomes: BTreeMap<RequestId, Outcome>,
     inboxes: BTreeMap<(ConnectionKey, SubscriptionId), Vec<Dispatch>>,

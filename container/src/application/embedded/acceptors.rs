@@ -93,8 +93,8 @@ impl Acceptors {
         self.acceptors.iter().map(Acceptor::url).collect()
     }
 
-    /// Closes all connections gracefully. The acceptors stop together, because a failover client would
-    /// otherwise reconnect to an address that is about to close.
+    /// Stops all acceptors and closes their connections gracefully. The acceptors stop concurrently, so that
+    /// a failover client cannot reconnect to another acceptor that is about to stop.
     pub(super) async fn stop(self) {
         futures_util::future::join_all(self.acceptors.iter().map(Acceptor::stop)).await;
     }

@@ -57,7 +57,8 @@ impl Admin {
         Ok(Self { server, application })
     }
 
-    /// Shows the started listeners in the console, and connects the application's health checks.
+    /// Gives the admin server access to the application's listeners and health checks, so that the web
+    /// console can show them.
     pub(in crate::application) fn attach(&self, registry: ListenerRegistry, health: Health) {
         self.application.0.get_or_init(|| (registry, health));
     }
@@ -73,7 +74,8 @@ fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
     }
 }
 
-/// The listeners and the health of the application, which are available once it has started.
+/// The admin server's view of the application's listeners and health checks. Empty until the application has
+/// started.
 #[derive(Debug, Default)]
 struct ApplicationView(OnceLock<(ListenerRegistry, Health)>);
 

@@ -8,7 +8,8 @@ use corriere_net::{Network, NetworkOptions};
 
 use crate::config::{ConfigError, NetworkConfig};
 
-/// Creates the network state. This function reads files and hashes passwords, so it blocks.
+/// Builds the connection limits, users and certificates that the acceptors share. This function blocks,
+/// because it reads files and hashes passwords.
 pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
     let default = NetworkOptions::default();
     Ok(Network::new(NetworkOptions {

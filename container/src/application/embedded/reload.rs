@@ -5,11 +5,13 @@ use std::time::Duration;
 use corriere_net::Network;
 use tokio_util::task::AbortOnDropHandle;
 
-/// Polling works on every file system, and it follows the symbolic links that Kubernetes swaps when it updates
-/// a secret.
+/// The interval between checks for changes to the users file and certificates. The files are polled rather
+/// than watched, because polling works on every file system and detects the symlink swap with which
+/// Kubernetes updates a secret.
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Starts a task that checks the files for changes periodically and on SIGHUP.
+/// Spawns a task that reloads the users file and certificates when they change. The task checks periodically
+/// and on SIGHUP.
 pub(super) fn spawn(network: Network) -> AbortOnDropHandle<()> {
     #[cfg(unix)]
     let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
@@ -37,7 +39,8 @@ pub(super) fn spawn(network: Network) -> AbortOnDropHandle<()> {
     }))
 }
 
-/// Reloads the files independently of each other, and returns the errors.
+/// Reloads the users file and the certificates, and returns any errors. An error in one file does not prevent
+/// the others from being reloaded.
 #[cfg_attr(
     not(any(feature = "security", feature = "tls")),
     expect(unused_variables, reason = "nothing to reload")

@@ -49,7 +49,8 @@ pub struct ApplicationBuilder {
     beans: Vec<ProvidedBean>,
     /// The listeners to start. `None` starts all listeners linked into the program.
     listeners: Option<Vec<ListenerDef>>,
-    /// The listeners to start in addition to `listeners`.
+    /// The listeners registered with `add_listener`. They are started in addition to those in the `listeners`
+    /// field.
     added_listeners: Vec<ListenerDef>,
     clock: Clock,
     /// Overrides the URL of every configured connection factory.
@@ -119,8 +120,8 @@ impl ApplicationBuilder {
         self.interface_bean::<dyn MessageConverter, C>(name, converter)
     }
 
-    /// Sets the error handler of every listener that does not name another one. The handler is registered as
-    /// the bean `error_handler`.
+    /// Sets the default error handler, which applies to listeners that do not specify their own. The handler
+    /// is registered as a bean named `error_handler`.
     pub fn error_handler(self, handler: impl ErrorHandler) -> Self {
         self.named_error_handler(DEFAULT_ERROR_HANDLER, handler)
     }
@@ -141,7 +142,7 @@ impl ApplicationBuilder {
         self.interface_bean::<dyn Middleware, _>(name, middleware)
     }
 
-    /// Registers a key store that listeners can select with `idempotent(store = "NAME")`.
+    /// Registers a store for idempotency keys. Listeners select the store with `idempotent(store = "NAME")`.
     pub fn key_store(self, name: &str, store: impl KeyStore) -> Self {
         self.interface_bean::<dyn KeyStore, _>(name, store)
     }
@@ -158,7 +159,8 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Makes the beans that have been registered so far replace the matching beans of the configuration.
+    /// Marks all beans registered so far as test fakes. A fake replaces the matching bean that the
+    /// configuration defines.
     #[cfg(feature = "testing")]
     pub(crate) fn treat_beans_as_fakes(mut self) -> Self {
         for bean in &mut self.beans {
@@ -180,8 +182,9 @@ impl ApplicationBuilder {
         self
     }
 
-    /// Adds a listener, such as a closure created with [`ListenerDef::new`]. Unlike
-    /// [`listeners`](Self::listeners), this method does not exclude the program's `#[jms_listener]` functions.
+    /// Adds a listener, such as one created from a closure with [`ListenerDef::new`]. The program's
+    /// `#[jms_listener]` functions are still started. To replace them instead, use
+    /// [`listeners`](Self::listeners).
     pub fn add_listener(mut self, listener: ListenerDef) -> Self {
         self.added_listeners.push(listener);
         self
@@ -317,11 +320,12 @@ impl ApplicationBuilder {
         Ok(app)
     }
 
-    /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the application
-    /// immediately.
+    /// Starts the application and runs it until Ctrl-C or SIGTERM. Cancelling the future stops the
+    /// application immediately.
     ///
-    /// With `CORRIERE_CHECK=1`, this method prints the validation report and returns `Ok` if the configuration is
-    /// valid. A `main` function that returns the result therefore has the right exit code on any runtime.
+    /// With `CORRIERE_CHECK=1`, this method only validates the configuration and prints the report. It
+    /// returns `Ok` if the configuration is valid, so returning the result from `main` makes the exit code
+    /// reflect the validation.
     ///
     /// # Errors
     /// See [`ApplicationBuilder::start`] and [`Application::run_until_shutdown`].
@@ -372,7 +376,8 @@ impl ApplicationBuilder {
     }
 }
 
-/// Passes rejected asynchronous sends and acknowledgements to the application's error handler, if it has one.
+/// Forwards errors to the application's error handler, if any, when the broker rejects an asynchronous send
+/// or acknowledgement.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
     let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
     // The reference is weak because the handler may own a template, and thereby the factory.

@@ -124,9 +124,11 @@ impl Application {
         Ok(self.beans.cloned_by_type()?)
     }
 
-    /// Returns the application's template. If there are several templates, returns the one named `jms_template`.
+    /// Returns the application's template. If there are several templates, returns the one named
+    /// `jms_template`.
     ///
-    /// An application with one connection factory and no template of its own gets a JSON template with that name.
+    /// If the application has exactly one connection factory and defines no template, a `jms_template` that
+    /// uses the JSON converter is created automatically.
     ///
     /// # Errors
     /// Returns [`Error::Bean`] if no template matches.
@@ -207,8 +209,8 @@ impl Application {
         self.monitor.health()
     }
 
-    /// Returns the URL of the management endpoint, or `None` if `management.listen` is not set. Port 0 is
-    /// replaced by the assigned port.
+    /// Returns the URL of the management endpoint, or `None` if `management.listen` is not set. If port 0 was
+    /// configured, the URL contains the port that the OS assigned.
     #[must_use]
     pub fn management_url(&self) -> Option<String> {
         self.monitor.address().map(|address| format!("http://{address}"))
@@ -244,7 +246,8 @@ impl Application {
         self.finish_stop().await
     }
 
-    /// Begins to stop all containers of a phase, so that they drain concurrently.
+    /// Signals all listener containers in the given shutdown `phase` to stop. Does not wait for them, so that
+    /// they drain concurrently.
     fn close_phase(&self, phase: i32) {
         self.containers()
             .iter()
@@ -284,7 +287,8 @@ impl Application {
     }
 }
 
-/// Returns the longest shutdown timeout of any listener, which also limits the other steps of a shutdown.
+/// Returns the longest `shutdown_timeout` of any listener. This value is also the timeout for the later
+/// shutdown steps, such as closing beans and templates.
 fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
     let longest = listeners.iter().map(|planned| planned.settings.shutdown_timeout).max();
     longest.unwrap_or(ContainerSettings::DEFAULT_SHUTDOWN_TIMEOUT)

@@ -32,12 +32,14 @@ use crate::listener_container::{
 pub struct ListenerRegistrar(pub(super) Weak<Launcher>);
 
 impl ListenerRegistrar {
-    /// Validates and starts a listener, unless the configuration disables it. If the listener uses the embedded
-    /// broker, this method waits until it has subscribed. Cancelling that wait leaves the listener registered.
+    /// Validates and starts a listener, unless the listener is disabled in the configuration.
+    ///
+    /// If the listener uses the embedded broker, this method waits until the listener has subscribed. If the
+    /// future is cancelled while waiting, the listener remains registered.
     ///
     /// # Errors
-    /// Fails if a setting is invalid, a bean is missing, the id is in use, the embedded broker rejects the
-    /// listener, or the application has stopped. The listener is then not registered.
+    /// Fails without registering the listener if a setting is invalid, a bean is missing, the listener id is
+    /// in use, the embedded broker rejects the listener, or the application has stopped.
     pub async fn register(&self, listener: ListenerDef) -> Result<(), Error> {
         let launcher = self.launcher(listener.id)?;
         let Some(mut planned) = launcher.plan(listener)? else { return Ok(()) };
@@ -49,8 +51,9 @@ impl ListenerRegistrar {
         subscribed
     }
 
-    /// Stops a listener like [`ListenerContainer::stop`], and removes it so that its id can be reused. A durable
-    /// subscription remains on the broker. If the future is cancelled, the listener stops but remains registered.
+    /// Stops a listener as [`ListenerContainer::stop`] does, and removes it so that its id can be reused. The
+    /// listener's durable subscription, if any, is not deleted. If the future is cancelled, the listener
+    /// stops but remains registered.
     ///
     /// # Errors
     /// Fails if the id is unknown or the application has stopped.
@@ -69,7 +72,7 @@ impl ListenerRegistrar {
 pub(super) struct Launcher {
     pub(super) containers: ContainerSet,
     pub(super) document: Document,
-    /// The ids that environment variables may refer to.
+    /// The ids of the listeners whose settings can be overridden by environment variables.
     pub(super) listener_ids: Vec<&'static str>,
     pub(super) factories: Vec<NamedFactory>,
     pub(super) beans: Arc<Beans>,
@@ -80,7 +83,8 @@ pub(super) struct Launcher {
 }
 
 impl Launcher {
-    /// Starts the listeners of the startup plan, and waits until those on the embedded broker have subscribed.
+    /// Starts the given listeners, and waits until every listener that uses the embedded broker has
+    /// subscribed.
     pub(super) async fn start_all(&self, listeners: &mut [PlannedListener]) -> Result<(), Error> {
         if listeners.is_empty() {
             tracing::info!("no message listeners are registered");
@@ -94,7 +98,8 @@ impl Launcher {
         Ok(())
     }
 
-    /// Resolves the settings of one more listener. Returns `None` if the listener is disabled.
+    /// Resolves the effective settings of a listener that is added after startup. Returns `None` if the
+    /// listener is disabled.
     fn plan(&self, listener: ListenerDef) -> Result<Option<PlannedListener>, ConfigError> {
         let listeners = &[listener];
         let configuration = self.document.with_listeners(listeners).read(&self.listener_ids)?;
@@ -114,8 +119,8 @@ impl Launcher {
         Ok(self.containers.start(planned.listener.clone(), settings.clone())?)
     }
 
-    /// Waits only for a listener on the embedded broker. A remote broker may be down for a long time and must
-    /// not block the caller.
+    /// Waits until the listener has subscribed, if it uses the embedded broker. Returns immediately for a
+    /// remote broker, which could be down for a long time.
     async fn wait_until_subscribed(&self, container: &ListenerContainer) -> Result<(), Error> {
         let broker = vm_name(container.settings().factory.url());
         if broker.is_none() || broker != self.embedded_name.as_deref() {

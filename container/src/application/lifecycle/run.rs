@@ -44,13 +44,15 @@ impl Application {
         .await
     }
 
-    /// Like [`Application::run_until_shutdown`], but also runs a service that uses the application, such as an
-    /// HTTP server. The service stops first, so the requests in progress can still send and receive messages.
+    /// Like [`Application::run_until_shutdown`], but also runs a service that uses the application, such as
+    /// an HTTP server. The service stops before the application, so its in-flight requests can still send and
+    /// receive messages.
     ///
     /// When shutdown begins, the readiness check starts to fail and the [`ShutdownSignal`] completes. The
-    /// service is cancelled unless it returns within the longest `shutdown_timeout` of any listener (default:
-    /// 20 s). The listeners, the beans and the broker then stop. They also stop if the service returns before
-    /// a signal arrives.
+    /// service must then return within the longest `shutdown_timeout` of any listener (default: 20 s), or it
+    /// is cancelled. Finally, the listeners, the beans and the broker stop.
+    ///
+    /// The application also stops if the service returns on its own.
     ///
     /// ```no_run
     /// # use corriere_container::application::{Application, Error};

@@ -23,7 +23,8 @@ use crate::config::{BeanConfig, ConfigError, ConfigErrors, Location, MessageConv
 pub(crate) struct ProvidedBean {
     pub(crate) name: BeanName,
     pub(crate) is_named_after_type: bool,
-    /// Whether a test registered the bean, which then replaces matching `[beans.NAME]` tables.
+    /// Whether the bean is a test fake. A fake replaces any matching bean that a `[beans.NAME]` table
+    /// defines.
     pub(crate) is_fake: bool,
     pub(crate) bean: Arc<BeanInstance>,
 }
@@ -33,8 +34,8 @@ impl ProvidedBean {
         Self { name: name.into(), is_named_after_type: false, is_fake: false, bean: bean.into() }
     }
 
-    /// Returns whether this bean is a fake for the configured bean `name`. A fake without an explicit name also
-    /// matches by type.
+    /// Returns whether this bean is a test fake that replaces the configured bean `name`. A fake replaces the
+    /// bean with the same name. A fake without an explicit name also replaces beans of the same type.
     pub(crate) fn replaces(&self, name: &str, table: &BeanConfig) -> bool {
         let has_type = |found: &BeanType| {
             found.name == table.bean_type.value && self.bean.provided_types().any(|own| own == found.bean)
@@ -167,7 +168,8 @@ impl BeanPlan {
         self.add_of_type(name, &table.location, found, &table.settings, problems);
     }
 
-    /// Adds a converter defined by `[message_converters.NAME]` whose type is a `#[corriere::bean]`.
+    /// Adds a converter from a `[message_converters.NAME]` table. The converter is implemented by a
+    /// `#[corriere::bean]` type.
     pub(crate) fn add_converter_bean(
         &mut self,
         name: &str,
@@ -260,8 +262,8 @@ impl BeanPlan {
         );
     }
 
-    /// Adds a converter of a registered [`ConverterType`]. If `delegates` is not empty, the converter is a
-    /// composite of the delegates.
+    /// Adds a converter that is created from a registered [`ConverterType`]. If `delegates` is not empty, the
+    /// result is a composite converter that forwards to them.
     pub(super) fn add_plain_converter(
         &mut self,
         name: &str,

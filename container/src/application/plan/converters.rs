@@ -9,7 +9,8 @@ use serde::Deserialize;
 
 use crate::config::{ConfigError, MessageConverterConfig, Setting};
 
-/// The converter type that delegates to the converters in its `converters` key.
+/// The type name of the composite converter, which delegates to the converters listed in its `converters`
+/// key.
 pub(super) const COMPOSITE: &str = "composite";
 
 #[derive(Debug, Deserialize)]
@@ -25,7 +26,8 @@ struct Keys {
 /// The validated settings of a converter that is not a `#[corriere::bean]`.
 #[derive(Debug)]
 pub(super) struct ConverterSettings {
-    /// The names in the `converters` key. The list is empty if the key is absent.
+    /// The names of the converters that a composite converter delegates to. Empty if the `converters` key is
+    /// not set.
     pub(super) delegates: Vec<Setting<String>>,
     type_ids: Option<TypeIds>,
 }
@@ -79,7 +81,7 @@ impl ConverterSettings {
         Ok(Self { delegates, type_ids })
     }
 
-    /// Adds the configured type ids, if any, to `converter`.
+    /// Returns `converter` with the configured type id mappings, if any, applied.
     pub(super) fn apply_to(self, converter: Arc<dyn MessageConverter>) -> Arc<dyn MessageConverter> {
         match self.type_ids {
             Some(ids) => Arc::new(TypeIdConverter::new(converter, ids)),

@@ -225,7 +225,7 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
 
-/// The variant of the `vm:` scheme through which the test kit injects faults.
+/// The URL scheme that the test kit uses. It behaves like `vm:`, but supports fault injection.
 pub(crate) const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.

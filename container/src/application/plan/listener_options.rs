@@ -8,7 +8,8 @@ use crate::listener_container::ContainerSettings;
 use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 
 impl Planner<'_> {
-    /// Stores the listener's effective options in `settings`, and returns the beans that the options name.
+    /// Stores the listener's effective options in `settings`. Returns a dependency for each bean that the
+    /// options refer to, such as an error handler or a key store.
     pub(super) fn apply_options(
         &mut self,
         listener: &ListenerDef,

@@ -110,7 +110,8 @@ impl Planner<'_> {
         }
     }
 
-    /// Returns the bean dependencies of the enabled listeners, and the listeners whose settings are valid.
+    /// Resolves the settings of all enabled listeners. Returns two lists: the bean dependencies of those
+    /// listeners, and the listeners that passed validation.
     pub(super) fn listeners(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
         let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
         for listener in self.inputs.listeners {

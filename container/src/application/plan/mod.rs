@@ -80,7 +80,8 @@ impl Plan {
     }
 }
 
-/// Resolves listeners for a running application. `inputs.beans` holds all of the application's beans.
+/// Resolves the settings of listeners that are added to a running application. `inputs.beans` must contain
+/// all of the application's beans.
 pub(super) fn plan_additional_listeners(
     configuration: &Configuration,
     inputs: &PlanInputs<'_>,
@@ -324,7 +325,7 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the location of a listener's definition, for errors about `key`.
+/// Returns the source location to report when the setting `key` in a listener's definition is invalid.
 fn in_definition(listener: &ListenerDef, key: &str) -> Location {
     Location::in_attribute(format!("listeners.{}.{key}", listener.id), listener.location)
 }

@@ -127,7 +127,7 @@ pub enum ConfigError {
     /// The management endpoint cannot be started.
     #[error("{location}: {reason}{}", location.excerpt())]
     ManagementEndpoint {
-        /// Where the address of the endpoint is set.
+        /// The location of the endpoint's address in the configuration.
         location: Location,
         /// The reason why the address cannot be used.
         reason: String,
@@ -253,7 +253,7 @@ pub enum ConfigError {
         /// secret from an environment variable.
         error: Box<corriere_net::BindError>,
     },
-    /// The admin server cannot use the value of `broker.admin`.
+    /// The admin server cannot be started on the address in `broker.admin`.
     #[error("{location}: {reason}")]
     Admin {
         /// Where the setting appears in the configuration.
@@ -261,7 +261,7 @@ pub enum ConfigError {
         /// A description of the problem.
         reason: String,
     },
-    /// The broker's users, permissions or certificates are unusable.
+    /// The broker's users, permissions or certificates are invalid or cannot be loaded.
     #[error("{location}: {reason}")]
     Security {
         /// Where the setting appears in the configuration.

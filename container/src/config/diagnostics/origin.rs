@@ -27,7 +27,7 @@ pub(crate) struct ValueOrigin<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base<'a> {
     Code,
-    /// A listener definition, identified by its position in the source code.
+    /// The value was set in a listener definition. The field holds the definition's source location.
     Definition(&'a str),
     Variable(&'a str),
     /// A configuration file, identified by its index in the list of loaded files.
@@ -50,7 +50,8 @@ pub(crate) fn code() -> String {
     CODE.to_owned()
 }
 
-/// Encodes the origin of a value from the listener definition at `location`.
+/// Returns the origin string for values that are set by the listener definition at the given source
+/// `location`.
 pub(crate) fn definition(location: &str) -> String {
     format!("{DEFINITION}{location}")
 }

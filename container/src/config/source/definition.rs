@@ -1,7 +1,8 @@
-//! The lowest layer of `[listeners.ID]`: the settings in a `#[jms_listener]` attribute or a `ListenerDef`.
+//! Supplies the settings of a `#[jms_listener]` attribute or a `ListenerDef` as defaults for the
+//! `[listeners.ID]` table.
 //!
-//! These settings are part of the configuration tree, so they have the same parsers, placeholders and error
-//! messages as the settings in a file.
+//! These settings are merged into the configuration tree, so they use the same parsers, placeholders and
+//! error messages as settings from a file.
 
 use std::borrow::Cow;
 
@@ -12,7 +13,8 @@ use crate::config::diagnostics::origin;
 use crate::config::key_path;
 use crate::config::schema::{self, Kind};
 
-/// The settings that the program's source code gives to one listener.
+/// The settings of one listener that are specified in source code. Every other configuration source overrides
+/// them.
 #[derive(Clone, Debug)]
 pub(crate) struct ListenerDefaults {
     pub(crate) id: &'static str,
@@ -22,7 +24,7 @@ pub(crate) struct ListenerDefaults {
 }
 
 impl ListenerDefaults {
-    /// Adds the settings to `tree`, except those that another source has set.
+    /// Merges these defaults into the configuration `tree` without overwriting existing values.
     pub(crate) fn apply_to(&self, tree: &mut Map<String, Value>) {
         const DESTINATION_KEYS: [&str; 2] = ["queue", "topic"];
         let origin = origin::definition(self.location);
@@ -39,7 +41,7 @@ impl ListenerDefaults {
     }
 }
 
-/// Returns whether setting `path` would replace an existing value.
+/// Returns whether inserting a value at `path` would overwrite an existing value in `table`.
 fn is_set(table: &Map<String, Value>, path: &[&str]) -> bool {
     let Some((first, rest)) = path.split_first() else { return true };
     table.get(*first).is_some_and(|value| match &value.kind {

@@ -1,5 +1,5 @@
-//! Schema and parser of the keys that `[listener_containers.NAME]`, `#[jms_listener]` and `[listeners.ID]`
-//! have in common and that resolve to [`ListenerOptions`].
+//! Schema and parser for the configuration keys of [`ListenerOptions`]. These keys are accepted in
+//! `[listener_containers.NAME]`, `#[jms_listener]` and `[listeners.ID]`.
 
 use std::time::Duration;
 
@@ -149,7 +149,8 @@ pub(super) const BATCH: KeySchema = KeySchema::new(
     "Controls the batches of a listener that has a `Batch<T>` argument.",
 );
 
-/// The listener options that one source sets. A field that is `None` is inherited.
+/// The listener options from one configuration table. `None` means that the option is unset, so the
+/// container's value or the default applies.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct OptionsConfig {
     auto_start: Option<bool>,
@@ -251,7 +252,7 @@ impl OptionsConfig {
         }
     }
 
-    /// Applies the default of every unset option.
+    /// Returns the effective options, using the default value for every unset option.
     pub(crate) fn resolve(self) -> ListenerOptions {
         let default = ListenerOptions::default();
         let (breaker, idempotent) = (CircuitBreakerSettings::default(), IdempotentSettings::default());

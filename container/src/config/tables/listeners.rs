@@ -197,9 +197,9 @@ pub struct ListenerConfig {
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Setting<String>>,
-    /// Whether `send_to` names a topic even without a `topic://` prefix.
+    /// Whether a `send_to` destination without a prefix is treated as a topic rather than a queue.
     pub replies_to_topic: bool,
-    /// The quality of service of replies.
+    /// The delivery mode, priority and time to live of replies.
     pub reply_options: SendOptions,
     /// The name of the message converter that decodes payloads and encodes replies.
     pub message_converter: Option<Setting<String>>,

@@ -40,8 +40,8 @@ use super::reader::{ConfigReader, IgnoredKey};
 #[derive(Debug, Default)]
 #[non_exhaustive]
 pub struct Configuration {
-    /// The `[broker]` table. If it is absent, the application starts an embedded broker only if it has no
-    /// connection factory.
+    /// The embedded broker's settings from `[broker]`. Without this table, an embedded broker is started only
+    /// when no connection factory is defined.
     pub broker: Option<EmbeddedBrokerConfig>,
     /// The connection factories defined in `[connection_factories.NAME]` tables.
     pub connection_factories: Named<ConnectionFactoryConfig>,

@@ -119,7 +119,7 @@ pub struct NetworkConfig {
     pub max_connections: Option<u32>,
     /// Whether clients may connect without credentials.
     pub allow_anonymous: bool,
-    /// The reloadable file of users.
+    /// The path of a file that defines users. The broker reloads the file when it changes.
     pub users_file: Option<Setting<PathBuf>>,
     /// The `[broker.users.NAME]` tables.
     pub users: Vec<Setting<UserConfig>>,
@@ -143,7 +143,8 @@ pub struct UserConfig {
     pub groups: Vec<String>,
 }
 
-/// `[broker.permissions.NAME]`: the groups that may use matching destinations.
+/// `[broker.permissions.NAME]`: an authorization rule that grants user groups access to the destinations
+/// matching a pattern.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct PermissionConfig {
@@ -167,7 +168,7 @@ pub struct TlsConfig {
     pub certificate: Option<PathBuf>,
     /// The broker's private key.
     pub private_key: Option<PathBuf>,
-    /// The CAs that issue client certificates.
+    /// The path of the CA certificates that are used to verify client certificates.
     pub client_ca: Option<PathBuf>,
 }
 
@@ -200,14 +201,15 @@ impl NetworkConfig {
         }
     }
 
-    /// Returns the location of a key that restricts permissions, if there is one.
+    /// Returns the configuration location of the first permission rule, falling back to that of
+    /// `temporary_destination_groups`. Returns `None` if neither is configured.
     #[cfg(feature = "embedded")]
     pub(crate) fn restriction_location(&self) -> Option<&crate::config::Location> {
         let rule = self.permissions.first().map(|rule| &rule.pattern.location);
         rule.or(self.temporary_destination_groups.as_ref().map(|groups| &groups.location))
     }
 
-    /// Reports the keys that require a Cargo feature that is not enabled.
+    /// Adds an error to `problems` for each configured key that requires a disabled Cargo feature.
     #[cfg(feature = "embedded")]
     pub(crate) fn check_features(&self, problems: &mut crate::config::ConfigErrors) {
         let users_file = self.users_file.as_ref().map(|file| &file.location);

@@ -1,4 +1,5 @@
-//! Schema and parser of the `redelivery` table of the broker, a destination policy or a listener.
+//! Schema and parser for `redelivery` tables, which can appear under the broker, a destination policy or a
+//! listener.
 
 use corriere_core::RedeliveryOverrides;
 

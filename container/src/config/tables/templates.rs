@@ -124,11 +124,11 @@ pub struct TemplateConfig {
     pub default_destination: Option<Setting<String>>,
     /// How long a receive waits for a message.
     pub receive_timeout: Option<ReceiveTimeout>,
-    /// How long a request/reply call may take.
+    /// The timeout of a request/reply call.
     pub reply_timeout: Option<Duration>,
-    /// The fixed queue for replies.
+    /// The queue on which request/reply calls receive their replies, instead of a temporary queue.
     pub reply_destination: Option<Setting<String>>,
-    /// Whether a receive from a topic skips messages published on the template's connection.
+    /// Whether the template skips messages published on its own connection when it receives from a topic.
     pub no_local: Option<bool>,
     /// The message converter name.
     pub message_converter: Option<Setting<String>>,

@@ -111,7 +111,8 @@ impl SessionInner {
         self.connection.clock().monotonic().saturating_sub(tracker.last_flush)
     }
 
-    /// Sends the batched acks without requesting a response, for which ActiveMQ would fsync every message.
+    /// Sends the batched acks as one-way commands. Requesting a response would make ActiveMQ fsync once per
+    /// acknowledged message.
     pub(super) fn flush_batch(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         self.drain_batch(subscription, tracker, |ack| self.connection.submit_oneway(ack));
     }

@@ -1,8 +1,8 @@
 //! Pipelines the automatic acknowledgements of listeners (`jms.sendAcksAsync`).
 //!
-//! A listener does not wait for its acks. While it processes buffered messages without suspending, its acks
-//! are also combined into ranges. They are sent as soon as the listener's task suspends, so no timer is needed
-//! and a handler that waits for I/O never holds back the acks of earlier messages.
+//! A listener does not wait for the broker to respond to an ack. The session batches acks into ranges while
+//! the listener's task keeps running, and sends the batch as soon as the task suspends. As a result, no flush
+//! timer is needed, and a handler that waits for I/O never delays the acks of earlier messages.
 
 use std::future::poll_fn;
 use std::pin::Pin;
@@ -12,13 +12,14 @@ use super::settlement::remove_if_settled;
 use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
 
-/// How long a listener that never suspends may combine acks before it sends them.
+/// The maximum time for which acks are batched if the listener's task never suspends.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
 
 impl Session {
-    /// Runs `future`, which receives messages and calls
-    /// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined). Sends the pending acks
-    /// whenever `future` suspends or completes, so cancellation does not lose any.
+    /// Runs a receive loop, `future`, and flushes the acks that the loop queues with
+    /// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
+    ///
+    /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
     pub fn pipeline_acks<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |context| {
             let poll = future.as_mut().poll(context);
@@ -37,8 +38,10 @@ impl SessionInner {
         }
     }
 
-    /// Acknowledges a delivery without waiting. Returns `true` if acks were sent while more messages are
-    /// buffered. The caller should then yield, because the provider's task may be queued on the same thread.
+    /// Acknowledges a delivery without waiting for the broker.
+    ///
+    /// Returns `true` if this call flushed the ack batch and the prefetch buffer is not empty. The caller
+    /// should then yield to the runtime, so that the provider's task can run and transmit the acks.
     pub(in crate::client) fn pipeline_ack(&self, subscription: SubscriptionId, number: u64) -> bool {
         let state = &mut *self.state.lock();
         let is_batched = self.try_batch_ack(state, subscription, number);

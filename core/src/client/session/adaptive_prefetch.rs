@@ -5,16 +5,18 @@
 
 use std::time::Duration;
 
-/// The processing time that a full prefetch buffer should represent.
+/// The target time for the application to process a full prefetch buffer.
 const BUFFERED_WORK: Duration = Duration::from_millis(100);
 /// The largest prefetch size, which is ActiveMQ's default for queues.
 const MAX_MESSAGES: u32 = 1_000;
 /// The largest total size of the prefetched messages. ActiveMQ has no such limit of its own.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
-/// The largest factor by which one sample changes the size, which limits the effect of an outlier.
+/// The maximum factor by which the prefetch size can grow or shrink in one adjustment. This limits the effect
+/// of an unusually fast or slow message.
 const MAX_STEP_FACTOR: u32 = 4;
 
-/// Samples the time that the application spends between receiving a message and requesting the next.
+/// Computes a consumer's prefetch size from the measured processing time, which is the time from receiving
+/// one message to requesting the next.
 #[derive(Debug)]
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
@@ -30,7 +32,7 @@ impl AdaptivePrefetch {
         Self { minimum, busy_since: None, sample_time: Duration::ZERO, sample_messages: 0, sample_bytes: 0 }
     }
 
-    /// Returns the size to use until the application's speed is known.
+    /// Returns the prefetch size to use until the processing time has been measured.
     pub(super) fn initial(&self) -> u32 {
         self.minimum.max(2)
     }
@@ -64,7 +66,7 @@ impl AdaptivePrefetch {
 mod tests {
     use super::*;
 
-    /// Processes messages that arrive one second apart, and returns the changes of the prefetch size.
+    /// Simulates a consumer whose messages arrive one second apart. Returns each new prefetch size, in order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
         let (mut adaptive, mut now, mut changes) = (AdaptivePrefetch::new(1), Duration::ZERO, Vec::new());
         for micros in durations_micros {
@@ -78,7 +80,7 @@ mod tests {
     }
 
     #[test]
-    fn prefetch_follows_the_processing_time_and_ignores_idle_time() {
+    fn prefetch_size_adapts_to_processing_time_and_ignores_idle_time() {
         assert_eq!(changes(2, 100, [5; 3_000]), [8, 32, 128, 512, 1_000]);
         assert_eq!(changes(2, 100, [5_000; 200]), [8, 20]);
         assert_eq!(changes(1_000, 100, [500_000; 10]), [250, 62, 15, 3, 1]);
@@ -90,7 +92,7 @@ mod tests {
     }
 
     #[test]
-    fn prefetch_recovers_after_one_slow_message() {
+    fn prefetch_size_grows_back_after_a_single_slow_message() {
         assert_eq!(changes(1_000, 100, [9_000_000].into_iter().chain([5; 250])), [250, 1_000]);
     }
 }

@@ -214,16 +214,17 @@ impl Session {
         confirm_all(receipts).await
     }
 
-    /// Returns how often this session has released messages for redelivery, including through a rollback. A
-    /// listener container uses the count to detect that a handler released its own message.
+    /// Returns the number of times that this session has requested redelivery, including rollbacks. A
+    /// listener container uses this number to detect that a handler has already requested redelivery of the
+    /// current message.
     #[doc(hidden)]
     #[must_use]
     pub fn redelivery_requests(&self) -> u64 {
         self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
 
-    /// Returns all unsettled messages to the broker for immediate redelivery, without counting a delivery
-    /// attempt. A transacted session also discards its uncommitted sends.
+    /// Returns all unsettled messages to the broker for immediate redelivery. The current delivery does not
+    /// count towards the redelivery limit. A transacted session also discards its uncommitted sends.
     ///
     /// Once the future has been polled, dropping it does not cancel the operation.
     ///

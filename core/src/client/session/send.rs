@@ -15,8 +15,8 @@ use crate::id::{MessageId, ProducerId, TransactionId};
 use crate::message::{DeliveryMode, Message};
 use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
 
-/// The number of producers that a session opens for asynchronous sends. Further destinations share the last
-/// producer.
+/// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
+/// producer up to this limit. Any additional destinations share the last producer.
 const MAX_ASYNC_PRODUCERS: usize = 16;
 
 impl SessionInner {
@@ -40,8 +40,10 @@ impl SessionInner {
         Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
     }
 
-    /// Returns the producer for asynchronous sends to `destination`. The broker keeps a producer's sends in
-    /// order, so with a single producer, one full destination would block the session's sends to all others.
+    /// Returns the producer for asynchronous sends to `destination`.
+    ///
+    /// Destinations get separate producers because the broker processes each producer's sends in order. With
+    /// a shared producer, a send to a full destination would block sends to every other destination.
     fn async_producer(&self, state: &mut SessionState, destination: &Destination) -> Arc<ProducerIdentity> {
         let producers = &mut state.async_producers;
         let dedicated = producers.iter().find(|(other, _)| other == destination);
@@ -73,7 +75,8 @@ impl SessionInner {
         is_eligible.then(|| factory.producer_window_bytes())
     }
 
-    /// Sends `message` with `producer`, or else with one of the session's own producers.
+    /// Sends `message` through `producer`. Uses one of the session's internal producers if `producer` is
+    /// `None`.
     pub(in crate::client) async fn send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
@@ -149,15 +152,17 @@ impl SessionInner {
     }
 }
 
-/// The work that remains when a send's receipt completes.
+/// The action to take when the provider reports the result of a send.
 enum Completion {
     Plain,
-    /// A synchronous send whose confirmation opens the producer's window to the given number of bytes.
+    /// Refills the producer's flow control window to the given number of bytes once the broker has accepted
+    /// the send.
     OpensWindow(Arc<ProducerIdentity>, usize),
     Transacted(TransactionId),
 }
 
-/// Guard for a transacted send. Marks the transaction rollback-only if dropped with `transaction` set.
+/// RAII guard that marks the transaction as rollback-only if a send fails or is cancelled. Clearing
+/// `transaction` disarms the guard.
 struct SendGuard<'a> {
     session: &'a SessionInner,
     destination: &'a Destination,

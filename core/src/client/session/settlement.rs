@@ -4,8 +4,9 @@
 //! and returning the message.
 //!
 //! Before the application sees a redelivered message, the client sends `MarkDelivered` so that the provider
-//! records the delivery attempt. First deliveries are not announced. After a crash, the broker flags them as
-//! redelivered, so a message that keeps crashing the application still reaches the redelivery limit.
+//! records the delivery attempt. The client skips this step for a first delivery. If a first delivery crashes
+//! the application, the broker flags the message as redelivered. Every later attempt is then recorded, so a
+//! poison message still reaches the redelivery limit.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -79,7 +80,8 @@ impl DeliveryTracker {
         self.batched.len() as u64 >= u64::from(self.buffer.prefetch().div_ceil(2))
     }
 
-    /// Records that an ack for delivery `number` was sent, which also reports all deliveries up to it.
+    /// Records that delivery `number` was acknowledged. An ack implies that the application has received all
+    /// earlier messages, so acknowledging the latest delivery resets the counters of unreported deliveries.
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
             (self.unreported, self.unreported_bytes) = (0, 0);
@@ -176,7 +178,8 @@ impl SessionInner {
         Ok((Some(dispatch), expired))
     }
 
-    /// Returns the receipt that completes when the provider has recorded the consumer's latest redelivery.
+    /// Takes the receipt of the `MarkDelivered` command for the consumer's latest redelivered message. The
+    /// receipt completes when the provider has recorded the delivery attempt.
     pub(in crate::client) fn take_attempt(&self, subscription: SubscriptionId) -> Option<Receipt> {
         self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
     }

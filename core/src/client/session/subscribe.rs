@@ -17,8 +17,10 @@ use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::text::sanitize;
 
-/// The smallest adaptive prefetch size if the client itself performs non-blocking redelivery. Failed messages
-/// then occupy the prefetch window during their delay, and a smaller window would block the consumer.
+/// The lower bound for adaptive prefetch when non-blocking redelivery runs in the client.
+///
+/// In this mode, a failed message occupies a prefetch slot until its redelivery delay ends. A few failed
+/// messages could fill a smaller window and stall the consumer.
 const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 
 /// Options for creating a [`Consumer`].
@@ -27,8 +29,9 @@ pub struct ConsumerOptions {
     /// Maximum number of messages dispatched ahead of the application, or 0 to pull messages on demand.
     /// `None` selects the default described at [`Session::create_consumer`].
     pub prefetch: Option<u32>,
-    /// Whether the consumer adapts its prefetch size, between 1 and 1,000, so that it buffers about 100 ms of
-    /// work. Ignored if `prefetch` or the destination specifies a size. Default: `false`.
+    /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
+    /// messages as the application processes in 100 ms, from 1 to 1,000 messages. Ignored if `prefetch` or a
+    /// destination option sets a fixed size. Default: `false`.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,

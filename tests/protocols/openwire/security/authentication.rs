@@ -43,7 +43,7 @@ async fn all_invalid_credentials_get_the_same_security_error() {
 }
 
 #[tokio::test]
-async fn failed_attempts_are_throttled_per_user_and_address() {
+async fn failed_logins_are_throttled_per_user_and_address() {
     let users = users(&[("ada", PASSWORD), ("bob", PASSWORD)]);
     let network = Network::new(network_options(SecurityOptions { users, ..SecurityOptions::default() }));
     let attempt =
@@ -70,7 +70,7 @@ async fn client_that_never_authenticates_is_disconnected() {
 }
 
 #[tokio::test]
-async fn only_a_verified_name_becomes_the_user_id() {
+async fn jmsx_user_id_is_set_only_from_an_authenticated_user_name() {
     let mixed = "allow_anonymous = true\nusers.ada.password = 'hunter2'";
     let ada = "jms.userName=ada&jms.password=hunter2";
     for (keys, credentials, expected) in [("", ada, None), (mixed, "", None), (mixed, ada, Some("ada"))] {

@@ -21,7 +21,7 @@ fn is_allowed<T>(result: Result<T, Error>) -> bool {
 
 /// Covers C-53.
 #[tokio::test]
-async fn most_specific_rule_decides_each_operation() {
+async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     capture_warnings();
     for (column, user) in ["system", "user", "guest"].into_iter().enumerate() {
         let app = start_example(&format!("matrix-{user}")).await;

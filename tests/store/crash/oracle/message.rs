@@ -67,9 +67,11 @@ pub(super) struct Deliveries {
     /// A lower bound on the message's failure count after recovery: this many failures are known to be
     /// persisted.
     pub(super) floor: u32,
-    /// Whether a client or the last recovery flagged the message as redelivered without counting a failure.
+    /// Whether a client or the last recovery set the message's redelivered flag without incrementing its
+    /// failure count.
     pub(super) is_flagged: bool,
-    /// Whether an application held the message when the broker process was killed.
+    /// Whether recovery must flag the message as redelivered, because an application held it when the broker
+    /// process was killed.
     pub(super) must_be_flagged: bool,
 }
 
@@ -79,12 +81,14 @@ impl Deliveries {
         self.delivered.max(self.is_flagged.into()) + 1
     }
 
-    /// Returns the lowest failure count after a delivery with delivery count `count` has failed.
+    /// Returns the minimum failure count that the message must have after a failed delivery. `count` is the
+    /// delivery count of that delivery.
     pub(super) fn failures_after(&self, count: u32) -> u32 {
         count - u32::from(self.is_flagged && count == 2)
     }
 
-    /// Checks that a message that an application has seen is recovered as redelivered.
+    /// Checks that recovery flagged the message as redelivered if an application had received it before the
+    /// crash.
     pub(super) fn check_flag(&self, found: &SnapshotMessage) -> CheckResult {
         if self.must_be_flagged && found.failed == 0 && !found.is_flagged {
             return Err(Violation(format!("{found:?} was seen before the crash but is not flagged")));
@@ -92,7 +96,8 @@ impl Deliveries {
         Ok(())
     }
 
-    /// Makes the recovered state the baseline for the next run.
+    /// Updates the expected state to match the recovered message `found`, so that later checks start from the
+    /// recovered state.
     pub(super) fn adopt(&mut self, found: &SnapshotMessage) {
         (self.floor, self.is_flagged, self.must_be_flagged) = (found.failed, found.is_flagged, false);
     }

@@ -210,7 +210,8 @@ impl Oracle {
         deliveries.recorded.push((step, deliveries.failures_after(count)));
     }
 
-    /// Records that the delivery with delivery count `count` must count as failed after recovery.
+    /// Records an in-flight delivery of message `id` that recovery must treat as a failed attempt. `count` is
+    /// the delivery count of that delivery.
     pub(crate) fn record_attempt(&mut self, from: &Origin, id: &MessageId, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else { return };
         let deliveries = record.deliveries(location);

@@ -19,7 +19,8 @@ use super::principal::{ANONYMOUS, Principal, Rule, sort_by_specificity};
 use super::throttle::{Throttle, source};
 use super::users::{User, Users, UsersError, file_error, is_valid_name};
 
-/// The number of passwords that are hashed at the same time. Each hash occupies a core and 19 MiB of memory.
+/// Maximum number of passwords that may be hashed concurrently. Each hash computation uses one CPU core and
+/// 19 MiB of memory.
 const MAX_CONCURRENT_HASHES: usize = 2;
 
 /// The error returned when a client cannot be authenticated.
@@ -28,7 +29,8 @@ pub enum AuthenticationError {
     /// The credentials are missing or wrong. The error does not reveal whether the user exists.
     #[error("user name or password is invalid")]
     Invalid,
-    /// The password was not checked, because too many attempts for this user and address have failed.
+    /// The login was rejected without checking the password, because this user has had too many failed logins
+    /// from the same IP address.
     #[error("too many failed authentication attempts; check the user name and password, and retry later")]
     Throttled,
 }
@@ -42,12 +44,12 @@ impl From<AuthenticationError> for ProviderError {
 /// The settings of [`Security`].
 #[derive(Debug, Default)]
 pub struct SecurityOptions {
-    /// The users that stay fixed while the broker runs.
+    /// Statically configured users, which cannot change while the broker runs.
     pub users: Users,
-    /// A file with further users, which can be reloaded.
+    /// Path of a file that defines additional users. The file can be reloaded while the broker runs.
     pub users_file: Option<PathBuf>,
-    /// The permission rules. Without rules, every client may read from and write to every destination.
-    /// Otherwise only the group `admins` may use a destination that no rule matches.
+    /// The permission rules. If the list is empty, every client may read from and write to every destination.
+    /// If it is not empty, destinations that match no rule are accessible only to the `admins` group.
     pub rules: Vec<Rule>,
     /// The groups that may create temporary destinations. Default: every client.
     pub temporary_destination_groups: Option<Vec<String>>,
@@ -62,9 +64,11 @@ pub struct Security {
     temporary_destination_groups: Option<Vec<String>>,
     accounts: Mutex<HashMap<String, Arc<Account>>>,
     ownership: Arc<Mutex<Ownership>>,
-    /// The key includes the address, so that an attacker cannot lock a user out from another machine.
+    /// Throttles failed logins per IP address and user name. The address is part of the key so that an
+    /// attacker on another machine cannot lock the user out.
     attempts: Throttle<(IpAddr, String)>,
-    /// Admits one attempt per address to `hashing`, so that one machine cannot fill the semaphore's queue.
+    /// Allows only one login per IP address at a time to wait for the `hashing` semaphore, so that a single
+    /// machine cannot starve other clients.
     sources: Throttle<IpAddr>,
     hashing: Arc<Semaphore>,
 }
@@ -73,16 +77,18 @@ pub struct Security {
 struct Account {
     user: User,
     principal: Principal,
-    /// A cheap hash of the password, set after the first successful attempt. Without it, a reconnect storm
-    /// would admit only a few dozen clients per second.
+    /// A low-cost hash of the password, cached after the first successful login to speed up later logins. The
+    /// full hash is so slow that the broker could authenticate only a few dozen clients per second during a
+    /// reconnect storm.
     cached_hash: OnceLock<Hash>,
 }
 
 impl Security {
-    /// Loads the users.
+    /// Creates the security state from `options` and loads the users file, if one is configured.
     ///
     /// # Errors
-    /// Fails if the users file is unreadable or invalid, or if it redefines one of the fixed users.
+    /// Fails if the users file is unreadable or invalid, or if it defines a user that is already in
+    /// `options.users`.
     pub fn new(mut options: SecurityOptions) -> Result<Self, UsersError> {
         sort_by_specificity(&mut options.rules);
         let file_users = options.users_file.as_deref().map(Users::load).transpose()?;
@@ -121,7 +127,8 @@ impl Security {
         Arc::new(Account { user: user.clone(), principal, cached_hash: OnceLock::new() })
     }
 
-    /// Rereads the users file. Returns the names of the users whose principals were revoked.
+    /// Reloads the users file. Returns the names of the users who must be disconnected because they were
+    /// removed or their group membership changed.
     pub(crate) fn reload(&self) -> Result<Vec<String>, UsersError> {
         let Some(path) = &self.users_file else { return Ok(Vec::new()) };
         let text = fs::read_to_string(path).map_err(|error| file_error(path, error))?;

@@ -1,4 +1,4 @@
-//! The provider wrapper that authorizes the commands of all protocols.
+//! Wraps a provider connection to check permissions on every command, regardless of the wire protocol.
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
@@ -12,10 +12,11 @@ use parking_lot::Mutex;
 use super::ownership::Ownership;
 use super::principal::{AccessDenied, Permission, Principal};
 
-/// The number of denials per connection that are all logged. Later denials are logged at increasing intervals.
+/// Number of access denials to log per connection before rate limiting starts. Beyond this number, a denial
+/// is logged only when the running total is a power of two.
 const MAX_LOGGED_DENIALS: u64 = 16;
 
-/// A provider connection that rejects the commands that its principal is not permitted to submit.
+/// A provider connection wrapper that rejects a command if the client lacks the required permission.
 #[derive(Debug)]
 pub(super) struct AuthorizedConnection {
     inner: Arc<dyn ProviderConnection>,
@@ -23,8 +24,9 @@ pub(super) struct AuthorizedConnection {
     peer: SocketAddr,
     may_create_temporary: bool,
     ownership: Arc<Mutex<Ownership>>,
-    /// The open transactions in which a send was denied. The provider never saw that send, so it would commit
-    /// the rest of the transaction.
+    /// Open transactions that are rollback-only because one of their sends was denied. This wrapper must
+    /// track them because the provider never sees a denied send and would otherwise commit the rest of the
+    /// transaction.
     rollback_only: Mutex<HashMap<TransactionId, AccessDenied>>,
     denials: AtomicU64,
 }
@@ -119,7 +121,8 @@ impl AuthorizedConnection {
         Err(self.principal.denial(format_args!("may not use another user's {kind}")))
     }
 
-    /// Decides whether `command` is passed to the provider, and writes the audit log.
+    /// Checks that the client may submit `command`. Records access denials and requests to delete a
+    /// destination in the audit log.
     fn admit(&self, command: &Command) -> Result<(), ProviderError> {
         let (user, peer) = (&self.principal, self.peer);
         if let Err(denial) = self.check(command) {

@@ -1,20 +1,24 @@
-//! Records which user first used a name that clients choose themselves.
+//! Tracks the owners of client-chosen names, such as temporary queue names and producer ids. A name belongs
+//! to the first user who uses it.
 //!
-//! Such names are visible to other users. An attacker could recreate the temporary queue of a disconnected
-//! client to receive its replies, or send under another producer's id so that the broker discards that
-//! producer's next messages as duplicates.
+//! These names are visible to other users, so without an ownership check an attacker could:
+//!
+//! - Recreate the temporary queue of a disconnected client and receive that client's replies.
+//! - Send with another producer's id, causing the broker to discard that producer's next messages as
+//!   duplicates.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-/// The number of names remembered for each user. The limit applies per user, so that one user cannot displace
-/// the names of another.
+/// Maximum number of client-chosen names tracked for each user. The limit is per user so that one user cannot
+/// evict another user's entries.
 const MAX_NAMES_PER_USER: usize = 10_000;
 
 type Owner = Option<Arc<str>>;
 
-/// The owners of recently used names. Names are stored as keyed hashes, because clients control their length.
+/// Maps recently used client-chosen names, such as producer ids, to the users who own them. Only a keyed hash
+/// of each name is stored, so that clients cannot exhaust memory with long names.
 #[derive(Debug, Default)]
 pub(super) struct Ownership {
     owners: HashMap<u64, Owner>,

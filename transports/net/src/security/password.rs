@@ -7,7 +7,8 @@ use argon2::{ARGON2ID_IDENT, Argon2, Params, PasswordHash, PasswordHasher, Passw
 use serde::{Deserialize, Serialize};
 
 pub(super) const MAX_PASSWORD_BYTES: usize = 1_024;
-/// The largest accepted memory cost. It prevents a mistyped hash from exhausting the broker's memory.
+/// Maximum Argon2 memory cost, in KiB, that a stored hash may specify. The limit prevents a typo in the hash
+/// parameters from exhausting the broker's memory.
 const MAX_MEMORY_COST_KIB: u32 = 1024 * 1024;
 
 /// A salted hash in PHC string format.
@@ -21,7 +22,8 @@ impl Hash {
         Self::with_params(password, Params::DEFAULT)
     }
 
-    /// Hashes a password at the lowest possible cost. Such a hash must never be written to disk.
+    /// Hashes a password with the cheapest Argon2 parameters, for the in-memory login cache. The result is
+    /// easy to brute-force, so it must never be written to disk.
     pub(super) fn for_cache(password: &str) -> Result<Self, Error> {
         Self::with_params(password, Params::new(Params::MIN_M_COST, 1, 1, None)?)
     }

@@ -8,7 +8,8 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationPattern};
 use thiserror::Error;
 
-/// The name and the only group of a client without credentials.
+/// The user name assigned to clients without credentials. It is also the name of the only group to which they
+/// belong.
 pub(super) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
 const ADMINS: &str = "admins";
@@ -17,14 +18,15 @@ const MONITORS: &str = "monitors";
 /// The group that contains every authenticated user.
 const ALL_USERS: &str = "*";
 
-/// A class of operations on a destination. No permission implies another.
+/// A permission to perform certain operations on a destination. Permissions are independent: for example,
+/// `Admin` does not imply `Read`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Permission {
-    /// Consuming and browsing messages.
+    /// Allows consuming and browsing messages.
     Read,
-    /// Sending messages.
+    /// Allows sending messages.
     Write,
-    /// Purging or moving messages, and deleting the destination.
+    /// Allows purging or moving messages, and deleting the destination.
     Admin,
 }
 
@@ -38,8 +40,10 @@ impl fmt::Display for Permission {
     }
 }
 
-/// The groups that may use the destinations that match a pattern. The group `*` contains every authenticated
-/// user, and the group `anonymous` contains the clients without credentials.
+/// An authorization rule that grants groups access to the destinations matching a pattern.
+///
+/// The special group `*` contains every authenticated user. The special group `anonymous` contains all
+/// clients without credentials.
 #[derive(Clone, Debug)]
 pub struct Rule {
     /// The name that identifies the rule in errors and logs.
@@ -87,7 +91,8 @@ impl Principal {
         }
     }
 
-    /// Returns the principal of every client of a broker that has no users.
+    /// Returns an anonymous principal with all permissions. It is used for every client when no users are
+    /// configured.
     pub(crate) fn unrestricted() -> Self {
         Self::new(None, &[ADMINS.to_owned()], &Arc::default())
     }
@@ -104,8 +109,8 @@ impl Principal {
         !self.is_revoked() && self.groups.iter().any(|group| group == ADMINS)
     }
 
-    /// Returns whether the user may see all statistics in the admin API. This is the case for the groups
-    /// `monitors` and `admins`. The group `monitors` grants no access to messages.
+    /// Returns whether the user may view all statistics in the admin API, which requires membership in
+    /// `monitors` or `admins`. Membership in `monitors` does not grant access to messages.
     #[must_use]
     pub fn is_monitor(&self) -> bool {
         self.is_admin() || (!self.is_revoked() && self.groups.iter().any(|group| group == MONITORS))
@@ -128,7 +133,7 @@ impl Principal {
     /// Checks that the principal has `permission` on `destination`.
     ///
     /// # Errors
-    /// Returns an error that names the deciding rule.
+    /// Fails if the principal lacks the permission. The error identifies the rule that denied access.
     pub fn check(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
         if self.may(permission, destination) {
             return Ok(());
@@ -158,7 +163,8 @@ impl Principal {
         self.is_revoked.load(Ordering::Relaxed)
     }
 
-    /// Returns the most specific matching rule. The rules were ordered by [`sort_by_specificity`].
+    /// Returns the most specific rule that matches `destination`. The rules must already be sorted by
+    /// [`sort_by_specificity`].
     fn rule_for(&self, destination: &Destination) -> Option<&Rule> {
         self.rules.iter().find(|rule| rule.pattern.matches(destination))
     }

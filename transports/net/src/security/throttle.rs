@@ -8,20 +8,22 @@ use std::time::{Duration, Instant};
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
-/// The number of attempts that may fail in quick succession.
+/// Number of logins that may fail in quick succession before further attempts are throttled.
 const MAX_BURST: u32 = 10;
-/// The time after which one failure is forgotten.
+/// Interval at which the failed-login count decreases by one.
 const FAILURE_DECAY: Duration = Duration::from_secs(5);
 
-/// The recent failures of one key, as a leaky bucket.
+/// A leaky bucket that tracks the recent failed logins for one throttle key, such as an IP address and user
+/// name.
 #[derive(Debug)]
 pub(super) struct Failures {
-    /// The time at which all failures are forgotten.
+    /// The time at which the failed-login count will have decayed to zero.
     until: Instant,
 }
 
 impl Failures {
-    /// Counts an attempt as failed until it is refunded. Returns `false` if the attempt is not allowed.
+    /// Records a login attempt as failed before its password is checked. If the login succeeds, the caller
+    /// must call `refund`. Returns `false` and records nothing if the failure limit has been reached.
     pub(super) fn charge(&mut self, now: Instant) -> bool {
         let until = self.until.max(now) + FAILURE_DECAY;
         let is_allowed = until <= now + FAILURE_DECAY * MAX_BURST;
@@ -31,14 +33,15 @@ impl Failures {
         is_allowed
     }
 
-    /// Reverses the last charge. Earlier failures remain, so a legitimate client does not reset the limit for
-    /// an attacker at the same address.
+    /// Undoes the last `charge` after a successful login. Earlier failures stay recorded, so that a
+    /// legitimate login does not reset the limit for an attacker at the same address.
     pub(super) fn refund(&mut self) {
         self.until -= FAILURE_DECAY;
     }
 }
 
-/// Runs the attempts of each key one at a time, so that parallel attempts cannot bypass the failure limit.
+/// Serializes login attempts that have the same key, so that parallel attempts cannot bypass the failure
+/// limit.
 #[derive(Debug)]
 pub(super) struct Throttle<K>(parking_lot::Mutex<HashMap<K, Arc<Mutex<Failures>>>>);
 
@@ -47,7 +50,8 @@ impl<K: Eq + Hash> Throttle<K> {
         Self(parking_lot::Mutex::default())
     }
 
-    /// Waits for the earlier attempts of `key` to finish.
+    /// Waits for earlier login attempts with the same `key` to finish, then returns a lock guard for that
+    /// key's failure record.
     pub(super) fn lock(&self, key: K) -> impl Future<Output = OwnedMutexGuard<Failures>> + use<K> {
         let now = Instant::now();
         let mut keys = self.0.lock();
@@ -65,7 +69,8 @@ impl<K: Eq + Hash> Throttle<K> {
     }
 }
 
-/// Returns the address under which a client is throttled. An IPv6 host usually controls a whole /64 network.
+/// Returns the throttle key for a client's IP address. IPv6 addresses are truncated to their /64 prefix,
+/// because a single host usually controls the whole prefix.
 pub(super) fn source(address: IpAddr) -> IpAddr {
     match address.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() & (u128::MAX << 64)).into(),
@@ -78,7 +83,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn failures_decay_over_time_and_successes_do_not_reset_them() {
+    fn failed_login_count_decays_over_time_and_is_not_reset_by_a_successful_login() {
         let start = Instant::now();
         let mut failures = Failures { until: start };
         assert_eq!((0..100).filter(|_| failures.charge(start)).count(), 10);

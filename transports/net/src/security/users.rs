@@ -27,7 +27,7 @@ pub enum UsersError {
     /// The password is empty or too long.
     #[error("invalid password: expected 1 to {MAX_PASSWORD_BYTES} bytes")]
     Password,
-    /// The operating system provided no memory or no random salt.
+    /// Password hashing failed because memory could not be allocated or a random salt could not be generated.
     #[error("cannot hash the password: {0}")]
     Hash(String),
     /// The users file is inaccessible or invalid.
@@ -100,8 +100,8 @@ impl Users {
         }
     }
 
-    /// Replaces a users file atomically. An existing file keeps its owner and mode, but not its comments. On
-    /// Unix, a new file is accessible only to its owner.
+    /// Writes the users to `path` atomically. If the file already exists, its owner and permissions are
+    /// preserved, but any comments in it are lost. On Unix, a new file is accessible only to its owner.
     ///
     /// # Errors
     /// Fails if the file or its directory is not writable.
@@ -172,7 +172,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn error_in_the_users_file_gives_the_line_but_not_its_contents() {
+    fn users_file_error_reports_the_line_number_without_revealing_file_contents() {
         for (text, reason) in [
             ("[users.ada]\npassword_hash = 'hunter2'", "line 2: expected a hash such as"),
             ("[users.ada]\npassword = 'hunter2'", "line 2: unknown field `password`"),

@@ -13,13 +13,13 @@ use super::crypto;
 use super::pem::{self, TlsError};
 use crate::stream::Stream;
 
-/// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The files are read
-/// on every call, so a renewed certificate applies to the next connection. Dropping the future closes the
-/// socket.
+/// Performs a TLS handshake and verifies that the broker's certificate is valid for `host`. The PEM files in
+/// `files` are read on every call, so a renewed certificate takes effect on the next connection. Dropping the
+/// future closes the socket.
 ///
 /// # Errors
-/// Fails if a file is invalid or the handshake fails. With TLS 1.3, the first read from the stream reports
-/// that the broker has rejected the client's certificate.
+/// Fails if a PEM file is invalid or the handshake fails. With TLS 1.3, this function succeeds even if the
+/// broker rejects the client's certificate. The first read from the stream returns that error instead.
 pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
     let config = tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)?;

@@ -21,8 +21,8 @@ const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time that a client gets to read a TLS alert before its socket is closed.
 const ALERT_LINGER: Duration = Duration::from_secs(1);
 
-/// The broker's certificate and the CAs that it trusts to issue client certificates. Reloading one clone
-/// updates all clones.
+/// The broker's TLS configuration: its own certificate and the CAs trusted to issue client certificates.
+/// Clones share their state, so a reload affects all of them.
 #[derive(Clone)]
 pub struct ServerTls {
     files: Arc<Files>,
@@ -37,7 +37,8 @@ struct Files {
 }
 
 struct Acceptors {
-    /// The contents of the certificate files, which are compared to detect a change.
+    /// The contents of the certificate files when they were last loaded. A reload compares them with the
+    /// files on disk to detect changes.
     contents: [Option<Vec<u8>>; 2],
     server_only: TlsAcceptor,
     mutual: Option<TlsAcceptor>,
@@ -57,8 +58,8 @@ impl ServerTls {
         Ok(Self { acceptors: Arc::new(Mutex::new(files.load()?)), files })
     }
 
-    /// Loads the files again if a certificate has changed. Established connections are unaffected. This
-    /// method blocks on file I/O.
+    /// Reloads the certificates and the private key if a certificate file has changed. Established
+    /// connections are unaffected. This method blocks on file I/O.
     ///
     /// # Errors
     /// See [`ServerTls::load`]. After an error, the previous certificates remain in effect.
@@ -71,7 +72,7 @@ impl ServerTls {
         Ok(())
     }
 
-    /// Returns whether client certificates can be verified.
+    /// Returns whether a CA is configured for verifying client certificates.
     #[must_use]
     pub fn has_client_ca(&self) -> bool {
         self.files.client_ca.is_some()

@@ -234,7 +234,10 @@ impl Connection {
         }
     }
 
-    /// Closes a connection that the acceptor has stopped reading, if the unread input may contain acks.
+    /// Handles the timeout that fires when backpressure has paused socket reads for too long.
+    ///
+    /// Closes the connection if it has both blocked asynchronous sends and unacknowledged messages. Such a
+    /// connection may be deadlocked, because the acks that would unblock the sends cannot be read.
     fn on_stall_timeout(&self) -> Result<(), CloseReason> {
         let state = self.deliveries.lock();
         let awaits_acks = state.consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some());

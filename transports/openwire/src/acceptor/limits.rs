@@ -3,10 +3,13 @@
 //! Each connection has limits on its in-flight asynchronous sends, its other in-flight commands and its
 //! queued responses. The acceptor stops reading from the socket while any limit is exceeded.
 //!
-//! A non-transacted asynchronous send never times out, so TCP backpressure slows its producer. However, the
-//! client's acks then cannot be read either, and they may be needed to unblock the sends. The acceptor therefore
-//! closes a connection that makes no progress for `stall_timeout` while it has unacknowledged messages. Before
-//! closing, it processes the acks that the client has already sent.
+//! Non-transacted asynchronous sends never time out, so they can pause reading indefinitely. This slows the
+//! producer through TCP backpressure. It can also cause a deadlock, because the acks that would unblock the
+//! sends may be waiting on the same socket.
+//!
+//! To break the deadlock, the acceptor closes a connection that has unacknowledged messages and makes no
+//! progress for `stall_timeout`. Before closing, the acceptor processes the acks that the client has already
+//! sent.
 
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
@@ -23,15 +26,21 @@ pub(super) const MAX_HANDSHAKE_FRAME_BYTES: usize = SMALL_FRAME_BYTES;
 pub struct ConnectionLimits {
     /// Maximum total size of in-flight asynchronous sends from a third-party client. Default: 1 MiB.
     pub max_async_send_bytes: usize,
-    /// Maximum total size of all other in-flight commands. Default: 16 MiB.
+    /// Maximum total size of the in-flight commands that `max_async_send_bytes` does not cover. Default: 16
+    /// MiB.
     pub max_request_bytes: usize,
     /// Maximum number of responses and advisories waiting to be written. Default: 4096.
     pub max_queued_responses: usize,
     /// Maximum total number of messages in flight to zero-prefetch consumers, even if they have requested
     /// more. Every consumer is allowed one message in flight regardless of this limit. Default: 512.
     pub max_pulled_messages: usize,
-    /// How long blocked asynchronous sends may make no progress if they prevent the client's acknowledgements
-    /// from being read, or if the client has disconnected. Default: 30 s.
+    /// How long the broker waits for blocked asynchronous sends to make progress before it closes the
+    /// connection. Default: 30 s.
+    ///
+    /// The timeout applies in only two cases:
+    ///
+    /// - The blocked sends prevent the broker from reading the client's acknowledgements.
+    /// - The client has already disconnected.
     pub stall_timeout: Duration,
 }
 

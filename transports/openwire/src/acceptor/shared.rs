@@ -21,8 +21,8 @@ pub struct AcceptorOptions {
     pub close_linger: Duration,
     /// Time allowed for flushing pending writes at shutdown. Default: 500 ms.
     pub flush_timeout: Duration,
-    /// The limits, users and certificates, which all acceptors of a broker should share. Default: no users and
-    /// no certificates.
+    /// The broker-wide connection limits, users and TLS certificates. Pass the same `Network` to all
+    /// acceptors of a broker. Default: no users and no certificates.
     pub network: Network,
 }
 

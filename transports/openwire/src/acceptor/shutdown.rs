@@ -35,7 +35,8 @@ pub(super) enum CloseReason {
     Rejected(Rejection),
     /// The client's `ConnectionInfo` was rejected. The error response has already been added to the outbox.
     ConnectRejected,
-    /// The client reconnected with the same connection id, or its user was removed or changed groups.
+    /// The broker evicted the connection. Either the client reconnected with the same connection id, or its
+    /// user account was removed or assigned to different groups.
     Evicted,
     /// The acceptor is stopping.
     Stopping,
@@ -110,7 +111,7 @@ impl Connection {
             }
             CloseReason::ConnectRejected => {}
             CloseReason::Evicted => {
-                tracing::info!(%peer, "closing connection: the client reconnected or its user changed");
+                tracing::info!(%peer, "closing connection: the client reconnected, or its user was modified or removed");
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
             CloseReason::Stopping => {
@@ -328,8 +329,9 @@ impl Connection {
         let _ = timeout(self.shared.options.flush_timeout, self.await_send_outcomes()).await;
     }
 
-    /// Waits for the pending sends as long as they make progress. The wait is limited because the provider
-    /// connection holds the client id, which the client needs in order to connect again.
+    /// Waits for the pending sends to complete, but gives up if they stop making progress. Waiting
+    /// indefinitely would prevent the client from reconnecting, because this connection still holds its
+    /// client id.
     async fn await_send_outcomes(&mut self) {
         let clock = self.shared.provider.clock();
         while self.close_blockers > 0 {

@@ -330,7 +330,7 @@ impl State {
         receipt
     }
 
-    /// Sends the last command of the connection.
+    /// Sends `ShutdownInfo` and closes the outgoing queue, so that no further commands can be sent.
     pub(super) fn shut_down(&mut self) {
         self.send_oneway(ShutdownInfo::default());
         self.close_outbox();

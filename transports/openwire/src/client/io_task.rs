@@ -148,8 +148,10 @@ async fn write_loop(
     LinkError::Closed
 }
 
-/// Encodes a command. An encoding error fails only that command, unless the command is an asynchronous send in
-/// a transaction. The connection then ends, so that a commit that is already queued cannot succeed.
+/// Encodes a command. Normally, an encoding error fails only that command.
+///
+/// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. Otherwise an
+/// already queued commit could commit the transaction without the message.
 fn encode(
     shared: &Shared,
     structure: &Structure,
@@ -166,8 +168,9 @@ fn encode(
     Ok(())
 }
 
-/// Polls the write loop once more when the runtime shuts down. A program that returns from `main` straight
-/// after asynchronous sends would otherwise lose the messages that are still queued.
+/// Drop guard that polls the write loop one last time when the tokio runtime shuts down. Without it, a
+/// program that returns from `main` immediately after sending asynchronously would lose the messages that are
+/// still queued.
 struct FinalWrite<'a, F: Future> {
     shared: &'a Shared,
     write_loop: Pin<&'a mut F>,

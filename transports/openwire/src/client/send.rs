@@ -7,9 +7,9 @@ use super::error::RequestContext;
 use super::state::{PendingAction, State, not_found};
 use crate::codec::structures::Message;
 
-/// The number of bytes that may be sent in transactions before the client makes one synchronous send. Waiting
-/// for that response provides backpressure, which limits how much data the broker must buffer when it is out
-/// of memory. Outside transactions, the caller's producer window has this role.
+/// Number of bytes of transacted messages that the client sends asynchronously before it makes one
+/// synchronous send. Waiting for the response to that send provides backpressure, which limits how much data
+/// a full broker must buffer. Non-transacted sends are limited by the producer window instead.
 const MAX_ASYNC_SEND_BYTES: usize = 256 * 1024;
 /// While this many of those sends are unconfirmed, all sends are synchronous. Several blocked producers could
 /// otherwise fill the broker's buffer for the connection, and it would stop reading acknowledgements.

@@ -64,12 +64,14 @@ pub(super) struct State {
     pub(super) transactions: HashMap<TransactionId, Vec<TransactedAcks>>,
     /// The times at which delayed redeliveries are due, each paired with its subscription.
     timers: BTreeSet<(Instant, SubscriptionId)>,
-    /// The number of bytes sent in transactions since the last send window ended.
+    /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the client makes
+    /// one synchronous send and resets the total.
     pub(super) async_send_bytes: usize,
     /// The number of pending [`PendingAction::SendWindowEnded`] requests.
     pub(super) unconfirmed_send_windows: usize,
-    /// Whether the connection has made an asynchronous send that the broker may not have accepted. Only the
-    /// response to a close clears the flag, because other responses can overtake a blocked send.
+    /// Whether the connection has made an asynchronous send that the broker may not have accepted yet. The
+    /// flag is cleared only when the broker responds to a close request. Other responses do not prove
+    /// acceptance, because they can arrive while flow control still blocks the send.
     pub(super) has_unconfirmed_send: bool,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.

@@ -444,7 +444,7 @@ async fn reader_does_not_stall_after_reading_the_maximum_number_of_frames_in_one
 }
 
 #[tokio::test]
-async fn close_waits_for_asynchronous_sends_and_reports_if_the_broker_does_not_confirm_them() {
+async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfirmed() {
     for is_confirmed in [true, false] {
         let server = MockBroker::bind().await;
         let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;

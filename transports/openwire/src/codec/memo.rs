@@ -1,12 +1,14 @@
-//! Caches conversions whose input is the same in consecutive messages, such as ids and destination names.
+//! Memoizes the conversion of values that tend to repeat in consecutive messages, such as ids and destination
+//! names.
 
 use std::cell::RefCell;
 
-/// The longest input that is cached, which bounds the memory of a cache.
+/// Maximum size of a cache key in bytes. Larger inputs are not cached, so that memory use stays bounded.
 const MAX_KEY_BYTES: usize = 256;
 const CAPACITY: usize = 4;
 
-/// The most recent results of a pure conversion. Each thread has its own caches, so a lookup takes no lock.
+/// A small cache of the most recent results of a pure conversion function. Caches are thread-local, so
+/// lookups need no lock.
 pub(super) struct Memo<K, V>(RefCell<Vec<(K, V)>>);
 
 impl<K, V: Clone> Memo<K, V> {
@@ -14,7 +16,8 @@ impl<K, V: Clone> Memo<K, V> {
         Self(RefCell::new(Vec::new()))
     }
 
-    /// Returns the cached result for `key`, or else calls `convert`. `key_bytes` is the size of the key.
+    /// Returns the cached result for `key`, or calls `convert` on a cache miss. The new result is cached only
+    /// if the key's size, `key_bytes`, is at most `MAX_KEY_BYTES`.
     pub(super) fn get<Q, E>(
         &self,
         key: &Q,

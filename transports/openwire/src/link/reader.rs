@@ -12,8 +12,8 @@ use crate::codec::{FrameDecoder, Structure, WireFormat};
 
 /// The buffer space reserved for the first socket read. It is small so that idle connections are cheap.
 const MIN_READ_BYTES: usize = 1024;
-/// The size to which the reserved space grows on a busy connection. Large message bodies are slices of the
-/// buffer, and a single slice keeps the whole allocation alive.
+/// Maximum buffer space reserved for one socket read. The size is capped because large message bodies are
+/// slices of the read buffer, and a single slice keeps the whole allocation alive.
 const MAX_READ_BYTES: usize = 64 * 1024;
 
 /// The read half of a connection.
@@ -24,7 +24,8 @@ pub(crate) struct CommandReader<R> {
     format: WireFormat,
     inactivity_timeout: Option<Duration>,
     last_read: Instant,
-    /// The buffer space to reserve before the next socket read, which follows the size of the previous read.
+    /// Number of bytes of buffer space to reserve for the next socket read. The value adapts to the size of
+    /// the previous read.
     read_bytes: usize,
     /// The memory reserved for the frame being read, or `None` if this reader has no shared memory budget.
     reservation: Option<FrameReservation>,

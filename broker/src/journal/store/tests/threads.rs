@@ -266,7 +266,7 @@ fn dropping_the_store_in_a_completion_callback_does_not_deadlock() {
 }
 
 #[test]
-fn awaited_ack_completes_while_the_writer_thread_is_in_an_fsync() {
+fn synchronous_ack_completes_while_the_writer_thread_is_blocked_in_fsync() {
     let directory = tempfile::tempdir().unwrap();
     let store = Arc::new(open(&disk_options(&directory)));
     let (sender, outcome) = mpsc::channel();

@@ -145,7 +145,8 @@ impl<'a> Reader<'a> {
         self.text(length.into())
     }
 
-    /// Like [`Reader::short_text`], but shares the string with recent frames that contained it too.
+    /// Like [`Reader::short_text`], but interns the string, so that a name repeated in consecutive frames is
+    /// allocated only once.
     pub(crate) fn name(&mut self) -> Result<Arc<str>, DecodeError> {
         thread_local!(static NAMES: Memo<Vec<u8>, Arc<str>> = const { Memo::new() });
         let length = self.u16()?.into();
