@@ -37,6 +37,9 @@ use state::{State, StoreState, Work};
 const LOCK_SPIN_ATTEMPTS: usize = 32;
 const SPINS_PER_ATTEMPT: usize = 16;
 
+/// Number of deferred sends at which the sender executes their effects itself.
+const MAX_DEFERRED_SENDS: usize = 128;
+
 /// The state shared by all handles and connections of a running broker.
 #[derive(Debug)]
 pub(crate) struct BrokerRuntime {
@@ -169,8 +172,7 @@ impl BrokerRuntime {
             return;
         }
         if let Err(panic) = catch_panic_sync(|| state.step(self.clock.now(), input)) {
-            tracing::error!(broker = self.name, panic, "broker panicked and is stopping; this is a bug");
-            self.fail(state, format!("internal error (this is a bug): {panic}"));
+            self.fail_after_panic(state, &panic);
         }
         if state.wake_at.is_some_and(|wake_at| state.timer_deadline.is_none_or(|deadline| wake_at < deadline))
         {
@@ -216,16 +218,37 @@ impl BrokerRuntime {
             return Receipt::ready(Err(error));
         }
         let request_id = state.next_request_id();
-        let queued = if completes_immediately(&command) {
-            state.inline_request = Some((request_id, None));
-            None
+        let input = if completes_immediately(&command) {
+            let now = self.clock.now();
+            match catch_panic_sync(|| state.machine.step_deferred(now, connection, request_id, command)) {
+                Ok(Some(confirmation)) => {
+                    self.defer_effects(state);
+                    return Receipt::ready(Ok(confirmation));
+                }
+                // The send was blocked or rejected. An empty step collects its effects.
+                Ok(None) => Input::Tick,
+                Err(panic) => return Receipt::ready(Err(self.fail_after_panic(&mut state, &panic))),
+            }
         } else {
-            Some(state.pending_receipt(connection, request_id))
+            Input::Command { connection, request_id, command }
         };
-        self.step(&mut state, Input::Command { connection, request_id, command });
-        let receipt = queued.unwrap_or_else(|| state.inline_receipt(connection, request_id));
+        let receipt = state.pending_receipt(connection, request_id);
+        self.step(&mut state, input);
         self.run_effects(&mut state);
         receipt
+    }
+
+    /// Leaves the effects of a confirmed send to the timer task or to the next step, whichever runs first. A
+    /// burst of sends then wakes each consumer once.
+    fn defer_effects(&self, mut state: MutexGuard<'_, State>) {
+        state.deferred_sends += 1;
+        if state.deferred_sends >= MAX_DEFERRED_SENDS {
+            self.step(&mut state, Input::Tick);
+            self.run_effects(&mut state);
+        } else if state.deferred_sends == 1 {
+            drop(state);
+            self.timer_wakeup.notify_one();
+        }
     }
 
     /// Submits a fire-and-forget command, whose result is not returned to the caller.
@@ -315,6 +338,14 @@ impl BrokerRuntime {
             self.step(state, Input::Disconnected { connection: *connection });
         }
         state.connections = connections;
+    }
+
+    /// Stops the broker after a panic in the state machine, and returns the error for its clients.
+    fn fail_after_panic(&self, state: &mut State, panic: &str) -> ProviderError {
+        tracing::error!(broker = self.name, panic, "broker panicked and is stopping; this is a bug");
+        let reason = format!("internal error (this is a bug): {panic}");
+        self.fail(state, reason.clone());
+        self.stopped_error(reason)
     }
 
     /// Stops the broker after a fatal error.

@@ -44,9 +44,8 @@ pub(super) struct State {
     pub(super) records_deliveries: bool,
     /// The value of `WriteBatch::resumes_appends` for the next batch.
     resumes_appends: bool,
-    /// The request id of the command that is running inline on the caller's thread, and the command's result
-    /// once it is available.
-    pub(super) inline_request: Option<(RequestId, Option<Outcome>)>,
+    /// Number of sends whose effects are still in the state machine.
+    pub(super) deferred_sends: usize,
     last_connection: u64,
     last_request_id: u64,
     /// Time of the latest warning for each kind of rejected request.
@@ -125,7 +124,7 @@ impl State {
             completed: Vec::new(),
             records_deliveries,
             resumes_appends: false,
-            inline_request: None,
+            deferred_sends: 0,
             last_connection: 0,
             last_request_id: 0,
             warned_at: BTreeMap::new(),
@@ -206,20 +205,7 @@ impl State {
         Ok(request_id)
     }
 
-    /// Returns the receipt for the command in `inline_request`. The state machine must
-    /// already have processed the command.
-    pub(super) fn inline_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
-        if let Some((_, Some(outcome))) = self.inline_request.take() {
-            return Receipt::ready(outcome);
-        }
-        if let Some(error) = &self.stopped {
-            return Receipt::ready(Err(error.clone()));
-        }
-        self.pending_receipt(connection, request_id)
-    }
-
-    /// Registers a pending request and returns its receipt. The result passes through the effect queue, so
-    /// the receipt resolves only after all earlier effects have run.
+    /// Returns a receipt that resolves after all effects that precede the request's result.
     pub(super) fn pending_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
         self.confirmers.insert(request_id, (connection, confirmer));
@@ -238,6 +224,7 @@ impl State {
             let completed = self.completed.drain(..).map(|(batch, outcome)| Input::Stored { batch, outcome });
             self.machine.step_all(now, completed.chain([input]))
         };
+        self.deferred_sends = 0;
         self.queue_effects(effects, now);
     }
 
@@ -295,10 +282,6 @@ impl State {
             }
             if let Some((_, confirmer)) = self.confirmers.remove(&request_id) {
                 self.work_queue.push_back(Work::Confirm(confirmer, outcome));
-            } else if let Some((inline_id, slot)) = &mut self.inline_request
-                && *inline_id == request_id
-            {
-                *slot = Some(outcome);
             }
         }
     }

@@ -4,9 +4,7 @@ use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use corriere_core::provider::{AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe};
-use corriere_core::{
-    ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
-};
+use corriere_core::{ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId};
 
 use super::*;
 use crate::store::MemoryStore;
@@ -63,7 +61,6 @@ fn send(runtime: &BrokerRuntime, queue: &str, expires_in: Option<u64>) -> Comman
     let mut message = Message::text("body");
     let headers = message.headers_mut();
     headers.destination = Some(Destination::queue(queue).unwrap());
-    headers.delivery_mode = DeliveryMode::NonPersistent;
     headers.message_id = Some(MessageId { producer: queue.into(), sequence: 1 });
     headers.timestamp = runtime.now();
     headers.expiration = expires_in.map(|milliseconds| Timestamp(runtime.now().0 + milliseconds));

@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers. The task also executes any effects that are
-//! still queued after another thread has reached `MAX_EFFECTS_PER_CALL`.
+//! The background task that fires the state machine's timers. The task also executes the effects of
+//! deferred sends, and those that are left over when a calling thread reaches its limit.
 
 use std::sync::{Arc, Weak};
 
@@ -12,6 +12,9 @@ impl BrokerRuntime {
         while let Some(runtime) = weak_self.upgrade() {
             let deadline = {
                 let mut state = runtime.lock();
+                if state.deferred_sends > 0 {
+                    runtime.step(&mut state, Input::Tick);
+                }
                 runtime.run_effects(&mut state);
                 if state.stopped.is_some() && state.is_idle() {
                     return;
@@ -22,6 +25,8 @@ impl BrokerRuntime {
             let (wakeup, clock) = (Arc::clone(&runtime.timer_wakeup), runtime.clock());
             // A sleeping task must not keep the broker alive.
             drop(runtime);
+            // During a long scan or a burst of effects, the next wakeup is already due.
+            tokio::task::yield_now().await;
             match deadline {
                 None => wakeup.notified().await,
                 Some(deadline) => tokio::select! {
@@ -29,8 +34,6 @@ impl BrokerRuntime {
                     () = clock.sleep_until(deadline) => Self::post_to(&weak_self, Input::Tick),
                 },
             }
-            // During a long scan or a burst of effects, the next wakeup is already due.
-            tokio::task::yield_now().await;
         }
     }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use corriere_core::Message;
+use corriere_core::message::Headers;
 
 use super::Reference;
 use crate::fs::is_out_of_handles;
@@ -31,6 +32,7 @@ const MAX_GAP_BYTES: u64 = 4 << 10;
 pub(super) struct Span {
     start: u64,
     bytes: Vec<u8>,
+    previous: Option<Arc<Message>>,
 }
 
 impl Span {
@@ -52,7 +54,11 @@ impl Span {
         // Copy the record, so that one message does not keep the whole span in memory.
         let record = Bytes::copy_from_slice(record_at(self.record(reference)?, reference.lsn).ok()?);
         let message = StoredMessage::read(&record).ok().filter(|it| it.appended.has_id(stored))?;
-        message.message(|_| Err("the payload is in a separate file")).ok().map(Arc::new)
+        let mut message = message.message(|_| Err("the payload is in a separate file")).ok()?;
+        if let Some(previous) = &self.previous {
+            share_names(message.headers_mut(), previous.headers());
+        }
+        Some(Arc::clone(self.previous.insert(Arc::new(message))))
     }
 
     fn record(&self, reference: &Reference) -> Option<&[u8]> {
@@ -74,7 +80,20 @@ impl Span {
         });
         let mut bytes = vec![0; usize::try_from(ends.last()? - start).ok()?];
         segments.file(segment.base).ok()?.read_exact_at(&mut bytes, start - segment.base.0).ok()?;
-        Some(Self { start, bytes })
+        Some(Self { start, bytes, previous: None })
+    }
+}
+
+/// Makes `headers` share its destination and producer id with `previous` if they are equal. This saves two
+/// allocations per message that another thread would have to free.
+fn share_names(headers: &mut Headers, previous: &Headers) {
+    if headers.destination == previous.destination {
+        headers.destination.clone_from(&previous.destination);
+    }
+    if let (Some(id), Some(previous)) = (&mut headers.message_id, &previous.message_id)
+        && id.producer == previous.producer
+    {
+        id.producer = Arc::clone(&previous.producer);
     }
 }
 

@@ -33,6 +33,25 @@ impl Machine {
 
     /// Processes several inputs in order and returns their combined effects.
     pub fn step_all(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) -> Effects {
+        self.apply(now, inputs);
+        self.take_effects()
+    }
+
+    /// Processes a command, but leaves its effects to be returned by the next step. If the command succeeded
+    /// immediately, its confirmation is returned here instead.
+    pub(crate) fn step_deferred(
+        &mut self,
+        now: Timestamp,
+        connection: ConnectionKey,
+        request_id: RequestId,
+        command: Command,
+    ) -> Option<Confirmation> {
+        self.apply(now, [Input::Command { connection, request_id, command }]);
+        let confirmations = &mut self.context.effects().confirmations;
+        confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
+    }
+
+    fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
         self.context.advance_to(now);
         self.fire_timers();
         self.run_until_idle();
@@ -53,6 +72,9 @@ impl Machine {
             self.writes.submit(&mut self.context.effects().store);
             follows_completion = is_completion;
         }
+    }
+
+    fn take_effects(&mut self) -> Effects {
         self.run_until_idle();
         self.confirm_dispatched();
         self.refresh_attempts();

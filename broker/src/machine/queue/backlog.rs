@@ -22,7 +22,7 @@ use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 /// The maximum number of messages that a queue reads ahead at a time.
-pub(super) const MAX_LOADS: usize = 64;
+pub(super) const MAX_LOADS: usize = 256;
 
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
 /// created and have not been removed since.
