@@ -27,7 +27,7 @@ impl Model {
             }
             self.loading.push(*stored);
         }
-        // The limit allows 64 loads for each queue that the tests use, one per consumer and 16 per browser.
+        // The limit allows one queue's read-ahead, one load per consumer and 16 per browser.
         if self.loading.len() > 300 + 16 * self.browsers.len() {
             violation!("too many concurrent loads: {}", self.loading.len());
         }

@@ -94,8 +94,10 @@ fn run_writer(core: &Core) {
     loop {
         match core.write_queue.next() {
             WriterTask::WriteAcks => core.write_acks(false),
-            WriterTask::Write => {
-                core.write_acks(false);
+            WriterTask::Write { acks_first } => {
+                if acks_first {
+                    core.write_acks(false);
+                }
                 group = core.write_queue.take(group);
                 core.commit_group(&mut group, true);
             }

@@ -11,6 +11,10 @@ use crate::store::{Completion, Durability, StoreError, StoreTransaction};
 /// result.
 pub(crate) const LINGER: Duration = Duration::from_millis(100);
 
+/// Maximum time that an acknowledgement waits to share the write of a group commit, if no caller is waiting for
+/// the result.
+const ACK_LINGER: Duration = Duration::from_millis(1);
+
 /// The records of open transactions are buffered in memory. Once this many bytes are buffered, they are
 /// written to the journal without waiting for a commit.
 const MAX_STAGED_BYTES: usize = 256 << 10;
@@ -34,6 +38,8 @@ struct State {
     queue: WriteGroup,
     fast_path: WriteGroup,
     fast_path_is_awaited: bool,
+    /// Time at which the oldest ack in `fast_path` was queued.
+    fast_path_since: Option<Instant>,
     /// Whether a caller is waiting for a write in the main queue to complete.
     is_awaited: bool,
     staged_bytes: usize,
@@ -86,8 +92,10 @@ pub(crate) enum ShutdownMode {
 pub(crate) enum WriterTask {
     /// Write the acks in the fast-path queue.
     WriteAcks,
-    /// Commit all queued submissions.
-    Write,
+    /// Commit all queued submissions. If `acks_first` is set, complete the acks before the fsync.
+    Write {
+        acks_first: bool,
+    },
     Sync,
     /// Write the remaining submissions and exit.
     DrainAndExit,
@@ -134,6 +142,10 @@ impl WriteQueue {
         }
         state.fast_path.push(waiter, Some(part));
         state.fast_path_is_awaited |= is_awaited;
+        if state.fast_path_since.is_some() && !is_awaited {
+            return Ok(());
+        }
+        state.fast_path_since.get_or_insert_with(Instant::now);
         let thread = if state.needs_ack_thread() { &self.wake_ack_thread } else { &self.wake_writer };
         drop(state);
         thread.notify_one();
@@ -156,6 +168,7 @@ impl WriteQueue {
             return None;
         }
         state.fast_path_is_awaited = false;
+        state.fast_path_since = None;
         let can_write = can_write(&state.fast_path);
         state.is_awaited |= !can_write;
         can_write.then(|| std::mem::take(&mut state.fast_path))
@@ -231,6 +244,7 @@ impl WriteQueue {
             state.push_front(acks);
         }
         state.fast_path_is_awaited = false;
+        state.fast_path_since = None;
         state.is_awaited = false;
         state.staged_bytes = 0;
         state.staged_since = None;
@@ -241,17 +255,22 @@ impl WriteQueue {
     pub(crate) fn next(&self) -> WriterTask {
         let mut state = self.state.lock();
         loop {
-            let has_lingered = |since: Option<Instant>| since.is_some_and(|since| since.elapsed() >= LINGER);
+            let sync_at = state.unsynced_since.map(|since| since + LINGER);
+            let write_at = state.staged_since.map(|since| since + LINGER);
+            let acks_at = state.fast_path_since.map(|since| since + ACK_LINGER);
+            let has_passed = |deadline: Option<Instant>| deadline.is_some_and(|it| it <= Instant::now());
             match state.shutdown {
                 Some(ShutdownMode::Graceful) => return WriterTask::DrainAndExit,
                 Some(ShutdownMode::Crash) => return WriterTask::Exit,
-                None if has_lingered(state.unsynced_since) => return WriterTask::Sync,
-                None if state.is_due() || has_lingered(state.staged_since) => return WriterTask::Write,
-                None if !state.fast_path.waiters.is_empty() => return WriterTask::WriteAcks,
+                None if has_passed(sync_at) => return WriterTask::Sync,
+                None if state.is_due() || has_passed(write_at) => {
+                    return WriterTask::Write { acks_first: state.fast_path_is_awaited };
+                }
+                None if state.fast_path_is_awaited || has_passed(acks_at) => return WriterTask::WriteAcks,
                 None => {}
             }
-            match state.staged_since.into_iter().chain(state.unsynced_since).min() {
-                Some(since) => _ = self.wake_writer.wait_until(&mut state, since + LINGER),
+            match [sync_at, write_at, acks_at].into_iter().flatten().min() {
+                Some(deadline) => _ = self.wake_writer.wait_until(&mut state, deadline),
                 None => self.wake_writer.wait(&mut state),
             }
         }
