@@ -259,8 +259,11 @@ impl Application {
         let mut report = StopReport::default();
         let mut containers = self.containers();
         containers.sort_by_key(|container| Reverse(container.phase()));
+        let mut closed_phase = None;
         for container in containers {
-            self.close_phase(container.phase());
+            if closed_phase.replace(container.phase()) != Some(container.phase()) {
+                self.close_phase(container.phase());
+            }
             report.abandoned.extend(container.stop().await.abandoned);
         }
         self.beans.close(longest_shutdown_timeout(&self.listeners)).await;
