@@ -15,7 +15,7 @@ pub(crate) mod vm;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak, mpsc};
-use std::{hint, thread};
+use std::thread;
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
@@ -32,13 +32,8 @@ use crate::store::{
 };
 use state::{State, StoreState, Work};
 
-/// Number of times a thread tries to take the state lock before it blocks. The spinning lasts about 20 µs in
-/// total.
-const LOCK_SPIN_ATTEMPTS: usize = 32;
-const SPINS_PER_ATTEMPT: usize = 16;
-
 /// Number of deferred sends at which the sender executes their effects itself.
-const MAX_DEFERRED_SENDS: usize = 128;
+const MAX_DEFERRED_SENDS: usize = 256;
 
 /// The state shared by all handles and connections of a running broker.
 #[derive(Debug)]
@@ -379,13 +374,6 @@ impl BrokerRuntime {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        // Spin first: the lock is usually held for less time than parking a thread takes.
-        for _ in 0..LOCK_SPIN_ATTEMPTS {
-            match self.state.try_lock() {
-                Some(state) => return state,
-                None => (0..SPINS_PER_ATTEMPT).for_each(|_| hint::spin_loop()),
-            }
-        }
         self.state.lock()
     }
 }

@@ -3,6 +3,9 @@
 
 use std::sync::{Arc, Weak};
 
+use tokio::task::coop::consume_budget;
+use tokio::task::yield_now;
+
 use super::BrokerRuntime;
 use crate::machine::Input;
 
@@ -10,7 +13,7 @@ impl BrokerRuntime {
     /// Runs the timer task until the broker stops or is dropped.
     pub(crate) async fn run_timer(weak_self: Weak<Self>) {
         while let Some(runtime) = weak_self.upgrade() {
-            let deadline = {
+            let (deadline, has_leftovers) = {
                 let mut state = runtime.lock();
                 if state.deferred_sends > 0 {
                     runtime.step(&mut state, Input::Tick);
@@ -20,18 +23,27 @@ impl BrokerRuntime {
                     return;
                 }
                 state.timer_deadline = state.wake_at.filter(|_| state.stopped.is_none());
-                state.timer_deadline
+                (state.timer_deadline, state.executor.is_none() && !state.work_queue.is_empty())
             };
             let (wakeup, clock) = (Arc::clone(&runtime.timer_wakeup), runtime.clock());
             // A sleeping task must not keep the broker alive.
             drop(runtime);
-            // During a long scan or a burst of effects, the next wakeup is already due.
-            tokio::task::yield_now().await;
+            // Yield only when busy. A task that yields can move to another worker, where it would compete with
+            // the sender for the lock and deliver tiny batches.
+            if has_leftovers {
+                yield_now().await;
+            } else {
+                consume_budget().await;
+            }
             match deadline {
                 None => wakeup.notified().await,
                 Some(deadline) => tokio::select! {
                     () = wakeup.notified() => {}
-                    () = clock.sleep_until(deadline) => Self::post_to(&weak_self, Input::Tick),
+                    () = clock.sleep_until(deadline) => {
+                        Self::post_to(&weak_self, Input::Tick);
+                        // During a long scan, the next deadline is already due.
+                        yield_now().await;
+                    }
                 },
             }
         }

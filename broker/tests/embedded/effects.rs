@@ -103,12 +103,26 @@ async fn messages_sent_from_a_delivery_callback_arrive_in_order() {
     open_sender(&*connection).await;
     open_consumer(&*connection).await;
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    sink.inner.wait_for(4).await;
     assert_eq!(sink.inner.sequences(), [1, 2, 3, 4]);
 }
 
-/// Upper bound on the number of deliveries that one `submit` call may perform. A call executes at most 256
-/// effects, and a delivery in these tests normally takes three effects. The extra 10 allows for one prefetch
-/// window of deliveries that take fewer.
+#[tokio::test]
+async fn burst_of_non_persistent_sends_is_delivered_as_one_batch() {
+    let broker = start("burst");
+    let (connection, sink) = Relay::connect(&broker, 0).await;
+    DELIVERIES.set(0);
+    for sequence in 1..=5 {
+        let mut message = message(sequence);
+        message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+        assert_eq!(connection.submit(send(message)).await, DONE);
+    }
+    sink.arrived.wait_for(5).await;
+    assert_eq!(DELIVERIES.get(), 1);
+}
+
+/// Upper bound on the number of deliveries that one `submit` call may perform. A call handles at most 256
+/// work items, and each delivery in these tests needs three, except for one window of 10.
 const MAX_DELIVERIES_PER_CALL: u64 = 256 / 3 + 10;
 
 thread_local! {

@@ -62,9 +62,7 @@ pub trait ProviderConnection: Debug + Send + Sync {
 
     /// Submits a command. Commands take effect in submission order.
     ///
-    /// This method never waits for the network or for flow control, but it may block briefly on disk I/O.
-    /// When the disk is fast, the embedded broker writes and fsyncs small journal batches on the calling
-    /// thread to avoid a thread handoff.
+    /// This method never waits for the network, the disk or flow control.
     ///
     /// Awaiting the [`Receipt`] is optional. Dropping the receipt does not cancel the command.
     fn submit(&self, command: Command) -> Receipt;
