@@ -31,7 +31,8 @@ pub struct ContainerSettings {
     /// set, and otherwise `None`.
     ///
     /// A size of 0 makes workers pull each message on demand. `None` adapts the size to the speed of the
-    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10.
+    /// handler, except in the `manual` acknowledge mode, which uses a fixed size of 10. In both cases, a
+    /// prefetch size that is configured on the connection factory is an upper limit.
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,

@@ -325,10 +325,19 @@ impl Worker {
             Some(0)
         } else if self.shared.listener.batch {
             // The prefetch window must hold a whole batch, because its messages are acknowledged together.
-            Some(settings.prefetch.unwrap_or(FIXED_PREFETCH).max(settings.options.batch_size))
+            Some(settings.prefetch.unwrap_or_else(|| self.fixed_prefetch()).max(settings.options.batch_size))
         } else {
-            settings.prefetch.or((settings.acknowledge == AckMode::Manual).then_some(FIXED_PREFETCH))
+            settings.prefetch.or((settings.acknowledge == AckMode::Manual).then(|| self.fixed_prefetch()))
         }
+    }
+
+    /// Returns [`FIXED_PREFETCH`], or the connection factory's prefetch size if that is smaller.
+    fn fixed_prefetch(&self) -> u32 {
+        let settings = &self.shared.settings;
+        FIXED_PREFETCH.min(match settings.subscription {
+            Some(_) => settings.factory.durable_prefetch(),
+            None => settings.factory.prefetch(&settings.destination),
+        })
     }
 
     /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size now
@@ -341,7 +350,7 @@ impl Worker {
         self.prefetch().is_none()
             && !destination.is_topic()
             && !destination.consumer_exclusive()
-            && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch() as usize
+            && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
     }
 
     /// Looks for an idle worker, and tries to start a new worker if none is idle. Returns `false` if no

@@ -14,6 +14,19 @@ fn destination(name: &str) -> Destination {
 }
 
 #[tokio::test]
+async fn url_prefetch_limits_adaptive_prefetch() {
+    let broker = TestBroker::start();
+    let adaptive = ConsumerOptions { adaptive_prefetch: true, ..ConsumerOptions::default() };
+    for (limit, initial) in [(0, 0), (1, 1), (50, 2)] {
+        let options = format!("jms.prefetchPolicy.queuePrefetch={limit}");
+        let connection = broker.factory(&options).create_connection().await.unwrap();
+        let session = connection.create_session(Auto).await.unwrap();
+        let consumer = session.create_consumer_with(&queue("q"), &adaptive).await.unwrap();
+        assert_eq!(consumer.prefetch(), initial, "{options}");
+    }
+}
+
+#[tokio::test]
 async fn prefetch_precedence_is_consumer_then_destination_then_url() {
     let broker = TestBroker::start();
     for (options, name, explicit, expected) in [

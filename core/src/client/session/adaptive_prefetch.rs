@@ -20,6 +20,7 @@ const MAX_STEP_FACTOR: u32 = 4;
 #[derive(Debug)]
 pub(super) struct AdaptivePrefetch {
     minimum: u32,
+    maximum: u32,
     /// The time at which the application received the message that it is processing.
     busy_since: Option<Duration>,
     sample_time: Duration,
@@ -28,13 +29,22 @@ pub(super) struct AdaptivePrefetch {
 }
 
 impl AdaptivePrefetch {
-    pub(super) fn new(minimum: u32) -> Self {
-        Self { minimum, busy_since: None, sample_time: Duration::ZERO, sample_messages: 0, sample_bytes: 0 }
+    /// Creates the state for a new consumer. A configured `limit` takes precedence over `minimum`.
+    pub(super) fn new(minimum: u32, limit: Option<u32>) -> Self {
+        let maximum = limit.unwrap_or(MAX_MESSAGES).min(MAX_MESSAGES);
+        Self {
+            minimum: minimum.min(maximum),
+            maximum,
+            busy_since: None,
+            sample_time: Duration::ZERO,
+            sample_messages: 0,
+            sample_bytes: 0,
+        }
     }
 
     /// Returns the prefetch size to use until the processing time has been measured.
     pub(super) fn initial(&self) -> u32 {
-        self.minimum.max(2)
+        self.minimum.max(2).min(self.maximum)
     }
 
     /// Records that the application has requested a message. `bytes` is the size of that message, or `None` if
@@ -55,9 +65,9 @@ impl AdaptivePrefetch {
         let target = ideal
             .min(u32::try_from(MAX_BYTES / average_bytes.max(1)).unwrap_or(u32::MAX))
             .clamp(current / MAX_STEP_FACTOR, current.saturating_mul(MAX_STEP_FACTOR))
-            .clamp(self.minimum, MAX_MESSAGES);
+            .clamp(self.minimum, self.maximum);
         // Each change is a command to the broker, so small changes are skipped.
-        let is_significant = target <= current / 2 || target / 2 >= current || target == MAX_MESSAGES;
+        let is_significant = target <= current / 2 || target / 2 >= current || target == self.maximum;
         (is_significant && target != current).then_some(target)
     }
 }
@@ -68,7 +78,8 @@ mod tests {
 
     /// Simulates a consumer whose messages arrive one second apart. Returns each new prefetch size, in order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
-        let (mut adaptive, mut now, mut changes) = (AdaptivePrefetch::new(1), Duration::ZERO, Vec::new());
+        let (mut adaptive, mut now, mut changes) =
+            (AdaptivePrefetch::new(1, None), Duration::ZERO, Vec::new());
         for micros in durations_micros {
             let current = changes.last().copied().unwrap_or(initial);
             now += Duration::from_secs(1);
@@ -84,6 +95,15 @@ mod tests {
         assert_eq!(changes(2, 100, [5; 3_000]), [8, 32, 128, 512, 1_000]);
         assert_eq!(changes(2, 100, [5_000; 200]), [8, 20]);
         assert_eq!(changes(1_000, 100, [500_000; 10]), [250, 62, 15, 3, 1]);
+    }
+
+    #[test]
+    fn prefetch_grows_only_to_the_configured_limit() {
+        let (mut adaptive, mut current) = (AdaptivePrefetch::new(1, Some(9)), 2);
+        for _ in 0..100 {
+            current = adaptive.on_request(Duration::ZERO, Some(100), current).unwrap_or(current);
+        }
+        assert_eq!(current, 9);
     }
 
     #[test]

@@ -31,7 +31,8 @@ pub struct ConsumerOptions {
     pub prefetch: Option<u32>,
     /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
     /// messages as the application processes in 100 ms, from 1 to 1,000 messages. Ignored if `prefetch` or a
-    /// destination option sets a fixed size. Default: `false`.
+    /// destination option sets a fixed size. A `jms.prefetchPolicy.*` option of the connection factory is an
+    /// upper limit for the size. Default: `false`.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,
@@ -172,15 +173,18 @@ impl Session {
         let factory = inner.connection.factory();
         let is_durable = durable_name.is_some();
         let configured = options.prefetch.or(destination.consumer_prefetch());
-        let adaptive = (options.adaptive_prefetch && configured.is_none()).then(|| {
+        let limit = factory.configured_prefetch(destination, is_durable);
+        let adaptive = (options.adaptive_prefetch && configured.is_none() && limit != Some(0)).then(|| {
             let holds_failed_messages =
                 options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)
                     == Some(true)
                     && self.check_supported(Capability::BrokerRedelivery).is_err();
-            AdaptivePrefetch::new(if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 })
+            AdaptivePrefetch::new(
+                if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 },
+                limit,
+            )
         });
-        let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial));
-        let configured = configured.or_else(|| factory.configured_prefetch(destination, is_durable));
+        let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial)).or(limit);
         let default = if is_durable { factory.durable_prefetch() } else { factory.prefetch(destination) };
         let prefetch = configured.unwrap_or(default);
         let policy = AckPolicy {
