@@ -132,28 +132,37 @@ fn system_monotonic() -> Duration {
 }
 
 fn system_now() -> Timestamp {
-    static CLOCK: MonotonicWallClock = MonotonicWallClock { offset: AtomicU64::new(0) };
-    let monotonic = milliseconds(system_monotonic());
-    let wall = milliseconds(SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default());
-    CLOCK.read(monotonic, wall)
+    static CLOCK: MonotonicWallClock = MonotonicWallClock::new();
+    CLOCK.read(system_monotonic(), || SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default())
 }
 
 /// Wall-clock time that never goes backwards, computed as monotonic time plus an offset.
 struct MonotonicWallClock {
-    /// Largest observed offset of the wall clock from the monotonic clock, in milliseconds.
+    /// Largest observed offset of the wall clock from the monotonic clock, in nanoseconds.
     offset: AtomicU64,
+    /// The monotonic time at which the offset must be measured again, in nanoseconds.
+    next_measurement: AtomicU64,
 }
 
 impl MonotonicWallClock {
-    fn read(&self, monotonic: u64, wall: u64) -> Timestamp {
-        let offset = wall.saturating_sub(monotonic);
-        // Writing only when the offset grows keeps the cache line shared between threads.
-        let mut largest = self.offset.load(Ordering::Relaxed);
-        if offset > largest {
-            largest = self.offset.fetch_max(offset, Ordering::Relaxed).max(offset);
-        }
-        Timestamp(monotonic.saturating_add(largest))
+    const fn new() -> Self {
+        Self { offset: AtomicU64::new(0), next_measurement: AtomicU64::new(0) }
     }
+
+    /// Returns the current time. The offset rarely changes, so `wall` is called only once per millisecond.
+    fn read(&self, monotonic: Duration, wall: impl FnOnce() -> Duration) -> Timestamp {
+        const MILLISECOND: u64 = 1_000_000;
+        let monotonic = nanoseconds(monotonic);
+        if monotonic >= self.next_measurement.load(Ordering::Acquire) {
+            self.offset.fetch_max(nanoseconds(wall()).saturating_sub(monotonic), Ordering::Relaxed);
+            self.next_measurement.store(monotonic.saturating_add(MILLISECOND), Ordering::Release);
+        }
+        Timestamp(monotonic.saturating_add(self.offset.load(Ordering::Relaxed)) / MILLISECOND)
+    }
+}
+
+fn nanoseconds(duration: Duration) -> u64 {
+    u64::try_from(duration.as_nanos()).unwrap_or(u64::MAX)
 }
 
 fn milliseconds(duration: Duration) -> u64 {
@@ -186,11 +195,14 @@ mod tests {
 
     #[test]
     fn system_clock_follows_wall_clock_forwards_but_never_backwards() {
-        let clock = MonotonicWallClock { offset: AtomicU64::new(0) };
-        assert_eq!(clock.read(0, 7_200_000), Timestamp(7_200_000));
-        assert_eq!(clock.read(10, 3_600_010), Timestamp(7_200_010), "an hour back");
-        assert_eq!(clock.read(20, 3_600_020), Timestamp(7_200_020), "at the same pace");
-        assert_eq!(clock.read(30, 9_000_030), Timestamp(9_000_030), "forward");
+        let clock = MonotonicWallClock::new();
+        let read = |monotonic: u64, wall: u64| {
+            clock.read(Duration::from_millis(monotonic), || Duration::from_millis(wall))
+        };
+        assert_eq!(read(0, 7_200_000), Timestamp(7_200_000));
+        assert_eq!(read(10, 3_600_010), Timestamp(7_200_010), "an hour back");
+        assert_eq!(read(20, 3_600_020), Timestamp(7_200_020), "at the same pace");
+        assert_eq!(read(30, 9_000_030), Timestamp(9_000_030), "forward");
     }
 
     #[test]
