@@ -3,6 +3,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use corriere_core::{Error, Message, MessageId, SendOptions, Session};
@@ -90,8 +91,10 @@ impl<D> SendBuilder<'_, D> {
     async fn batch(mut self, messages: Vec<Message>) -> Result<Vec<MessageId>, TemplateError> {
         let (destination, options) = self.resolve()?;
         let options = SendOptions { synchronous: Some(true), ..options };
-        let messages: Vec<_> =
-            messages.into_iter().map(|message| self.prepare(message)).collect::<Result<_, _>>()?;
+        let messages: Vec<_> = messages
+            .into_iter()
+            .map(|message| self.prepare(message).map(Arc::new))
+            .collect::<Result<_, _>>()?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
         let is_atomic = lease.session().is_transacted();
         let mut confirmed = vec![None; messages.len()];

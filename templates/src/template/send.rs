@@ -191,12 +191,19 @@ impl<'a, D> SendBuilder<'a, D> {
         lease.settle(outcome).await
     }
 
-    pub(super) async fn send_owned(&mut self, message: Message) -> Result<MessageId, TemplateError> {
-        let (destination, options) = self.resolve()?;
-        let message = self.prepare(message)?;
-        let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
-        let outcome = transmit(lease.session(), &destination, message, &options).await;
-        lease.settle(outcome.map_err(Into::into)).await
+    pub(super) fn send_owned(
+        &mut self,
+        message: Message,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> {
+        // The message moves to the heap first, because each nested future would otherwise store a copy of it.
+        let prepared = self.resolve().and_then(|resolved| Ok((resolved, Arc::new(self.prepare(message)?))));
+        let template = self.template;
+        async move {
+            let ((destination, options), message) = prepared?;
+            let lease = template.sessions.lease(Purpose::Send, template.propagation).await?;
+            let outcome = transmit(lease.session(), &destination, message, &options).await;
+            lease.settle(outcome.map_err(Into::into)).await
+        }
     }
 
     /// Returns the destination and the validated send options.
@@ -250,10 +257,11 @@ impl<D> fmt::Debug for SendBuilder<'_, D> {
 pub(super) async fn transmit(
     session: &Session,
     destination: &Destination,
-    mut message: Message,
+    message: impl Into<Arc<Message>>,
     options: &SendOptions,
 ) -> Result<MessageId, Error> {
-    let observation = SendObservation::start(destination, &mut message);
+    let mut message: Arc<Message> = message.into();
+    let observation = SendObservation::start(destination, Arc::make_mut(&mut message));
     let result = session.send_owned(destination, message, options).await;
     observation.finish(&result);
     result

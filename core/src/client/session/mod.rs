@@ -162,11 +162,11 @@ impl Session {
     pub fn send_owned(
         &self,
         destination: &Destination,
-        message: Message,
+        message: impl Into<Arc<Message>>,
         options: &SendOptions,
     ) -> impl Future<Output = Result<MessageId, Error>> {
         // Not an `async fn`, whose state would store the message.
-        self.inner.send(None, destination, Arc::new(message), options)
+        self.inner.send(None, destination, message.into(), options)
     }
 
     /// Acknowledges all messages received by this session, including messages from consumers that are now
