@@ -1,5 +1,6 @@
 //! The JSON converter.
 
+use std::cell::Cell;
 use std::sync::LazyLock;
 
 use corriere_core::{Body, Message, Properties};
@@ -11,6 +12,14 @@ use super::json_body::{JsonBody, error_path, read_from};
 use super::{ConversionError, MessageConverter, Visit};
 
 pub(super) const APPLICATION_JSON: &str = "application/json";
+
+/// The largest serialization buffer that a thread keeps for reuse.
+const MAX_BUFFER_BYTES: usize = 64 * 1024;
+
+thread_local! {
+    /// The serialization buffer. A new buffer would be reallocated several times for each message.
+    static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
+}
 
 /// The initial properties of every outgoing JSON message. They are shared between messages and copied on
 /// write.
@@ -38,8 +47,14 @@ impl JsonConverter {
     }
 
     pub(super) fn encode<T: Serialize + ?Sized>(&self, value: &T) -> Result<Message, ConversionError> {
-        let text = serde_json::to_string(value).map_err(ConversionError::write)?;
-        let mut message = Message::text(text);
+        let mut buffer = BUFFER.take();
+        serde_json::to_writer(&mut buffer, value).map_err(ConversionError::write)?;
+        let text = str::from_utf8(&buffer).map_err(ConversionError::write)?;
+        let mut message = Message::new(Body::Text(Some(text.into())));
+        if buffer.capacity() <= MAX_BUFFER_BYTES {
+            buffer.clear();
+            BUFFER.set(buffer);
+        }
         message.properties_mut_unchecked().clone_from(&PROPERTIES);
         Ok(message)
     }
