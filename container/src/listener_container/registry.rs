@@ -1,5 +1,6 @@
 //! A registry for starting, stopping, pausing and resuming listeners by id.
 
+use std::collections::HashSet;
 use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
@@ -72,6 +73,8 @@ pub(crate) struct ContainerSet(Arc<Mutex<Members>>);
 #[derive(Debug, Default)]
 struct Members {
     containers: Vec<ListenerContainer>,
+    /// The listener ids of `containers`.
+    ids: HashSet<&'static str>,
     /// Whether the application has begun to stop. If `true`, new containers are rejected.
     is_sealed: bool,
 }
@@ -92,10 +95,11 @@ impl ContainerSet {
         if members.is_sealed {
             return Err(ContainerError::ApplicationStopped { listener: listener.id.to_owned() });
         }
-        if members.containers.iter().any(|container| container.listener().id == listener.id) {
+        if members.ids.contains(listener.id) {
             return Err(ContainerError::DuplicateId { listener: listener.id.to_owned() });
         }
         let container = ListenerContainer::start(listener, settings)?;
+        members.ids.insert(container.listener().id);
         members.containers.push(container.clone());
         Ok(container)
     }
@@ -105,7 +109,12 @@ impl ContainerSet {
     pub(crate) async fn remove(&self, container: &ListenerContainer) -> StopReport {
         container.close();
         let report = container.stop().await;
-        self.0.lock().containers.retain(|member| !Arc::ptr_eq(&member.owner, &container.owner));
+        let mut members = self.0.lock();
+        let index = members.containers.iter().position(|member| Arc::ptr_eq(&member.owner, &container.owner));
+        if let Some(index) = index {
+            members.containers.remove(index);
+            members.ids.remove(container.listener().id);
+        }
         report
     }
 

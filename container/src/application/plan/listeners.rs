@@ -2,6 +2,7 @@
 //!
 //! A disabled listener is skipped, so the destinations and beans it references need not exist.
 
+use std::collections::HashSet;
 use std::fmt;
 use std::sync::Arc;
 
@@ -77,8 +78,9 @@ impl Planner<'_> {
     pub(super) fn check_listener_ids(&mut self) {
         let listeners = self.inputs.listeners;
         let mut known: Vec<String> = listeners.iter().map(|listener| listener.id.to_owned()).collect();
-        for (index, id) in known.iter().enumerate() {
-            if known[..index].contains(id) {
+        let mut seen = HashSet::new();
+        for id in &known {
+            if !seen.insert(id.clone()) {
                 let duplicates = listeners.iter().filter(|listener| listener.id == id);
                 let modules = duplicates.map(|listener| format!("`{}`", listener.module)).collect();
                 self.problems.push(ConfigError::DuplicateListener { id: id.clone(), modules });
@@ -103,7 +105,7 @@ impl Planner<'_> {
         known.sort();
         known.dedup();
         for (id, table) in self.configuration.listeners.iter() {
-            if !known.iter().any(|known| known == id) {
+            if known.binary_search_by(|known| known.as_str().cmp(id)).is_err() {
                 let named = Setting { value: id.to_owned(), location: table.location.clone() };
                 self.report_unknown("listener", &named, known.clone());
             }
