@@ -110,6 +110,11 @@ impl Index {
         index
     }
 
+    /// Returns the base LSNs of the segments that have no live records, in ascending order.
+    pub(crate) fn dead_segments(&self) -> Vec<Lsn> {
+        self.segments.iter().filter(|(_, live)| **live == 0).map(|(base, _)| Lsn(*base)).collect()
+    }
+
     /// Returns the index changes made since the previous call. Each change is returned only once, so the
     /// caller must write all returned changes to the checkpoint, in order.
     pub(crate) fn take_changes(&mut self) -> Changes {
@@ -120,12 +125,7 @@ impl Index {
             references: Vec::with_capacity(self.changed.len()),
             producers: self.producers.take_changes(),
             transactions: std::mem::take(&mut self.ended_transactions),
-            dead_segments: self
-                .segments
-                .iter()
-                .filter(|(_, live)| **live == 0)
-                .map(|(b, _)| Lsn(*b))
-                .collect(),
+            dead_segments: self.dead_segments(),
             dead_large: std::mem::take(&mut self.dead_large),
             removed_queues: std::mem::take(&mut self.removed_queues),
             size: self.size(),

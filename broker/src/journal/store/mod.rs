@@ -41,6 +41,9 @@ use crate::store::{
 
 /// Number of segments to preallocate under heavy write load, in addition to the reserved segments.
 const EXTRA_SPARES: usize = 2;
+/// An early checkpoint must reclaim at least `checkpoint_size / EARLY_CHECKPOINT_DIVISOR` bytes. With the
+/// default options, that is one segment.
+const EARLY_CHECKPOINT_DIVISOR: u64 = 8;
 
 /// A message store backed by an append-only journal.
 ///
@@ -375,6 +378,30 @@ impl Core {
             self.status.clear_full();
             self.status.notify_watchers();
         }
+    }
+
+    /// Returns whether the store needs a spare segment and can get it by writing a checkpoint now.
+    ///
+    /// A new segment must be filled with zeros, which doubles the number of bytes written to the disk. An
+    /// obsolete segment is only renamed.
+    fn should_checkpoint_early(&self) -> bool {
+        let needs_spare = self.housekeeper.is_write_heavy.load(Ordering::Relaxed)
+            && self.segments.spares() < Segments::RESERVED_SPARES + EXTRA_SPARES;
+        // Archived segments are not reused, and a full store already writes checkpoints at short intervals.
+        if !needs_spare
+            || self.options.archive.is_some()
+            || self.status.full().is_some()
+            || self.status.has_failed()
+        {
+            return false;
+        }
+        let dead = self.shared_index.lock_current().index.dead_segments();
+        let mut obsolete = self.segments.live();
+        // Skip the active segment.
+        obsolete.pop();
+        obsolete.retain(|segment| dead.binary_search(&segment.base).is_ok());
+        let bytes: u64 = obsolete.iter().map(|segment| segment.length).sum();
+        bytes >= self.options.checkpoint_size.div_ceil(EARLY_CHECKPOINT_DIVISOR)
     }
 
     fn preallocate_spares(&self, target: usize) {

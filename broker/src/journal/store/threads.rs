@@ -137,5 +137,11 @@ fn run_housekeeper(core: &Core) {
             while let Ok(true) = core.segments.delete_spare(Segments::RESERVED_SPARES + 1) {}
         }
     };
-    core.housekeeper.run(&core.status, core.options.cleanup_interval, || core.housekeep(), clean_up);
+    let housekeep = || {
+        if core.should_checkpoint_early() {
+            clean_up();
+        }
+        core.housekeep();
+    };
+    core.housekeeper.run(&core.status, core.options.cleanup_interval, housekeep, clean_up);
 }

@@ -182,6 +182,32 @@ fn automatic_checkpoints_reclaim_segments() {
 }
 
 #[test]
+fn busy_store_reuses_obsolete_segments_before_a_checkpoint_is_due() {
+    let directory = tempfile::tempdir().unwrap();
+    let options = disk_options(&directory);
+    let segment_bytes = options.max_file_length;
+    let store = open(&JournalOptions {
+        checkpoint_size: 8 * segment_bytes,
+        cleanup_interval: Duration::from_hours(1),
+        ..options
+    });
+    let segments = &store.core.segments;
+    for stored in 1..2_000 {
+        wait(&submit(&store, send(stored))).unwrap();
+        wait(&submit(&store, remove(stored))).unwrap();
+        let filled_segments = segments.live().last().unwrap().base.0 / segment_bytes;
+        if filled_segments > 0 {
+            wait_until("the used spare is replaced", || segments.spares() >= 4);
+        }
+        if filled_segments == 6 {
+            break;
+        }
+    }
+    assert_ne!(segments.live()[0].base.0, 0);
+    store.close().unwrap();
+}
+
+#[test]
 fn fsync_error_fails_all_pending_writes_but_does_not_prevent_closing_the_store() {
     let files = SimFileSystem::new();
     let store = JournalStore::open(Arc::new(files.clone()), options()).unwrap();
