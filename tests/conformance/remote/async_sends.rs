@@ -93,15 +93,44 @@ async fn queued_sends_are_written_when_the_runtime_shuts_down() {
 
 #[tokio::test]
 async fn full_broker_rejects_only_the_send_that_exceeds_the_producer_window() {
+    check_full_queue(0, 650_000).await;
+}
+
+#[tokio::test]
+async fn full_queue_does_not_block_other_queues_in_a_session_with_many_destinations() {
+    // The queue's producer gets one sixteenth of the configured window.
+    check_full_queue(20, 16 * 650_000).await;
+}
+
+#[tokio::test]
+async fn sends_to_additional_destinations_are_synchronous_once_a_session_has_used_256() {
+    let peer = Peer::corriere().await;
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    send_to_topics(&session, 256).await;
+    send_numbered(&session, &q, 1).await;
+    session.send(&q, &rejected_message(), &NON_PERSISTENT).await.unwrap_err();
+}
+
+async fn send_to_topics(session: &Session, count: usize) {
+    for number in 0..count {
+        send_numbered(session, &Destination::topic(&format!("t{number}")).unwrap(), 1).await;
+    }
+}
+
+/// Fills a queue and its producer window, then checks that another queue still accepts messages and that the
+/// blocked messages are not lost.
+async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let config = BrokerConfig { memory_limit: 400_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let acceptor = Acceptor::bind("tcp://127.0.0.1:0", Arc::new(broker.clone()), AcceptorOptions::default())
         .await
         .unwrap();
     let factory =
-        ConnectionFactory::from_url(&format!("{}?jms.producerWindowSize=650000", acceptor.url())).unwrap();
+        ConnectionFactory::from_url(&format!("{}?jms.producerWindowSize={window_bytes}", acceptor.url()))
+            .unwrap();
     let connection = factory.create_connection().await.unwrap();
     let (q, session) = (queue("q"), connection.create_session(Auto).await.unwrap());
+    send_to_topics(&session, earlier_destinations).await;
     let message = Message::bytes(vec![0; 100_000]);
     // The first send opens the window for six more, although the broker has memory for only three.
     for _ in 0..7 {

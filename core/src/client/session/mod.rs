@@ -15,6 +15,7 @@ use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
 use super::connection::ConnectionInner;
 use super::handler::{Handlers, ListenerLock};
@@ -68,8 +69,7 @@ struct SessionState {
     /// Subscriptions that have unsettled deliveries.
     unsettled: BTreeSet<SubscriptionId>,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
-    /// The producers for asynchronous sends, each with the destination that it was opened for.
-    async_producers: Vec<(Destination, Arc<ProducerIdentity>)>,
+    async_producers: BTreeMap<Destination, AsyncProducer>,
 }
 
 impl Session {

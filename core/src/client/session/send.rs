@@ -16,8 +16,19 @@ use crate::message::{DeliveryMode, Message};
 use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
 
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
-/// producer up to this limit. Any additional destinations share the last producer.
-const MAX_ASYNC_PRODUCERS: usize = 16;
+/// producer up to this limit. Sends to any additional destinations are synchronous.
+const MAX_ASYNC_PRODUCERS: usize = 256;
+/// The number of those producers that get the full producer window. The others get a reduced window, so that
+/// a session's blocked sends fit in the broker's buffer for the connection.
+const MAX_FULL_WINDOWS: usize = 16;
+const REDUCED_WINDOW_DIVISOR: usize = 16;
+
+/// A session's internal producer for asynchronous sends to one destination.
+#[derive(Clone, Debug)]
+pub(super) struct AsyncProducer {
+    identity: Arc<ProducerIdentity>,
+    window_bytes: usize,
+}
 
 impl SessionInner {
     pub(in crate::client) fn open_producer(
@@ -40,19 +51,29 @@ impl SessionInner {
         Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
     }
 
-    /// Returns the producer for asynchronous sends to `destination`.
+    /// Returns the producer for asynchronous sends to `destination`, or `None` if the session has reached
+    /// [`MAX_ASYNC_PRODUCERS`] and has no producer for that destination.
     ///
     /// Destinations get separate producers because the broker processes each producer's sends in order. With
     /// a shared producer, a send to a full destination would block sends to every other destination.
-    fn async_producer(&self, state: &mut SessionState, destination: &Destination) -> Arc<ProducerIdentity> {
+    fn async_producer(
+        &self,
+        state: &mut SessionState,
+        destination: &Destination,
+        full_window_bytes: usize,
+    ) -> Option<AsyncProducer> {
         let producers = &mut state.async_producers;
-        let dedicated = producers.iter().find(|(other, _)| other == destination);
-        if let Some((_, producer)) = dedicated.or(producers.get(MAX_ASYNC_PRODUCERS - 1)) {
-            return Arc::clone(producer);
+        if let Some(producer) = producers.get(destination) {
+            return Some(producer.clone());
         }
-        let producer = self.open_producer(None).0;
-        producers.push((destination.clone(), Arc::clone(&producer)));
-        producer
+        let window_bytes = match producers.len() {
+            0..MAX_FULL_WINDOWS => full_window_bytes,
+            MAX_FULL_WINDOWS..MAX_ASYNC_PRODUCERS => full_window_bytes / REDUCED_WINDOW_DIVISOR,
+            _ => return None,
+        };
+        let producer = AsyncProducer { identity: self.open_producer(None).0, window_bytes };
+        producers.insert(destination.clone(), producer.clone());
+        Some(producer)
     }
 
     /// Returns the size of the producer window, or `None` if the send must not be asynchronous.
@@ -124,10 +145,12 @@ impl SessionInner {
         // Check under the lock: a transaction begun after the close would never be completed.
         self.check_usable("send")?;
         let window_size = self.window_size(state, destination, options);
-        let identity = match producer {
-            Some(producer) => Arc::clone(producer),
-            None if window_size.is_some() => self.async_producer(state, destination),
-            None => self.anonymous_producer(state),
+        let (identity, window_size) = match producer {
+            Some(producer) => (Arc::clone(producer), window_size),
+            None => match window_size.and_then(|bytes| self.async_producer(state, destination, bytes)) {
+                Some(AsyncProducer { identity, window_bytes }) => (identity, Some(window_bytes)),
+                None => (self.anonymous_producer(state), None),
+            },
         };
         let (producer, id) = (identity.id(), identity.next_message_id());
         set_send_headers(
