@@ -78,7 +78,7 @@ pub(super) struct Connection {
     pub(super) is_closed: bool,
     pub(super) sessions: BTreeMap<i64, SessionId>,
     /// The open producers, keyed by the client's session number and producer number.
-    pub(super) producers: HashMap<(i64, i64), Producer>,
+    pub(super) producers: BTreeMap<(i64, i64), Producer>,
     /// Maps the client's `(session number, consumer number)` to a subscription id. If the provider closes a
     /// consumer, the entry remains until the client closes or reopens that consumer. Per-consumer state is in
     /// [`Deliveries`].
@@ -146,7 +146,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         client_id: None,
         is_closed: false,
         sessions: BTreeMap::new(),
-        producers: HashMap::new(),
+        producers: BTreeMap::new(),
         consumers: HashMap::new(),
         transactions: Transactions::default(),
         pull_timers: PullTimers::default(),

@@ -1,6 +1,6 @@
 //! Tracks a consumer's unacknowledged deliveries and maps wire message ids to delivery numbers.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
@@ -30,7 +30,8 @@ pub(super) struct UnackedDeliveries {
 #[derive(Debug)]
 struct DeliveryNumbers {
     oldest: u64,
-    duplicates: Duplicates,
+    /// Boxed because duplicates are rare, and small entries make the hash table faster.
+    duplicates: Option<Box<Duplicates>>,
 }
 
 /// An index of the second and later deliveries that have the same message id. The index keeps ack lookups
@@ -96,8 +97,10 @@ impl UnackedDeliveries {
         }
         let id = dispatch.message.headers().message_id.clone();
         if let Some(id) = &id {
-            let add = |numbers: &mut DeliveryNumbers| numbers.duplicates.add(dispatch.number, sequence);
-            let first = || DeliveryNumbers { oldest: dispatch.number, duplicates: Duplicates::default() };
+            let add = |numbers: &mut DeliveryNumbers| {
+                numbers.duplicates.get_or_insert_default().add(dispatch.number, sequence);
+            };
+            let first = || DeliveryNumbers { oldest: dispatch.number, duplicates: None };
             self.by_id.entry(id.clone()).and_modify(add).or_insert_with(first);
         }
         let is_redelivery = dispatch.delivery_count > 1;
@@ -176,6 +179,7 @@ impl UnackedDeliveries {
     /// acknowledged in a transaction.
     fn find(&self, id: &wire::MessageId, from: u64) -> Option<u64> {
         let DeliveryNumbers { oldest, duplicates } = self.lookup(id)?;
+        let Some(duplicates) = duplicates else { return Some(*oldest) };
         let first = self.deliveries.get(oldest);
         if first.is_some_and(|first| first.sequence == id.broker_sequence_id) {
             return Some(*oldest);
@@ -206,18 +210,12 @@ impl UnackedDeliveries {
     /// Removes a range of deliveries, except those acknowledged in an open transaction. Returns the number
     /// removed.
     pub(super) fn settle(&mut self, first: u64, last: u64) -> u32 {
-        let numbers: Vec<u64> = self
-            .deliveries
-            .range(first..=last.max(first))
-            .filter(|(_, entry)| entry.transaction.is_none())
-            .map(|(number, _)| *number)
-            .collect();
+        let settled =
+            self.deliveries.extract_if(first..=last.max(first), |_, entry| entry.transaction.is_none());
         let mut count = 0;
-        for number in numbers {
+        for (number, entry) in settled {
             count += 1;
-            if let Some(entry) = self.deliveries.remove(&number) {
-                self.unindex(number, &entry);
-            }
+            unindex(&mut self.by_id, number, entry);
         }
         count
     }
@@ -228,8 +226,10 @@ impl UnackedDeliveries {
         for (number, entry) in self.deliveries.range_mut(first..=last.max(first)) {
             if entry.transaction.is_none() {
                 entry.transaction = Some(transaction.clone());
-                if let Some(numbers) = entry.id.as_ref().and_then(|id| self.by_id.get_mut(id)) {
-                    numbers.duplicates.unlocked.remove(number);
+                if let Some(numbers) = entry.id.as_ref().and_then(|id| self.by_id.get_mut(id))
+                    && let Some(duplicates) = &mut numbers.duplicates
+                {
+                    duplicates.unlocked.remove(number);
                 }
             }
         }
@@ -252,8 +252,9 @@ impl UnackedDeliveries {
                     settled.push(*number);
                 } else if let Some(numbers) = entry.id.as_ref().and_then(|id| self.by_id.get_mut(id))
                     && numbers.oldest != *number
+                    && let Some(duplicates) = &mut numbers.duplicates
                 {
-                    numbers.duplicates.unlocked.insert(*number);
+                    duplicates.unlocked.insert(*number);
                 }
             }
         }
@@ -308,20 +309,24 @@ impl UnackedDeliveries {
 
     fn remove_after(&mut self, number: u64) {
         for (number, entry) in self.deliveries.split_off(&number.saturating_add(1)) {
-            self.unindex(number, &entry);
+            unindex(&mut self.by_id, number, entry);
         }
     }
+}
 
-    fn unindex(&mut self, number: u64, entry: &Entry) {
-        let Some(id) = &entry.id else { return };
-        let Some(numbers) = self.by_id.get_mut(id) else { return };
-        if numbers.oldest != number {
-            numbers.duplicates.remove(number);
-        } else if let Some(next) = numbers.duplicates.take_first() {
-            numbers.oldest = next;
-        } else {
-            self.by_id.remove(id);
+/// Removes the delivery `number` from the index of message ids.
+fn unindex(by_id: &mut HashMap<MessageId, DeliveryNumbers>, number: u64, entry: Entry) {
+    let Some(id) = entry.id else { return };
+    let hash_map::Entry::Occupied(mut slot) = by_id.entry(id) else { return };
+    let DeliveryNumbers { oldest, duplicates } = slot.get_mut();
+    if *oldest != number {
+        if let Some(duplicates) = duplicates {
+            duplicates.remove(number);
         }
+    } else if let Some(next) = duplicates.as_deref_mut().and_then(Duplicates::take_first) {
+        *oldest = next;
+    } else {
+        slot.remove();
     }
 }
 

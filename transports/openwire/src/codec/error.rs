@@ -23,6 +23,7 @@ impl DecodeError {
     }
 
     /// Prepends an enclosing field or structure to the error's path.
+    #[cold]
     pub(crate) fn within(mut self, name: &'static str) -> Self {
         self.path.0.push(name);
         self
@@ -141,6 +142,7 @@ impl EncodeError {
     }
 
     /// Prepends an enclosing field or structure to the error's path.
+    #[cold]
     pub(crate) fn within(mut self, name: &'static str) -> Self {
         self.path.0.push(name);
         self

@@ -1,5 +1,6 @@
 //! Converts ids and destinations between their OpenWire and core forms.
 
+use std::convert::Infallible;
 use std::sync::Arc;
 
 use corriere_core::id::Xid;
@@ -14,7 +15,8 @@ use crate::codec::structures::{
 thread_local! {
     static CORE_PRODUCERS: Memo<ProducerId, Arc<str>> = const { Memo::new() };
     static WIRE_PRODUCERS: Memo<Arc<str>, ProducerId> = const { Memo::new() };
-    static DESTINATIONS: Memo<Destination, corriere_core::Destination> = const { Memo::new() };
+    static CORE_DESTINATIONS: Memo<Destination, corriere_core::Destination> = const { Memo::new() };
+    static WIRE_DESTINATIONS: Memo<corriere_core::Destination, Destination> = const { Memo::new() };
 }
 
 impl MessageId {
@@ -131,12 +133,15 @@ impl Destination {
                 corriere_core::Destination::temporary(kind, &self.physical_name)
             }
         };
-        DESTINATIONS.with(|memo| memo.get(self, self.physical_name.len(), parse))
+        CORE_DESTINATIONS.with(|memo| memo.get(self, self.physical_name.len(), parse))
     }
 }
 
 impl From<&corriere_core::Destination> for Destination {
     fn from(destination: &corriere_core::Destination) -> Self {
-        Self::new(destination.kind(), destination.name())
+        let convert = || Ok::<_, Infallible>(Self::new(destination.kind(), destination.name()));
+        let Ok(converted) =
+            WIRE_DESTINATIONS.with(|memo| memo.get(destination, destination.name().len(), convert));
+        converted
     }
 }

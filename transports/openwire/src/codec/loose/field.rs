@@ -9,8 +9,10 @@ use crate::codec::error::{DecodeError, DecodeErrorKind, EncodeError};
 
 /// A type that can be encoded as a field of a structure.
 pub(crate) trait Field: Sized {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError>;
 
     /// Generates an arbitrary value.
@@ -21,10 +23,12 @@ pub(crate) trait Field: Sized {
 macro_rules! plain {
     ($($kind:ty, $method:ident, $sample:ident;)*) => {$(
         impl Field for $kind {
+            #[inline]
             fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
                 reader.$method()
             }
 
+            #[inline]
             fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
                 writer.$method(*self);
                 Ok(())
@@ -47,10 +51,12 @@ plain! {
 
 /// Encodes a nullable string field.
 impl Field for Option<Arc<str>> {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if reader.flag()? { reader.short_text().map(Some) } else { Ok(None) }
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         writer.flag(self.is_some());
         self.as_ref().map_or(Ok(()), |text| writer.short_text(text))
@@ -64,10 +70,12 @@ impl Field for Option<Arc<str>> {
 
 /// Encodes a string field that must not be null.
 impl Field for Arc<str> {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if reader.flag()? { reader.name() } else { Err(reader.error_at(1, DecodeErrorKind::Null)) }
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         writer.flag(true);
         writer.short_text(self)
@@ -81,6 +89,7 @@ impl Field for Arc<str> {
 
 /// Encodes a nullable Java `byte[]` or `ByteSequence` field.
 impl Field for Option<Bytes> {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if !reader.flag()? {
             return Ok(None);
@@ -89,6 +98,7 @@ impl Field for Option<Bytes> {
         reader.shared(length).map(Some)
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         writer.flag(self.is_some());
         let Some(bytes) = self else {
@@ -107,10 +117,12 @@ impl Field for Option<Bytes> {
 
 /// Encodes a nested structure that must not be null.
 impl<T: Nested> Field for T {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         Option::<Self>::read(reader)?.ok_or_else(|| reader.error_at(1, DecodeErrorKind::Null))
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         writer.flag(true);
         writer.u8(self.data_type());
@@ -126,6 +138,7 @@ impl<T: Nested> Field for T {
 /// Encodes a nullable nested structure. Fields that OpenWire marks as cacheable use the same encoding,
 /// because the marshalling cache is always disabled.
 impl<T: Nested> Field for Option<T> {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if !reader.flag()? {
             return Ok(None);
@@ -137,6 +150,7 @@ impl<T: Nested> Field for Option<T> {
         reader.nested(|reader| T::read_as(data_type, reader)).map(Some)
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         if let Some(structure) = self {
             return structure.write(writer);
@@ -153,6 +167,7 @@ impl<T: Nested> Field for Option<T> {
 
 /// Encodes an array of structures. The array may be null, but its elements must not be.
 impl<T: Nested> Field for Option<Vec<T>> {
+    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
         if !reader.flag()? {
             return Ok(None);
@@ -166,6 +181,7 @@ impl<T: Nested> Field for Option<Vec<T>> {
         Ok(Some(elements))
     }
 
+    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError> {
         writer.flag(self.is_some());
         let Some(elements) = self else {

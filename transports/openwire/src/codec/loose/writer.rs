@@ -28,39 +28,48 @@ impl<'a> Writer<'a> {
         self.format.stack_traces
     }
 
+    #[inline]
     pub(crate) fn bytes(&mut self, bytes: &[u8]) {
         self.target.extend_from_slice(bytes);
     }
 
+    #[inline]
     pub(crate) fn u8(&mut self, number: u8) {
         self.bytes(&[number]);
     }
 
+    #[inline]
     pub(crate) fn i8(&mut self, number: i8) {
         self.bytes(&number.to_be_bytes());
     }
 
+    #[inline]
     pub(crate) fn u16(&mut self, number: u16) {
         self.bytes(&number.to_be_bytes());
     }
 
+    #[inline]
     pub(crate) fn i16(&mut self, number: i16) {
         self.bytes(&number.to_be_bytes());
     }
 
+    #[inline]
     pub(crate) fn i32(&mut self, number: i32) {
         self.bytes(&number.to_be_bytes());
     }
 
+    #[inline]
     pub(crate) fn i64(&mut self, number: i64) {
         self.bytes(&number.to_be_bytes());
     }
 
+    #[inline]
     pub(crate) fn flag(&mut self, flag: bool) {
         self.u8(flag.into());
     }
 
     /// Writes a 32-bit length or count.
+    #[inline]
     pub(crate) fn length(&mut self, length: usize) -> Result<(), EncodeError> {
         let kind = EncodeErrorKind::Length { length, maximum: i32::MAX as usize };
         self.i32(i32::try_from(length).map_err(|_| EncodeError::new(kind))?);
