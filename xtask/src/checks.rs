@@ -36,6 +36,8 @@ enum Check {
     Clippy,
     /// Run the unit tests, integration tests and examples.
     Tests,
+    /// Check the thread interleavings of the broker's effect queue with loom.
+    Loom,
     /// Run the documentation tests.
     Doctests,
     /// Check that the API documentation builds without warnings.
@@ -45,7 +47,7 @@ enum Check {
 impl Options {
     fn selected(&self) -> Vec<Check> {
         let is_selected = |check: &Check| match self.checks.as_slice() {
-            [] => !(self.quick && matches!(check, Check::Doctests | Check::Docs)),
+            [] => !(self.quick && matches!(check, Check::Loom | Check::Doctests | Check::Docs)),
             requested => requested.contains(check),
         };
         Check::value_variants().iter().copied().filter(is_selected).collect()
@@ -94,6 +96,9 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
         }
         // Keep the chaos tests short here. `cargo xtask soak` runs them for longer.
         Check::Tests => workspace.cargo_test().arg("--tests").env(soak::CHAOS_SECONDS_VAR, "10").run()?,
+        Check::Loom => {
+            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?
+        }
         Check::Doctests => workspace.cargo_test().arg("--doc").run()?,
         Check::Docs => {
             workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;

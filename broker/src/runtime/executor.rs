@@ -5,17 +5,27 @@
 //! I/O thread to run the remaining effects.
 
 use std::sync::{Weak, mpsc};
-use std::thread;
 
 use parking_lot::MutexGuard;
 use tokio::runtime::Handle;
 
 use super::BrokerRuntime;
+use super::effect_queue::{EffectQueue, QueueGuard};
 use super::state::{State, Work};
 
 /// Maximum number of effects that one `run_effects` call executes. Without a limit, the call might never
 /// return while other threads keep queueing effects.
 const MAX_EFFECTS_PER_CALL: usize = 256;
+
+impl QueueGuard<Work> for MutexGuard<'_, State> {
+    fn queue(&mut self) -> &mut EffectQueue<Work> {
+        &mut self.work
+    }
+
+    fn with_lock_released(&mut self, work: impl FnOnce()) {
+        MutexGuard::unlocked(self, work);
+    }
+}
 
 impl BrokerRuntime {
     /// Executes the queued effects, unless another thread is already doing so. A tokio thread must not block,
@@ -25,26 +35,11 @@ impl BrokerRuntime {
     }
 
     pub(super) fn run_effects_with(&self, state: &mut MutexGuard<'_, State>, may_block: impl Fn() -> bool) {
-        if state.executor.is_some() || state.work_queue.is_empty() {
+        let may_run = |work: &Work| !matches!(work, Work::Record(..)) || may_block();
+        if !state.try_execute(MAX_EFFECTS_PER_CALL, may_run, |work| self.execute_catching_panic(work)) {
             return;
         }
-        state.executor = Some(thread::current().id());
-        let (mut batch, mut budget) = (std::mem::take(&mut state.work_buffer), MAX_EFFECTS_PER_CALL);
-        loop {
-            let queued = state.work_queue.iter().take(budget);
-            let count = queued.take_while(|work| !matches!(work, Work::Record(..)) || may_block()).count();
-            if count == 0 {
-                break;
-            }
-            budget -= count;
-            batch.extend(state.work_queue.drain(..count));
-            MutexGuard::unlocked(state, || {
-                batch.drain(..).for_each(|work| self.execute_catching_panic(work));
-            });
-        }
-        state.work_buffer = batch;
-        state.executor = None;
-        match state.work_queue.front() {
+        match state.work.pending.front() {
             // If the channel is full, a wakeup is already pending.
             Some(Work::Record(..)) => _ = self.io_wakeup.try_send(()),
             Some(_) => self.timer_wakeup.notify_one(),

@@ -6,6 +6,7 @@
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
+mod effect_queue;
 mod effects;
 mod executor;
 pub(crate) mod registry;
@@ -301,7 +302,7 @@ impl BrokerRuntime {
         state.stop(self.stopped_error("shutdown was requested".to_owned()), false);
         registry::unregister(self);
         self.timer_wakeup.notify_one();
-        if state.executor == Some(thread::current().id()) {
+        if state.work.executor() == Some(thread::current().id()) {
             if let Some(runtime) = self.weak_self.upgrade() {
                 thread::spawn(move || runtime.stop());
             }
@@ -311,7 +312,9 @@ impl BrokerRuntime {
             match state.store_state {
                 StoreState::Closed => return,
                 StoreState::Open if state.is_idle() => break,
-                StoreState::Open if state.executor.is_none() => self.run_effects_with(&mut state, || true),
+                StoreState::Open if state.work.executor().is_none() => {
+                    self.run_effects_with(&mut state, || true)
+                }
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }
         }
@@ -350,7 +353,7 @@ impl BrokerRuntime {
         }
         let error = self.stopped_error(reason);
         state.stop(error.clone(), true);
-        state.work_queue.push_back(Work::Fail(error));
+        state.work.pending.push_back(Work::Fail(error));
         registry::unregister(self);
         self.timer_wakeup.notify_one();
     }

@@ -1,8 +1,7 @@
 //! The state behind the broker lock: the machine, queued effects and waiting callers.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::sync::Arc;
-use std::thread::ThreadId;
 
 use corriere_core::provider::{
     Capability, Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event,
@@ -11,6 +10,7 @@ use corriere_core::provider::{
 use corriere_core::{Destination, Message, Timestamp};
 use tokio::sync::oneshot;
 
+use super::effect_queue::EffectQueue;
 use crate::machine::{
     Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
     RequestId, SlotUpdate,
@@ -31,11 +31,7 @@ pub(super) struct State {
     confirmers: BTreeMap<RequestId, (ConnectionKey, Confirmer)>,
     /// Reply channels of admin requests in progress.
     admin_replies: BTreeMap<RequestId, AdminReplySender>,
-    pub(super) work_queue: VecDeque<Work>,
-    /// The thread that is executing effects.
-    pub(super) executor: Option<ThreadId>,
-    /// Reusable buffer for the effects that the executor has taken from `work_queue`.
-    pub(super) work_buffer: Vec<Work>,
+    pub(super) work: EffectQueue<Work>,
     /// Buffered results of completed store batches. The next call to `step` passes them to the state machine
     /// first.
     pub(super) completed: Vec<(BatchId, Result<(), StoreError>)>,
@@ -118,9 +114,7 @@ impl State {
             connections: BTreeMap::new(),
             confirmers: BTreeMap::new(),
             admin_replies: BTreeMap::new(),
-            work_queue: VecDeque::new(),
-            executor: None,
-            work_buffer: Vec::new(),
+            work: EffectQueue::new(),
             completed: Vec::new(),
             records_deliveries,
             resumes_appends: false,
@@ -162,7 +156,7 @@ impl State {
 
     /// Returns whether all effects have been executed.
     pub(super) fn is_idle(&self) -> bool {
-        self.executor.is_none() && self.work_queue.is_empty()
+        self.work.executor().is_none() && self.work.pending.is_empty()
     }
 
     /// Checks that the broker is running and `connection` is open. If `command` is `Close`, also unregisters
@@ -189,7 +183,7 @@ impl State {
         self.remove_connection(connection);
         let pending = self.confirmers.extract_if(.., |_, (owner, _)| *owner == connection);
         let confirmers = pending.map(|(_, (_, confirmer))| confirmer).collect();
-        self.work_queue.push_back(Work::Drop(confirmers));
+        self.work.pending.push_back(Work::Drop(confirmers));
     }
 
     /// Registers the reply channel of an admin request, or fails the request if the broker has stopped.
@@ -233,39 +227,40 @@ impl State {
         self.resumes_appends |= effects.resume_appends;
         for Batch { id, operations, is_awaited } in effects.store {
             let resumes_appends = std::mem::take(&mut self.resumes_appends);
-            self.work_queue
+            self.work
+                .pending
                 .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
         }
         if self.records_deliveries && !(effects.attempts.is_empty() && effects.marks.is_empty()) {
-            self.work_queue.push_back(Work::Record(effects.attempts, effects.marks));
+            self.work.pending.push_back(Work::Record(effects.attempts, effects.marks));
         }
         if !effects.load.is_empty() {
-            self.work_queue.push_back(Work::Load(effects.load));
+            self.work.pending.push_back(Work::Load(effects.load));
         }
-        self.work_queue.extend(effects.scan.into_iter().map(|(page, range)| Work::Scan(page, range)));
-        self.work_queue.extend(
+        self.work.pending.extend(effects.scan.into_iter().map(|(page, range)| Work::Scan(page, range)));
+        self.work.pending.extend(
             effects.quarantined_pages.into_iter().map(|(queue, error)| Work::QuarantinePage(queue, error)),
         );
         if !effects.spill.is_empty() {
-            self.work_queue.push_back(Work::Spill(effects.spill));
+            self.work.pending.push_back(Work::Spill(effects.spill));
         }
         if !effects.remove_spilled.is_empty() {
-            self.work_queue.push_back(Work::RemoveSpilled(effects.remove_spilled));
+            self.work.pending.push_back(Work::RemoveSpilled(effects.remove_spilled));
         }
-        self.work_queue.extend(effects.flow_warnings.into_iter().map(Work::FlowWarning));
-        self.work_queue.extend(effects.dead_letters.into_iter().map(Work::LogDeadLetter));
-        self.work_queue.extend(effects.quarantined.into_iter().map(Work::Quarantine));
+        self.work.pending.extend(effects.flow_warnings.into_iter().map(Work::FlowWarning));
+        self.work.pending.extend(effects.dead_letters.into_iter().map(Work::LogDeadLetter));
+        self.work.pending.extend(effects.quarantined.into_iter().map(Work::Quarantine));
         for (connection, event) in effects.notifications {
             self.queue_event(connection, event);
         }
         for (connection, batch) in effects.deliveries {
             if let Some(entry) = self.connections.get(&connection) {
-                self.work_queue.push_back(Work::Deliver(connection, Arc::clone(&entry.sink), batch));
+                self.work.pending.push_back(Work::Deliver(connection, Arc::clone(&entry.sink), batch));
             }
         }
         for (request_id, outcome) in effects.admin_results {
             if let Some(reply) = self.admin_replies.remove(&request_id) {
-                self.work_queue.push_back(Work::AdminReply(reply, outcome));
+                self.work.pending.push_back(Work::AdminReply(reply, outcome));
             }
         }
         for (connection, subscription) in effects.browse_ends {
@@ -278,10 +273,10 @@ impl State {
             if let Err(error) = &outcome
                 && self.should_warn(error, now)
             {
-                self.work_queue.push_back(Work::Warn(error.clone()));
+                self.work.pending.push_back(Work::Warn(error.clone()));
             }
             if let Some((_, confirmer)) = self.confirmers.remove(&request_id) {
-                self.work_queue.push_back(Work::Confirm(confirmer, outcome));
+                self.work.pending.push_back(Work::Confirm(confirmer, outcome));
             }
         }
     }
@@ -304,13 +299,13 @@ impl State {
 
     pub(super) fn queue_event(&mut self, connection: ConnectionKey, event: Event) {
         if let Some(entry) = self.connections.get(&connection) {
-            self.work_queue.push_back(Work::Notify(Arc::clone(&entry.sink), event));
+            self.work.pending.push_back(Work::Notify(Arc::clone(&entry.sink), event));
         }
     }
 
     fn remove_connection(&mut self, connection: ConnectionKey) {
         if let Some(entry) = self.connections.remove(&connection) {
-            self.work_queue.push_back(Work::Release(entry.sink));
+            self.work.pending.push_back(Work::Release(entry.sink));
         }
     }
 
@@ -321,16 +316,16 @@ impl State {
             let waiting = std::mem::take(&mut self.confirmers).into_values().map(|(_, confirmer)| confirmer);
             if is_failure {
                 let failures = waiting.map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
-                self.work_queue.extend(failures);
+                self.work.pending.extend(failures);
             } else {
-                self.work_queue.push_back(Work::Drop(waiting.collect()));
+                self.work.pending.push_back(Work::Drop(waiting.collect()));
             }
             let admin_replies = std::mem::take(&mut self.admin_replies).into_values();
-            self.work_queue.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
+            self.work.pending.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
             self.stopped = Some(error);
         }
         for entry in std::mem::take(&mut self.connections).into_values() {
-            self.work_queue.push_back(Work::Notify(
+            self.work.pending.push_back(Work::Notify(
                 entry.sink,
                 Event::ConnectionLost { error: ProviderError::ConnectionLost },
             ));

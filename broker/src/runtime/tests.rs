@@ -191,6 +191,6 @@ fn memory_full_warning_is_logged_at_most_once_per_minute() {
             crate::machine::Effects { confirmations, ..Default::default() },
             Timestamp(millis),
         );
-        assert_eq!(state.work_queue.iter().filter(|work| matches!(work, Work::Warn(_))).count(), warnings);
+        assert_eq!(state.work.pending.iter().filter(|work| matches!(work, Work::Warn(_))).count(), warnings);
     }
 }

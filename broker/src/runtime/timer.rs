@@ -23,7 +23,7 @@ impl BrokerRuntime {
                     return;
                 }
                 state.timer_deadline = state.wake_at.filter(|_| state.stopped.is_none());
-                (state.timer_deadline, state.executor.is_none() && !state.work_queue.is_empty())
+                (state.timer_deadline, state.work.executor().is_none() && !state.work.pending.is_empty())
             };
             let (wakeup, clock) = (Arc::clone(&runtime.timer_wakeup), runtime.clock());
             // A sleeping task must not keep the broker alive.
