@@ -15,6 +15,10 @@ pub(crate) const LINGER: Duration = Duration::from_millis(100);
 /// the result.
 const ACK_LINGER: Duration = Duration::from_millis(1);
 
+/// Maximum time that the writer thread polls for the next submission before it sleeps. A producer that sends in a
+/// loop submits its next message sooner than a sleeping thread could wake up.
+const MAX_POLL: Duration = Duration::from_micros(100);
+
 /// The records of open transactions are buffered in memory. Once this many bytes are buffered, they are
 /// written to the journal without waiting for a commit.
 const MAX_STAGED_BYTES: usize = 256 << 10;
@@ -48,6 +52,8 @@ struct State {
     unsynced_since: Option<Instant>,
     /// Whether the writer thread is in an fsync.
     is_syncing: bool,
+    /// Whether the previous write became due so quickly that polling for the next write is likely to succeed.
+    should_poll: bool,
     shutdown: Option<ShutdownMode>,
 }
 
@@ -254,6 +260,14 @@ impl WriteQueue {
     /// Blocks until a write or sync is due, or the queue is shut down.
     pub(crate) fn next(&self) -> WriterTask {
         let mut state = self.state.lock();
+        let idle_since = Instant::now();
+        while state.should_poll
+            && !state.is_due()
+            && !state.fast_path_is_awaited
+            && idle_since.elapsed() < MAX_POLL
+        {
+            MutexGuard::unlocked(&mut state, || (0..64).for_each(|_| std::hint::spin_loop()));
+        }
         loop {
             let sync_at = state.unsynced_since.map(|since| since + LINGER);
             let write_at = state.staged_since.map(|since| since + LINGER);
@@ -264,6 +278,7 @@ impl WriteQueue {
                 Some(ShutdownMode::Crash) => return WriterTask::Exit,
                 None if has_passed(sync_at) => return WriterTask::Sync,
                 None if state.is_due() || has_passed(write_at) => {
+                    state.should_poll = idle_since.elapsed() < MAX_POLL;
                     return WriterTask::Write { acks_first: state.fast_path_is_awaited };
                 }
                 None if state.fast_path_is_awaited || has_passed(acks_at) => return WriterTask::WriteAcks,
