@@ -1,8 +1,6 @@
 //! Benchmark payloads that the receiver can verify. A payload is either plain text or an `Order` struct
 //! serialised as JSON.
 
-use std::fmt::Write;
-
 use serde::{Deserialize, Serialize};
 
 /// Identifies a message and records when it was sent.
@@ -20,9 +18,13 @@ impl Stamp {
 
     /// Returns a text body that consists of this stamp and `padding`.
     pub(crate) fn to_text(self, padding: &str) -> String {
-        let mut text = String::with_capacity(Self::TEXT_BYTES + padding.len());
-        _ = write!(text, "{:08x}{:08x}{:016x}{padding}", self.producer, self.sequence, self.sent_ns);
-        text
+        // `format!` with zero padding would account for 5% of the measured time.
+        let bits =
+            u128::from(self.producer) << 96 | u128::from(self.sequence) << 64 | u128::from(self.sent_ns);
+        let digits = bits
+            .to_be_bytes()
+            .map(|byte| [byte >> 4, byte & 15].map(|it| b"0123456789abcdef"[usize::from(it)]));
+        [str::from_utf8(digits.as_flattened()).expect("hexadecimal digits are ASCII"), padding].concat()
     }
 
     /// Splits a text body into its stamp and its padding.
