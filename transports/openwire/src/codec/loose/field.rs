@@ -9,10 +9,8 @@ use crate::codec::error::{DecodeError, DecodeErrorKind, EncodeError};
 
 /// A type that can be encoded as a field of a structure.
 pub(crate) trait Field: Sized {
-    #[inline]
     fn read(reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 
-    #[inline]
     fn write(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError>;
 
     /// Generates an arbitrary value.
