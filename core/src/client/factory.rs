@@ -197,6 +197,7 @@ impl ConnectionFactory {
             user: self.url.options.user.clone(),
             password: self.url.options.password.clone(),
             tls: self.url.options.tls.clone(),
+            close_timeout: self.url.options.close_timeout,
             peer: None,
         };
         let clock = self.clock.clone().unwrap_or_else(|| provider.clock());

@@ -38,6 +38,7 @@ pub(super) struct Options {
     pub(super) optimize_timeout: Option<Duration>,
     pub(super) optimize_interval: Option<Duration>,
     pub(super) send_timeout: Option<Duration>,
+    pub(super) close_timeout: Option<Duration>,
     pub(super) always_sync_send: bool,
     pub(super) producer_window: Option<usize>,
     pub(super) send_acks_async: Option<bool>,
@@ -82,6 +83,15 @@ const OPTIONS: &[UrlOption<Options>] = &[
             let timeout = milliseconds(value)?;
             // As in ActiveMQ, zero leaves the timeout to the broker.
             options.send_timeout = (!timeout.is_zero()).then_some(timeout);
+            Ok(())
+        },
+    },
+    UrlOption {
+        name: "jms.closeTimeout",
+        set: |options, value| {
+            let timeout = milliseconds(value)?;
+            // As in ActiveMQ, zero waits indefinitely.
+            options.close_timeout = Some(if timeout.is_zero() { Duration::MAX } else { timeout });
             Ok(())
         },
     },
@@ -297,6 +307,14 @@ mod tests {
         assert_eq!((url.options.queue_prefetch, url.options.topic_prefetch), (Some(7), Some(7)));
         assert_eq!(url.options.client_id.as_deref(), Some("a b"));
         assert!(FactoryUrl::parse("vm://local").unwrap().options.redelivery.is_none());
+    }
+
+    #[test]
+    fn close_timeout_is_in_milliseconds_and_zero_disables_it() {
+        for (value, expected) in [(250, Duration::from_millis(250)), (0, Duration::MAX)] {
+            let url = FactoryUrl::parse(&format!("tcp://h:1?jms.closeTimeout={value}")).unwrap();
+            assert_eq!(url.options.close_timeout, Some(expected));
+        }
     }
 
     #[test]

@@ -4,10 +4,11 @@ use std::fmt::Debug;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::time::Duration;
 
 use crate::id::ConnectionId;
 
-/// The identity and credentials of a new connection.
+/// The identity, credentials and transport settings of a new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ConnectOptions {
     /// The connection id.
@@ -21,6 +22,9 @@ pub struct ConnectOptions {
     pub password: Option<Password>,
     /// The certificates for a connection that uses TLS.
     pub tls: TlsFiles,
+    /// How long closing the connection waits for a remote broker to respond. `None` selects the provider's
+    /// default.
+    pub close_timeout: Option<Duration>,
     /// The remote client, if an acceptor is opening this connection for a network client. `None` for an
     /// in-process client.
     pub peer: Option<RemotePeer>,
@@ -30,7 +34,15 @@ impl ConnectOptions {
     /// Creates options without a client id or credentials.
     #[must_use]
     pub fn new(connection: ConnectionId) -> Self {
-        Self { connection, client_id: None, user: None, password: None, tls: TlsFiles::default(), peer: None }
+        Self {
+            connection,
+            client_id: None,
+            user: None,
+            password: None,
+            tls: TlsFiles::default(),
+            close_timeout: None,
+            peer: None,
+        }
     }
 }
 

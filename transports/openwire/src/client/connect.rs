@@ -21,6 +21,8 @@ use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 
 /// Timeout for each step of connection setup.
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
+/// The default for `jms.closeTimeout`, the same as in ActiveMQ's client.
+const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The id of the first command on a connection, which is always `ConnectionInfo`.
 pub(super) const FIRST_COMMAND_ID: i32 = 1;
 
@@ -50,10 +52,11 @@ pub(super) async fn connect(
     let mut link = negotiate(address, stream).await?;
     let connection = ConnectionId::from(&options.connection);
     let client_id = options.client_id.clone();
+    let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
     send_connection_info(address, &mut link, connection.clone(), options).await?;
     let is_corriere = extensions::is_supported_by(&link.negotiated.properties);
     let peer = Peer { url: address.to_string(), connection, client_id, is_corriere };
-    Ok(TcpConnection::start(peer, link, sink))
+    Ok(TcpConnection::start(peer, link, sink, close_timeout))
 }
 
 async fn negotiate(address: &Address, stream: Stream) -> Result<Link, ProviderError> {

@@ -1,6 +1,7 @@
 //! The client's [`ProviderConnection`] implementation.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::{Capabilities, Command, DeliverySink, ProviderConnection, Receipt};
 use parking_lot::{Mutex, MutexGuard};
@@ -21,6 +22,8 @@ pub(super) struct Shared {
     pub(super) changed: Notify,
     /// Signalled when the application closes the connection.
     pub(super) closing: Notify,
+    /// How long closing the connection waits for the broker.
+    pub(super) close_timeout: Duration,
 }
 
 impl Shared {
@@ -39,11 +42,17 @@ pub(super) struct TcpConnection {
 
 impl TcpConnection {
     /// Spawns the I/O task for an established connection.
-    pub(super) fn start(peer: Peer, link: Link, sink: Arc<dyn DeliverySink>) -> Self {
+    pub(super) fn start(
+        peer: Peer,
+        link: Link,
+        sink: Arc<dyn DeliverySink>,
+        close_timeout: Duration,
+    ) -> Self {
         let capabilities = peer.capabilities();
         let outbox = Arc::new(Outbox::default());
         let state = Mutex::new(State::new(peer, Arc::clone(&outbox), FIRST_COMMAND_ID));
-        let shared = Arc::new(Shared { state, changed: Notify::new(), closing: Notify::new() });
+        let shared =
+            Arc::new(Shared { state, changed: Notify::new(), closing: Notify::new(), close_timeout });
         let task = tokio::spawn(run(Arc::clone(&shared), outbox, link, sink));
         Self { shared, capabilities, task }
     }

@@ -21,8 +21,6 @@ use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox}
 
 /// How long to wait for the broker to close the socket after the client's last write.
 const CLOSE_LINGER: Duration = Duration::from_secs(5);
-/// Overall timeout for closing, the same as in ActiveMQ's client.
-const CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
 /// The maximum number of commands to read from the broker before the resulting deliveries are passed to the
 /// sink.
 pub(super) const MAX_READ_BATCH: usize = 256;
@@ -121,11 +119,11 @@ async fn sleep_until_due(due: Option<Instant>) {
     }
 }
 
-/// Completes `CLOSE_TIMEOUT` after the application starts closing the connection, so that an unresponsive
+/// Completes when the connection has been closing for longer than `jms.closeTimeout`, so that an unresponsive
 /// broker cannot block the close forever.
 async fn close_timeout(shared: &Shared) -> LinkError {
     shared.closing.notified().await;
-    sleep(CLOSE_TIMEOUT).await;
+    sleep(shared.close_timeout).await;
     LinkError::Closed
 }
 

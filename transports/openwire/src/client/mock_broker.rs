@@ -1,6 +1,7 @@
 //! A mock broker for client tests. The test reads each client command and sends each response explicitly.
 
 use std::sync::{Arc, Mutex};
+use std::time::Duration;
 
 use corriere_core::ConnectionId;
 use corriere_core::provider::{
@@ -19,6 +20,8 @@ use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 pub(super) struct MockBroker {
     listener: TcpListener,
     address: Address,
+    /// The close timeout of the clients that connect to this broker.
+    pub(super) close_timeout: Option<Duration>,
 }
 
 /// The broker's side of one connection.
@@ -58,7 +61,7 @@ impl MockBroker {
             host: "127.0.0.1".to_owned(),
             port: listener.local_addr().unwrap().port(),
         };
-        Self { listener, address }
+        Self { listener, address, close_timeout: None }
     }
 
     pub(super) async fn connect(&self) -> Result<Client, ProviderError> {
@@ -69,7 +72,11 @@ impl MockBroker {
         let sink = Arc::new(RecordingSink::default());
         let connection = ConnectionId::from_peer("ID:test-1");
         let client_id = client_id.map(Arc::from);
-        let options = ConnectOptions { client_id, ..ConnectOptions::new(connection) };
+        let options = ConnectOptions {
+            client_id,
+            close_timeout: self.close_timeout,
+            ..ConnectOptions::new(connection)
+        };
         let provider = TcpProvider { address: self.address.clone() };
         let connection = provider.connect(options, Arc::clone(&sink) as Arc<dyn DeliverySink>).await?;
         Ok(Client { connection, sink })

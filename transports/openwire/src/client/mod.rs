@@ -21,7 +21,7 @@
 //! | browse | `ConsumerInfo` (ActiveMQ: prefetched and buffered until there is credit) | on response |
 //! | create or delete a temporary destination | `DestinationInfo` | on response |
 //! | watch events | an advisory consumer | after existing destinations are reported |
-//! | close | `RemoveInfo` for each consumer and the connection, then `ShutdownInfo` | on response, on disconnect, or after 15 s |
+//! | close | `RemoveInfo` for each consumer and the connection, then `ShutdownInfo` | on response, on disconnect, or after `jms.closeTimeout` |
 //!
 //! A Corriere broker handles redelivery itself (see [`extensions`](crate::extensions)). With ActiveMQ, the
 //! client redelivers failed messages locally and in order (see [`subscription`]). It sends a POISON ack when
