@@ -7,6 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
+use corriere_core::provider::ProviderError;
 use corriere_core::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, RedeliveryOverrides, Session,
 };
@@ -29,6 +30,17 @@ const FIXED_PREFETCH: u32 = 10;
 /// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger a
 /// return.
 const SURPLUS_FACTOR: usize = 8;
+/// How often a paused topic listener checks whether its connection is still open.
+const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Waits until the connection of `session` is lost. A paused worker has to check the connection periodically,
+/// because it has no pending receive call that would fail.
+async fn connection_loss(session: &Session) -> Error {
+    while session.connection().is_open() {
+        tokio::time::sleep(CONNECTION_CHECK_INTERVAL).await;
+    }
+    ProviderError::ConnectionLost.into()
+}
 
 /// Receives and handles messages until the container stops or removes this worker from the pool.
 pub(super) async fn work(shared: Arc<Shared>, id: u64) {
@@ -129,6 +141,10 @@ impl Worker {
                     tokio::select! {
                         _ = state.changed() => {}
                         () = end_of_pause => {}
+                        error = connection_loss(&session), if self.shared.settings.destination.is_topic() => {
+                            drop(consumer);
+                            return self.back_off(&session, &error).await;
+                        }
                     }
                     continue;
                 }

@@ -118,6 +118,23 @@ async fn topic_listener_misses_no_messages_during_an_early_pause_or_a_blocking_t
     log(&app).gate.add_permits(1);
 }
 
+#[corriere::test]
+async fn paused_topic_listener_subscribes_again_after_a_connection_loss(app: TestApp) {
+    let app = app.listeners([timed_subscriber::DEF]);
+    let app = app.customize(|app| app.error_handler(Log::default())).start().await;
+    let container = app.application().container("timed_subscriber").unwrap();
+    container.restart().await.unwrap();
+    container.pause().unwrap();
+    wait_until("the paused listener subscribes", || container.status().subscribed == 1).await;
+    app.drop_connections();
+    // The error handler logs the connection loss after the worker has closed its consumer.
+    log(&app).wait_for(1).await;
+    wait_until("the paused listener subscribes again", || container.status().subscribed == 1).await;
+    app.send("topic://events", "event").await;
+    container.resume().unwrap();
+    assert_eq!(log(&app).wait_for(2).await[1], "event");
+}
+
 #[jms_listener(queue = "in", rate_limit(messages = 30, per = "1m"))]
 async fn throttled() {}
 
