@@ -18,6 +18,8 @@ pub struct Invocation {
     /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
     batch: Vec<Delivery>,
     success_actions: SuccessActions,
+    /// Whether one of the success actions holds the locks on the idempotency keys of the deliveries.
+    pub(crate) holds_key_locks: bool,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
@@ -40,6 +42,7 @@ impl Invocation {
             delivery,
             batch: Vec::new(),
             success_actions: SuccessActions::default(),
+            holds_key_locks: false,
             converter,
             beans,
             thread: None,

@@ -38,6 +38,11 @@ impl IdempotentConsumer {
     }
 
     async fn process(&self, invocation: &mut Invocation, next: Next<'_>) -> Result<Outcome, ListenerError> {
+        if invocation.holds_key_locks {
+            // Outer middleware is repeating a successful call. The duplicates have already been removed, and
+            // locking the keys again would deadlock.
+            return Ok(next.run(invocation).await);
+        }
         let listener = invocation.listener();
         let keys: Result<_, _> = invocation.deliveries().iter().map(|delivery| self.key(delivery)).collect();
         let guard = self.locks.lock(keys?).await;
@@ -61,7 +66,13 @@ impl IdempotentConsumer {
             // The reply or the commit can still fail. If the keys were stored now, the redelivery would then be
             // skipped and the handler's sends would be lost.
             let store = Arc::clone(&self.store);
+            let session = invocation.session().clone();
+            invocation.holds_key_locks = true;
             invocation.on_success(async move {
+                // Outer middleware or a repeated handler call may have released the message in the meantime.
+                if session.redelivery_requests() != redelivery_requests {
+                    return;
+                }
                 for key in new_keys {
                     if let Err(error) = store.insert(listener, &key).await {
                         tracing::warn!(listener, key, %error, "cannot store the key of a processed message");

@@ -256,3 +256,22 @@ async fn redelivery_after_a_handler_rollback_is_not_treated_as_a_duplicate(app: 
     app.send("in", "text").await;
     assert_eq!(log(app.idle().await).all().len(), 2);
 }
+
+struct RunTwice;
+
+#[async_trait]
+impl Middleware for RunTwice {
+    async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
+        drop(next.run(invocation).await);
+        next.run(invocation).await
+    }
+}
+
+#[corriere::test]
+async fn middleware_can_repeat_a_successful_call_to_an_idempotent_listener(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).customize(|app| app.middleware(RunTwice)).start().await;
+    send_keyed(&app, "a").await;
+    send_keyed(&app, "a").await;
+    assert_eq!(app.take_one::<String>("out").await, "a");
+    app.idle().await.is_empty("in").is_empty("out");
+}
