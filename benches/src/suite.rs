@@ -43,8 +43,8 @@ pub(crate) struct Row {
     pub(crate) field: Option<String>,
     /// The result field of the baseline, if it differs from `field`.
     pub(crate) baseline_field: Option<String>,
-    /// If set, the score is a difference instead of a ratio:
-    /// `Corriere's result - subtract * baseline's result`.
+    /// The multiple of the baseline's result to subtract from Corriere's result to obtain the score. For
+    /// example, `2` gives the score `result - 2 * baseline`. If `None`, the score is the ratio of the results.
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,

@@ -82,7 +82,7 @@ pub(crate) enum ValidationError {
     Quantity { product: String, quantity: i64 },
     #[error("invalid discount: {discount} for `{product}`; expected 0 to 1 with at most four decimal places")]
     Discount { product: String, discount: Decimal },
-    #[error("invalid freight: {freight}; expected a non-negative amount below one billion, in whole cents")]
+    #[error("invalid freight: {freight}; expected 0 to 999999999.99 with at most two decimal places")]
     Freight { freight: Decimal },
     #[error("invalid total: {total} does not match the sum of the order lines ({sum})")]
     Total { total: Decimal, sum: Decimal },

@@ -62,6 +62,6 @@ fn toml_snippets_are_valid_configuration() {
 /// The example in the guide's testing chapter is a `#[test]` function, which rustdoc does not run. This
 /// binary therefore runs a copy, `testing_example.rs`, and this test keeps the copy in sync with the guide.
 #[test]
-fn example_in_the_testing_chapter_matches_the_copy_that_runs_as_a_test() {
+fn code_block_in_the_testing_guide_is_identical_to_the_testing_example_file() {
     assert_eq!(snippets("docs/guide/testing.md", "rust"), [include_str!("testing_example.rs")]);
 }

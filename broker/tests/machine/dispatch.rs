@@ -116,7 +116,7 @@ fn delivered_messages_extend_the_prefetch_window_up_to_a_limit() {
 }
 
 #[test]
-fn delivered_messages_extend_the_prefetch_window_indefinitely_if_no_limit_is_set() {
+fn messages_marked_as_delivered_do_not_count_towards_prefetch_if_prefetch_extension_is_unlimited() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     for sequence in 1..=20 {

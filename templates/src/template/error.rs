@@ -49,7 +49,10 @@ pub enum TemplateError {
     ReplyQueueLost(#[source] Error),
     /// The caller combined `reply_to` with `send_and_receive`. This is not allowed, because the template must
     /// direct the reply to its own reply queue.
-    #[error("`reply_to` cannot be combined with `send_and_receive`: set `reply_destination` on the template")]
+    #[error(
+        "`send_and_receive` does not accept `reply_to`; remove the `reply_to` call, and set \
+         `reply_destination` on the template if replies must go to a specific queue"
+    )]
     ReplyToOnRequest,
     /// A non-transacted batch send failed. Some of the messages may have been sent.
     #[error("only {} of {} messages in the batch were confirmed: {source}", .confirmed.iter().flatten().count(), .confirmed.len())]

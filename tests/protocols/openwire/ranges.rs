@@ -126,7 +126,7 @@ async fn redelivery_ack_affects_only_the_first_and_last_message_if_message_count
 /// On a topic, the broker must ignore the ack's message count. A client that batches acks does not count
 /// messages whose listener failed, so the count can be lower than the size of the range.
 #[tokio::test]
-async fn ack_on_a_topic_settles_its_whole_range_regardless_of_message_count() {
+async fn topic_ack_covers_its_whole_id_range_even_if_its_message_count_field_is_too_low() {
     let server = Server::start().await;
     let prices = topic("prices");
     let mut peer = server.client().await;
@@ -142,7 +142,7 @@ async fn ack_on_a_topic_settles_its_whole_range_regardless_of_message_count() {
 }
 
 #[tokio::test]
-async fn ack_in_a_transaction_settles_its_whole_range_regardless_of_message_count() {
+async fn transacted_ack_covers_its_whole_id_range_even_if_its_message_count_field_is_too_low() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     let transaction = peer.transaction_id(1);

@@ -177,9 +177,9 @@ pub struct PendingEnqueue {
     /// Resends of this message that arrived during the store write. They are answered when the write
     /// completes.
     pub resent: Vec<PendingSend>,
-    /// The entry that was removed from the source queue, if the message is being dead-lettered or moved. It
-    /// is kept so that the move can be undone if the store is full or the message body has to be loaded
-    /// first.
+    /// The message's original queue entry, if this send moves or dead-letters a message. The model puts the
+    /// entry back in the source queue if the send cannot proceed, either because the store is full or because
+    /// the message body is not in memory.
     pub source_entry: Option<Box<super::Entry>>,
     /// Whether the write is waiting to be retried because the store was full. Until the retry, the model does
     /// not expect to find the write in a store batch.

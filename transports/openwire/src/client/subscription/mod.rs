@@ -39,7 +39,8 @@ pub(super) struct Subscription {
     arrivals: u64,
     /// The buffered messages that are ready for delivery, identified by their arrival sequence numbers.
     ready: BTreeSet<u64>,
-    /// Maps the delivery number of each unsettled delivery to its arrival number.
+    /// The unsettled deliveries. Each key is the delivery number that the session uses to acknowledge a
+    /// message, and each value is that message's key in `unacked`.
     numbers: BTreeMap<u64, u64>,
     last_number: u64,
     /// The number of the last delivery that reached the application.
