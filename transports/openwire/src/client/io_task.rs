@@ -19,8 +19,6 @@ use super::state::Effects;
 use crate::codec::Structure;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
-/// How long to wait for the broker to close the socket after the client's last write.
-const CLOSE_LINGER: Duration = Duration::from_secs(5);
 /// The maximum number of commands to read from the broker before the resulting deliveries are passed to the
 /// sink.
 pub(super) const MAX_READ_BATCH: usize = 256;
@@ -142,7 +140,7 @@ async fn write_loop(
     if let Err(error) = written {
         return error;
     }
-    sleep(CLOSE_LINGER).await;
+    sleep(shared.close_timeout).await;
     LinkError::Closed
 }
 

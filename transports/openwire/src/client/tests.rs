@@ -486,10 +486,10 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
 #[tokio::test(start_paused = true)]
 async fn close_waits_for_an_unresponsive_broker_until_the_configured_timeout() {
     let mut server = MockBroker::bind().await;
-    server.close_timeout = Some(Duration::from_secs(2));
+    server.close_timeout = Some(Duration::from_secs(40));
     let wire_options = WireFormatOptions { maximum_inactivity: None, ..WireFormatOptions::default() };
     let (client, _peer) = server.connect_pair(&wire_options).await;
     let start = Instant::now();
     client.connection.submit(Command::Close).await.unwrap();
-    assert_eq!(start.elapsed().as_secs(), 2);
+    assert_eq!(start.elapsed().as_secs(), 40);
 }
