@@ -59,7 +59,6 @@ impl Random {
     }
 
     /// Shuffles `items` in place.
-    #[allow(clippy::missing_panics_doc, reason = "a slice index always fits in `usize`")]
     pub fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             let other = self.below(last as u64 + 1);
