@@ -65,3 +65,15 @@ mod spring {}
 
 #[doc = include_str!("../../docs/guide/limitations.md")]
 mod limitations {}
+
+#[doc = include_str!("../../docs/guide/server.md")]
+mod server {}
+
+#[doc = include_str!("../../docs/guide/production.md")]
+mod production {}
+
+#[doc = include_str!("../../docs/guide/activemq-migration.md")]
+mod activemq_migration {}
+
+#[doc = include_str!("../../docs/guide/tuning.md")]
+mod tuning {}

@@ -53,10 +53,13 @@ fn run(task: Task) -> Result<()> {
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
     interop::install_java(&workspace.shell)?;
-    // Build all programs together, so that their dependencies are compiled only once.
-    let build = "build --profile bench -p corriere-benches -p corriere-server --bins -p corriere-examples \
-                 --example order_pipeline";
-    workspace.cargo(build).run()?;
+    // Applications are measured with Cargo's default release settings, and the server as it is deployed.
+    workspace
+        .cargo(
+            "build --profile bench -p corriere-benches --bins -p corriere-examples --example order_pipeline",
+        )
+        .run()?;
+    workspace.cargo("build --profile dist -p corriere-server").run()?;
     let runner = workspace.metadata.target_directory.join("release/corriere-bench");
     Ok(workspace.shell.cmd(runner).args(args).run()?)
 }

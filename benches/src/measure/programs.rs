@@ -35,7 +35,7 @@ impl Server {
         let (address, admin) = (free_address()?, free_address()?);
         let url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { "tcp" });
         let mut command = match kind {
-            ServerKind::Corriere => Command::new(built("corriere")?),
+            ServerKind::Corriere => Command::new(built("../dist/corriere")?),
             ServerKind::Activemq => java(directory)?,
             ServerKind::Ramqp => ramqp_broker()?,
         };
