@@ -221,6 +221,7 @@ async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
     }
 }
 
+/// Regression test for scenario C-35 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn pending_call_fails_if_the_temporary_reply_queue_is_lost_and_the_queue_is_recreated() {
     let fixture = Fixture::start();
