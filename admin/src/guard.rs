@@ -13,6 +13,7 @@ use corriere_net::security::AuthenticationError;
 use crate::audit::AuditRecord;
 use crate::context::{Caller, Context};
 use crate::error::{ApiError, ApiResult};
+use crate::eviction::Eviction;
 
 /// The security headers added to every response. The Content Security Policy forbids inline code. It also
 /// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
@@ -59,6 +60,9 @@ pub(crate) async fn authenticate(
     // Ignoring a misplaced `?selector=` would turn a selective purge into a complete purge.
     if !request.method().is_safe() && request.uri().query().is_some() {
         return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
+    }
+    if let Some(eviction) = request.extensions().get::<Eviction>() {
+        eviction.exempt();
     }
     let record = AuditRecord::begin(principal.clone(), peer, &request);
     request.extensions_mut().insert(Caller { context, principal, audit: record.details.clone() });

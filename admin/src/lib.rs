@@ -21,6 +21,7 @@ mod audit;
 mod console;
 mod context;
 mod error;
+mod eviction;
 mod extract;
 mod guard;
 mod history;

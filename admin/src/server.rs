@@ -16,7 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::oneshot;
+use tokio::sync::{oneshot, watch};
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
@@ -24,12 +24,14 @@ use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
 use crate::context::Context;
 use crate::error::StartError;
+use crate::eviction::Eviction;
 use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
 use crate::{api, console, guard};
 
 /// The maximum number of open HTTP connections. The limit prevents HTTP clients from exhausting the file
-/// descriptors that the message store needs. Excess connections wait in the listen backlog.
+/// descriptors that the message store needs. Excess connections wait in the listen backlog until a
+/// connection closes or is evicted.
 const MAX_CONNECTIONS: usize = 64;
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
@@ -119,7 +121,9 @@ async fn run(
     let mut connections = JoinSet::new();
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let is_full = watch::Sender::new(false);
     loop {
+        is_full.send_replace(connections.len() >= MAX_CONNECTIONS);
         tokio::select! {
             _ = &mut stop => break,
             _ = ticks.tick() => {
@@ -130,9 +134,15 @@ async fn run(
             Some(_) = connections.join_next() => {}
             accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
                 Ok((socket, peer)) => {
-                    let served = serve(socket, peer, tls.clone(), router.clone());
+                    let (eviction, is_full) = (Eviction::default(), is_full.subscribe());
+                    let served = serve(socket, peer, tls.clone(), router.clone(), eviction.clone());
                     connections.spawn(async move {
-                        if let Err(error) = served.await {
+                        let result = tokio::select! {
+                            biased;
+                            result = served => result,
+                            () = eviction.due(is_full) => Err("evicted because the server is full".into()),
+                        };
+                        if let Err(error) = result {
                             tracing::debug!(%peer, %error, "admin connection failed");
                         }
                     });
@@ -152,6 +162,7 @@ async fn serve(
     peer: SocketAddr,
     tls: Option<ServerTls>,
     router: Router,
+    eviction: Eviction,
 ) -> Result<(), axum::BoxError> {
     socket.set_nodelay(true)?;
     let stream = match tls {
@@ -161,6 +172,7 @@ async fn serve(
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
+        request.extensions_mut().insert(eviction.clone());
         router.call(request)
     });
     let mut builder = http1::Builder::new();

@@ -1,10 +1,13 @@
 //! Tests the admin API's authentication, permissions, audit log and protection against browser-based attacks.
 
+use std::io::{BufRead, BufReader, Write};
+use std::net::TcpStream;
+
 use corriere_core::Destination;
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::broker_helpers::wait_for_stats;
 use corriere_tests::certificates::Certificates;
-use corriere_tests::client_helpers::queue;
+use corriere_tests::client_helpers::{HANG_TIMEOUT, queue};
 use corriere_tests::log_capture::LogCapture;
 use serde_json::json;
 use ureq::tls::{Certificate, RootCerts, TlsConfig};
@@ -198,4 +201,23 @@ async fn console_is_served_over_https_with_a_strict_content_security_policy() {
     let policy = response.headers()["content-security-policy"].to_str().unwrap();
     assert!(policy.contains("script-src 'self';") && policy.contains("frame-ancestors 'none'"), "{policy}");
     assert_eq!(response.headers()["x-content-type-options"], "nosniff");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_sockets_neither_block_health_probes_nor_displace_an_admitted_client() {
+    let (app, client) = start("").await;
+    let address = app.admin_url().unwrap().replace("http://", "");
+    let admitted = TcpStream::connect(&address).unwrap();
+    admitted.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+    let mut lines = BufReader::new(&admitted).lines();
+    let mut request_succeeds = || {
+        (&admitted).write_all(b"GET /api/v1/queues HTTP/1.1\r\nHost: localhost\r\n\r\n").unwrap();
+        lines.any(|line| line.unwrap().ends_with("200 OK"))
+    };
+    assert!(request_succeeds());
+
+    let _idle: [TcpStream; 100] = std::array::from_fn(|_| TcpStream::connect(&address).unwrap());
+    assert_eq!(client.call("GET /health", "").0, 200);
+    // If the probe had waited for the idle sockets to time out, this older connection would have timed out too.
+    assert!(request_succeeds());
 }
