@@ -115,11 +115,9 @@ impl Api {
         let request =
             request.header("Content-Type", "application/json").body(body).context("invalid --admin URL")?;
         let request = self.agent.configure_request(request).timeout_recv_response(timeout).build();
-        let response = self.agent.run(request).with_context(|| {
-            format!(
-                "no response from the admin API at {} (check that the broker is running, or set --admin)",
-                self.url
-            )
+        let response = self.agent.run(request).map_err(|error| {
+            let context = format!("no response from the admin API at {} ({})", self.url, advice(&error));
+            anyhow::Error::new(error).context(context)
         })?;
         let status = response.status();
         if status.is_success() {
@@ -130,6 +128,22 @@ impl Api {
             Ok(ErrorResponse { error }) => bail!(error),
             Err(_) => bail!("{} responded with HTTP {status}", self.url),
         }
+    }
+}
+
+/// Returns what the user should check after a request has failed without an HTTP response.
+fn advice(error: &ureq::Error) -> &'static str {
+    use io::ErrorKind::{BrokenPipe, ConnectionReset, InvalidData};
+    match error {
+        ureq::Error::Protocol(_) => "check the port in --admin, and whether it requires `https://`",
+        ureq::Error::Io(error) if error.kind() == InvalidData => {
+            "check that the port uses TLS, and pass --ca if its certificate has a private issuer"
+        }
+        // The broker closes the connection without reading the rest of an upload that it has rejected.
+        ureq::Error::Io(error) if matches!(error.kind(), BrokenPipe | ConnectionReset) => {
+            "the broker may have rejected the login, the operation or the size of the request; see its log"
+        }
+        _ => "check that the broker is running, or set --admin",
     }
 }
 

@@ -80,3 +80,11 @@ async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker
     target.run("subscriptions delete shop audit --yes", 0);
     assert_eq!(target.json("subscriptions"), json!([]));
 }
+
+#[test]
+fn using_the_openwire_port_as_the_admin_port_is_explained() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    let error = server.run(&format!("queues --admin {}", server.url.replace("tcp:", "http:")), 2);
+    assert!(error.contains("check the port"), "{error}");
+}
