@@ -88,3 +88,11 @@ fn using_the_openwire_port_as_the_admin_port_is_explained() {
     let error = server.run(&format!("queues --admin {}", server.url.replace("tcp:", "http:")), 2);
     assert!(error.contains("check the port"), "{error}");
 }
+
+#[test]
+fn audit_log_can_be_searched_for_a_queue_name() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send new_orders.eu-west hello", 0);
+    assert!(server.terminate().contains("queues/new_orders.eu-west/messages"));
+}
