@@ -28,8 +28,8 @@ enum Action {
     Add {
         /// User name.
         name: String,
-        /// Group to add the user to; may be repeated. Members of `admins` have all permissions.
-        #[arg(long = "group", short, value_name = "GROUP")]
+        /// Groups of the user, repeated or separated by commas. Members of `admins` have all permissions.
+        #[arg(long = "group", short, value_name = "GROUP", value_delimiter = ',')]
         groups: Vec<String>,
     },
     /// Change a user's password.

@@ -86,3 +86,11 @@ fn user_added_with_the_user_command_can_log_in() {
 fn shell_completion_script_lists_the_subcommands() {
     assert!(finish(&mut corriere(".".as_ref(), "completions bash"), "", 0).contains("subscriptions"));
 }
+
+#[test]
+fn groups_can_be_separated_by_commas() {
+    let directory = tempdir().unwrap();
+    finish(&mut corriere(directory.path(), "user add ada --group shop,monitors"), "secret\n", 0);
+    let users = finish(&mut corriere(directory.path(), "user list --json"), "", 0);
+    assert!(users.contains(r#""shop""#) && users.contains(r#""monitors""#), "{users}");
+}
