@@ -25,6 +25,16 @@ impl Workspace {
     pub(crate) fn cargo(&self, args: &str) -> Cmd<'_> {
         let cargo = self.shell.var_os("CARGO").unwrap_or_else(|| "cargo".into());
         let mut command = self.shell.cmd(cargo).arg("--locked").args(args.split_whitespace());
+        // Cargo set these variables for xtask itself. Some build scripts watch them, so passing them on would
+        // invalidate the builds that were started directly.
+        for (name, _) in std::env::vars_os() {
+            if name
+                .to_str()
+                .is_some_and(|name| name.starts_with("CARGO_PKG_") || name.starts_with("CARGO_MANIFEST_"))
+            {
+                command = command.env_remove(name);
+            }
+        }
         command.set_quiet(false);
         command
     }
