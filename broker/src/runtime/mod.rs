@@ -313,7 +313,7 @@ impl BrokerRuntime {
                 StoreState::Closed => return,
                 StoreState::Open if state.is_idle() => break,
                 StoreState::Open if state.work.executor().is_none() => {
-                    self.run_effects_with(&mut state, || true)
+                    self.run_effects_with(&mut state, || true);
                 }
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }

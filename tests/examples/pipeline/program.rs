@@ -30,7 +30,15 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
     });
     // `--workspace` selects the same features as `cargo test --workspace`, so the libraries are not rebuilt.
     let status = Command::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
-        .args(["build", "--quiet", "--workspace", "--examples", "--bin=web_shop", "--profile"])
+        .args([
+            "build",
+            "--quiet",
+            "--workspace",
+            "--examples",
+            "--bin=web_shop",
+            "--bin=corriere",
+            "--profile",
+        ])
         .arg(name)
         .arg("--target-dir")
         .arg(profile.parent().unwrap())
@@ -105,9 +113,12 @@ impl Program {
         arguments: impl IntoIterator<Item = A>,
         environment: &[(&str, &str)],
     ) -> Self {
-        // The web shop is a package, so its binary is next to the directory of the examples.
-        let path =
-            if name == "web_shop" { EXAMPLES_DIR.with_file_name(name) } else { EXAMPLES_DIR.join(name) };
+        // The web shop and the server are packages, so their binaries are next to the directory of the examples.
+        let path = if matches!(name, "web_shop" | "corriere") {
+            EXAMPLES_DIR.with_file_name(name)
+        } else {
+            EXAMPLES_DIR.join(name)
+        };
         let child = Command::new(path)
             .args(arguments)
             .env_remove("RUST_LOG")

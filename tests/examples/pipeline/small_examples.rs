@@ -79,16 +79,6 @@ fn check_mode_prints_effective_config_and_fails_on_invalid_values() {
 }
 
 #[test]
-fn broker_example_prints_its_url_and_stops_on_sigterm() {
-    let mut broker = Program::start("broker", ["--listen", "tcp://127.0.0.1:0"]);
-    broker.wait_until(|program| program.stderr().contains("running until"));
-    broker.signal("TERM");
-    let output = broker.wait();
-    assert_eq!(output.code, Some(0), "{output:?}");
-    assert!(output.stdout.contains("listening on tcp://127.0.0.1:"), "{output:?}");
-}
-
-#[test]
 fn main_function_can_install_its_own_subscriber() {
     let output = Program::start("own_subscriber", [""; 0]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");

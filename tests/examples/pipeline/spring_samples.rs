@@ -43,8 +43,9 @@ async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: Tes
 /// Covers SA-02.
 #[test]
 fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_sender() {
-    let mut broker = Program::start("broker", ["--listen", "tcp://127.0.0.1:0"]);
-    let url = format!("tcp://{}", broker.wait_for_line("listening on tcp://"));
+    let mut broker =
+        Program::start("corriere", ["broker", "--in-memory", "--admin=off", "--listen=tcp://127.0.0.1:0"]);
+    let url = format!("tcp://{}", broker.wait_for_line("Accepting clients on tcp://"));
     let join = |user| {
         let environment = [("CHAT_USER", user), ("CHAT_ROOM", "rust")];
         let mut chat = Program::start_with(tempfile::tempdir().unwrap(), "chat", [&url], &environment);

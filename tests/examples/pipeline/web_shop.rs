@@ -151,7 +151,7 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
     ] {
         shop.wait_for_metric(sample);
     }
-    assert!(get(&shop.address, "/asyncapi.json").1.contains("The confirmation of an order."));
+    assert!(get(&shop.address, "/asyncapi.json").1.contains("An order confirmation e-mail."));
     shop.stop();
 }
 

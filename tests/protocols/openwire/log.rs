@@ -1,5 +1,6 @@
 //! Captures log output for assertions.
 
+use std::cell::RefCell;
 use std::io::Write;
 use std::net::SocketAddr;
 use std::sync::{Mutex, Once};
@@ -9,11 +10,17 @@ use tracing::Level;
 /// The log output of all tests in this process.
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
+thread_local! {
+    /// The log output of the current test, whose runtime has only one thread.
+    static TEST_LOG: RefCell<String> = const { RefCell::new(String::new()) };
+}
+
 struct Log;
 
 impl Write for Log {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
         LOG.lock().unwrap().extend_from_slice(bytes);
+        TEST_LOG.with_borrow_mut(|log| log.push_str(&String::from_utf8_lossy(bytes)));
         Ok(bytes.len())
     }
 
@@ -39,9 +46,9 @@ pub(crate) fn logged() -> String {
     String::from_utf8(LOG.lock().unwrap().clone()).unwrap()
 }
 
-/// Returns the log lines for one client address.
+/// Returns the current test's log lines for one client address. Other tests may have used the same port.
 pub(crate) fn logged_for(peer: SocketAddr) -> Vec<String> {
-    let log = logged();
+    let log = TEST_LOG.with_borrow(String::clone);
     let peer_field = format!("peer={peer} ");
     log.lines().filter(|line| line.contains(&peer_field)).map(str::to_owned).collect()
 }
