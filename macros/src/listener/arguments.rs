@@ -131,8 +131,8 @@ impl Listener {
         let items = NestedMeta::parse_meta_list(arguments)?;
         let mut listener = Self { id: None, settings: Vec::new() };
         let mut errors = Error::accumulator();
-        errors.handle(listener.add_all("", &items));
-        if !items.iter().any(is_destination) {
+        // If a key is invalid, it may be the misspelled destination.
+        if errors.handle(listener.add_all("", &items)).is_some() && !items.iter().any(is_destination) {
             errors.push(Error::custom("missing destination; expected `queue = \"…\"` or `topic = \"…\"`"));
         }
         errors.handle(listener.check_combination());
@@ -247,7 +247,10 @@ fn parse_value(key: &str, meta: &Meta) -> Result<Value> {
         Expr::Lit(ExprLit { lit: Lit::Bool(flag), .. }) => flag.value.to_string(),
         Expr::Unary(ExprUnary { op: UnOp::Neg(_), expr, .. }) => format!("-{}", u32::from_expr(expr)?),
         Expr::Array(_) if key == "middleware" => {
-            let names: Vec<_> = Vec::<LitStr>::from_expr(value)?.iter().map(LitStr::value).collect();
+            let names = Vec::<LitStr>::from_expr(value).map_err(|_| {
+                Error::custom("`middleware` takes bean names; expected `middleware = [\"…\"]`")
+            })?;
+            let names: Vec<_> = names.iter().map(LitStr::value).collect();
             return Ok(Value::Text(names.join(",")));
         }
         _ => return Err(Error::custom(format!("`{key}` must be a literal; expected `{key} = \"…\"`"))),

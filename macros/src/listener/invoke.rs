@@ -135,5 +135,10 @@ pub(super) fn extractor(ty: &Type) -> TokenStream {
     let (private, span) = (quote!(::corriere::__private), ty.span());
     // Use the argument's span throughout, so that the compiler merges duplicate errors.
     let via = quote_spanned!(span=> <#private::ArgumentKind<{ #private::Probe::<#ty>::IS_CONTEXT }, { #private::Probe::<#ty>::IS_BODY }> as #private::SelectVia>::Via);
-    quote_spanned!(span=> <#ty as #private::FromDelivery<#via>>)
+    // On stable Rust, `span` covers only the first token of a type such as `Valid<Order>`.
+    let tokens = quote!(#ty).into_iter().map(|mut token| {
+        token.set_span(token.span().located_at(span));
+        token
+    });
+    quote_spanned!(span=> <#(#tokens)* as #private::FromDelivery<#via>>)
 }
