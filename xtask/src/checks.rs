@@ -97,7 +97,7 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
         // Keep the chaos tests short here. `cargo xtask soak` runs them for longer.
         Check::Tests => workspace.cargo_test().arg("--tests").env(soak::CHAOS_SECONDS_VAR, "10").run()?,
         Check::Loom => {
-            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?
+            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
         }
         Check::Doctests => workspace.cargo_test().arg("--doc").run()?,
         Check::Docs => {
