@@ -11,6 +11,8 @@ use super::programs::{self, Server};
 use crate::process::run_for_json;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
+/// A new store preallocates its first files in the background, which slows other writes.
+const STORE_WARM_UP_SECONDS: f64 = 2.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let server = load.server.map(|kind| Server::start(kind, directory)).transpose()?;
@@ -19,6 +21,9 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     }
     if load.client == Client::Spring || load.server == Some(ServerKind::Activemq) {
         load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
+    }
+    if load.shape.persistent {
+        load.shape.warm_up = load.shape.warm_up.max(STORE_WARM_UP_SECONDS);
     }
     if load.slow_handler {
         // A full window would take much longer to drain than the measurement takes.
