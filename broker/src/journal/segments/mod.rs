@@ -17,6 +17,10 @@ use super::format::lsn::Lsn;
 use crate::fs::{DataFile, FileSystem, OpenMode, fill_with_zeros, is_out_of_handles};
 use crate::store::StoredId;
 
+/// The number of bytes of a new spare segment that are written between fsyncs. One fsync of the whole segment
+/// would occupy the disk long enough to delay concurrent commits.
+const SPARE_SYNC_BYTES: u64 = 1 << 20;
+
 /// The journal's segments, spares (preallocated segments) and large message files.
 ///
 /// The internal lock is never held during a write or fsync.
@@ -201,8 +205,12 @@ impl Segments {
         let temporary = self.directory.join(format!("spare-{number}.new"));
         let spare = self.directory.join(format!("spare-{number}.journal"));
         let file = self.open_file(&temporary, OpenMode::CreateNew)?;
-        let created = fill_with_zeros(&*file, 0, self.max_file_length)
-            .and_then(|()| file.sync_data())
+        let created = (0..self.max_file_length)
+            .step_by(SPARE_SYNC_BYTES as usize)
+            .try_for_each(|start| {
+                fill_with_zeros(&*file, start, self.max_file_length.min(start + SPARE_SYNC_BYTES))?;
+                file.sync_data()
+            })
             .and_then(|()| self.files.rename(&temporary, &spare));
         if let Err(error) = created {
             // Best effort: the next startup also removes incomplete spares.
