@@ -2,6 +2,16 @@
 #![forbid(unsafe_code)]
 #![deny(warnings)]
 #![deny(missing_docs)]
+#![allow(
+    clippy::all,
+    clippy::pedantic,
+    clippy::unwrap_used,
+    missing_docs,
+    missing_debug_implementations,
+    unused_qualifications,
+    unreachable_pub,
+    reason = "the program imitates user code"
+)]
 
 use corriere::prelude::*;
 

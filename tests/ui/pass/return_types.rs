@@ -1,4 +1,14 @@
 //! Return types are classified by type rather than by name, so aliases work.
+#![allow(
+    clippy::all,
+    clippy::pedantic,
+    clippy::unwrap_used,
+    missing_docs,
+    missing_debug_implementations,
+    unused_qualifications,
+    unreachable_pub,
+    reason = "the program imitates user code"
+)]
 
 use corriere::prelude::*;
 
