@@ -5,7 +5,7 @@ use corriere::prelude::*;
 use serde_json::json;
 use tempfile::tempdir;
 
-use crate::support::{Server, finish};
+use crate::support::{Server, finish, wait_until};
 
 #[test]
 fn messages_can_be_sent_browsed_moved_and_received() {
@@ -48,11 +48,7 @@ fn dead_letter_can_be_retried() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
     server.run("send orders expires --ttl 1", 0);
-    let is_retried = (0..600).any(|_| {
-        std::thread::sleep(std::time::Duration::from_millis(100));
-        server.command("retry DLQ.orders").output().unwrap().stdout.starts_with(b"Retried 1 ")
-    });
-    assert!(is_retried);
+    wait_until(|| server.command("retry DLQ.orders").output().unwrap().stdout.starts_with(b"Retried 1 "));
     assert_eq!(server.run("receive orders", 0), "expires\n");
 }
 
@@ -63,6 +59,8 @@ async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker
     let listener = ListenerDef::new("audit", async |_: Message| {}).topic("prices");
     let listener = listener.set("client_id", "shop").set("subscription", "audit");
     let app = Application::builder().url(&source.url).add_listener(listener).start().await.unwrap();
+    // A listener connects to a remote broker in the background.
+    wait_until(|| source.json("subscriptions")[0]["active"] == true);
     source.run(&format!("connections delete {} --yes", source.json("connections")[0]["id"]), 0);
     app.stop().await;
     source.run("send topic://prices 42", 0);

@@ -27,6 +27,16 @@ pub(crate) fn finish(command: &mut Command, input: &str, code: i32) -> String {
     text
 }
 
+/// Polls `condition` until it is true. Panics after about one minute.
+#[track_caller]
+pub(crate) fn wait_until(condition: impl Fn() -> bool) {
+    let is_met = (0..600).any(|_| {
+        std::thread::sleep(std::time::Duration::from_millis(100));
+        condition()
+    });
+    assert!(is_met, "timed out waiting for the condition");
+}
+
 /// A `corriere broker` process that is killed with SIGKILL on drop.
 pub(crate) struct Server {
     process: Child,
