@@ -130,6 +130,8 @@ impl Worker {
                     if let Some(open) = consumer.as_ref().filter(|_| batches_acks)
                         && let Err(error) = open.consumer.acknowledge().await
                     {
+                        // The worker must not count as subscribed while it waits to reconnect.
+                        drop(consumer);
                         return self.back_off(&session, &error).await;
                     }
                     let end_of_pause = async {
