@@ -167,11 +167,11 @@ mod tests {
         }));
         let events = Arc::clone(&received);
         status.watch(Box::new(move |event| events.lock().push(event)));
-        status.set_full("no room");
+        status.set_full("disk full");
         status.notify_watchers();
         assert_eq!(
             *received.lock(),
-            [StoreEvent::Full { reason: "no room".into() }, StoreEvent::SpaceAvailable]
+            [StoreEvent::Full { reason: "disk full".into() }, StoreEvent::SpaceAvailable]
         );
     }
 }

@@ -461,7 +461,7 @@ fn copying_messages_succeeds_on_a_full_store_if_no_store_write_is_needed() {
     let news = Destination::topic("news").unwrap();
     let reader = harness.connect();
     let reader = harness.consumer(reader, &news, window(10));
-    harness.step(Input::StoreFull { reason: "no room".into() });
+    harness.step(Input::StoreFull { reason: "disk full".into() });
     let outcome = harness.run_admin(&orders, AdminAction::Copy(queue("copies")), |_| true);
     assert_eq!((outcome.done, outcome.rejected_full), (1, 1));
     assert_eq!(harness.pending(&queue("copies")), [2]);

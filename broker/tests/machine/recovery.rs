@@ -172,7 +172,7 @@ fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() 
     harness.advance(std::time::Duration::from_secs(1));
     harness.mark_delivered(consumer, 4);
     assert_eq!(recorded(&mut harness), [(0, attempt(2, 2))]);
-    let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("no room") };
+    let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("disk full") };
     harness.ack(consumer, 4, 4, AckKind::Redelivered { delay: None, cause });
     assert_eq!(recorded(&mut harness), [(0, None)], "an uncounted requeue should clear the slot");
     let other = harness.consumer(connection, &queue("other"), window(9));

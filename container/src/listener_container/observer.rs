@@ -38,7 +38,7 @@ pub struct DeliveryReport {
     pub message_id: Option<MessageId>,
     /// The delivery count, starting at 1.
     pub delivery_count: u32,
-    /// What happened to the message after the handler ran.
+    /// The outcome for the message after the handler ran.
     pub outcome: DeliveryOutcome,
     /// The error message with its causes, if the delivery failed.
     pub failure: Option<String>,

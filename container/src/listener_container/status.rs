@@ -86,7 +86,7 @@ pub struct AbandonedInvocation {
     pub running_for: Duration,
     /// Whether the handler is still running. A handler that blocks or never yields cannot be aborted.
     pub still_running: bool,
-    /// What happened to the message that the handler was processing. The container releases the message for
+    /// The outcome for the message that the handler was processing. The container releases the message for
     /// redelivery unless the handler has already settled it.
     pub outcome: DeliveryOutcome,
 }

@@ -13,7 +13,7 @@ use crate::journal::segments::Segments;
 
 /// Keeps the checkpoint file large enough for the worst-case size of the next checkpoint.
 ///
-/// redb keeps the previous checkpoint's pages until the new checkpoint is durable, so the file must have room
+/// redb keeps the previous checkpoint's pages until the new checkpoint is durable, so the file must have space
 /// for two checkpoints. The journal writer reserves checkpoint space before it writes any record that adds
 /// index entries.
 #[derive(Debug)]

@@ -28,7 +28,7 @@ pub(crate) struct Writer {
     /// Whether the writer is partway through a submission that spans several batches.
     mid_submission: bool,
     active: Option<(Segment, Arc<dyn DataFile>)>,
-    /// The LSN up to which the journal is known to have room for messages. Before writing a message beyond
+    /// The LSN up to which the journal is known to have space for messages. Before writing a message beyond
     /// this LSN, the writer must check that the target segment is not reserved for acks.
     messages_until: Lsn,
     buffer: Vec<u8>,

@@ -69,7 +69,7 @@ struct Lane {
     skipped_in_scan: usize,
 }
 
-/// What the dispatcher does with the next message in a lane.
+/// The action that the dispatcher takes for the next message in a lane.
 enum Action {
     Dispatch(Rank),
     /// Skip the message. Either the selector does not match, or the message group is paused, or a consumer in

@@ -41,7 +41,7 @@ fn old_subscription_is_kept_if_recreating_it_fails() {
         let client = harness.connect_as(Some("c"));
         harness.store_paused = true;
         let request_id = harness.submit_durable(client, 7, change);
-        harness.complete_batch(Err(StoreError::Full { reason: "no room".into() }));
+        harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
         assert!(matches!(harness.outcome(request_id), Some(Err(ProviderError::Store { .. }))));
         assert!(
             harness.pending_batches.is_empty(),
@@ -76,7 +76,7 @@ fn subscription_recreated_twice_keeps_the_last_settings_that_were_stored() {
         harness.call_ok(client, Command::CloseSubscription { subscription, last_delivered: 0 });
         let request_id = harness.submit_durable(client, 8, |subscribe| subscribe.no_local = true);
         for succeeds in [first, second] {
-            let rejected = Err(StoreError::Full { reason: "no room".into() });
+            let rejected = Err(StoreError::Full { reason: "disk full".into() });
             harness.complete_batch(if succeeds { Ok(()) } else { rejected });
         }
         assert_eq!(harness.outcome(request_id).unwrap().is_ok(), second);
@@ -114,7 +114,7 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
         request_id: RequestId::ONE_WAY,
         command: send(transient(1), None),
     });
-    harness.complete_batch(Err(StoreError::Full { reason: "no room".into() }));
+    harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
     assert!(matches!(harness.outcome(request_id), Some(Err(ProviderError::Store { .. }))));
     assert!(harness.machine.durable_subscriptions().is_empty());
     assert_eq!((harness.machine.memory_used(), harness.pending_batches.len()), (0, 0));

@@ -186,7 +186,7 @@ fn publish_blocks_while_store_is_full() {
     let sender = harness.connect();
     harness.store_paused = true;
     let sent = harness.send(sender, message(&prices(), 1));
-    harness.complete_batch(Err(StoreError::Full { reason: "no room".into() }));
+    harness.complete_batch(Err(StoreError::Full { reason: "disk full".into() }));
     assert_eq!((harness.outcome(sent), harness.durable_info("d").counts.pending), (None, 0));
     harness.step(Input::StoreSpaceAvailable);
     harness.complete_batch(Ok(()));

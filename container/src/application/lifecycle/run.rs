@@ -1,4 +1,4 @@
-//! Runs an application, and optionally a service such as an HTTP server, until the process is told to stop.
+//! Runs an application, and optionally a service such as an HTTP server, until a shutdown signal arrives.
 
 use std::convert::Infallible;
 use std::error::Error as StdError;

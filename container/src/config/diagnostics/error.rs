@@ -165,7 +165,7 @@ pub enum ConfigError {
     DuplicateTypeName {
         /// Where the configuration refers to the duplicate type name.
         location: Location,
-        /// What the name identifies, such as `"bean type"`.
+        /// The kind of item that the name identifies, such as `"bean type"`.
         kind: &'static str,
         /// The duplicate name.
         name: String,

@@ -89,7 +89,7 @@ pub struct PolicyConfig {
     pub memory_limit: Option<u64>,
     /// Number of messages at which a queue or subscription is full.
     pub max_messages: Option<u32>,
-    /// What the broker does when a producer sends to a full destination.
+    /// The action that the broker takes when a producer sends to a full destination.
     pub full_policy: Option<FullPolicyConfig>,
     /// Number of messages kept for a non-durable subscriber in addition to its prefetch.
     pub pending_limit: Option<u32>,
@@ -101,7 +101,7 @@ pub struct PolicyConfig {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FullPolicyConfig {
-    /// The producer waits until the destination has room.
+    /// The producer waits until the destination has free capacity.
     Block,
     /// The send is rejected.
     Fail,

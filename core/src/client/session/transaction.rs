@@ -132,7 +132,7 @@ impl SessionInner {
     }
 }
 
-/// What a call to `commit` submitted to the provider: a commit, a rollback or nothing.
+/// The command that a call to `commit` submitted to the provider: a commit, a rollback or nothing.
 enum Submission {
     Nothing,
     Commit(Commit),

@@ -47,7 +47,7 @@ enum LastRequest {
     Unsubscribe(RequestId),
 }
 
-/// What the oracle knows about one durable subscription.
+/// The oracle's record of one durable subscription.
 #[derive(Clone, Debug)]
 struct SubscriptionState {
     generation: u64,
