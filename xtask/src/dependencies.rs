@@ -17,6 +17,12 @@ const TEMPLATES: &str = "corriere-templates";
 const NET: &str = "corriere-net";
 const ADMIN: &str = "corriere-admin";
 const OPENWIRE: &str = "corriere-openwire";
+const SQL: &str = "corriere-sql";
+const STOMP: &str = "corriere-stomp";
+const AMQP: &str = "corriere-amqp";
+const HTTP: &str = "corriere-http";
+const RABBITMQ: &str = "corriere-rabbitmq";
+const BRIDGE: &str = "corriere-bridge";
 const CONTAINER: &str = "corriere-container";
 const MACROS: &str = "corriere-macros";
 const FACADE: &str = "corriere";
@@ -44,9 +50,12 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" | "corriere-ui-tests" => (&[], &[]),
         BROKER | TEMPLATES | NET => (&[CORE], &[]),
+        SQL => (&[CORE, BROKER, TEMPLATES], &[]),
         ADMIN => (&[CORE, BROKER, NET], &[]),
-        CONTAINER => (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN]),
-        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN]),
+        CONTAINER => {
+            (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE])
+        }
+        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
         "corriere-examples" | "web_shop" | "corriere-benches" => (&[FACADE], &[]),
         "corriere-tests" => {

@@ -1,0 +1,1 @@
+//! SQL message store, transactional outbox and inbox for Corriere.

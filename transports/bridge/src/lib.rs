@@ -1,0 +1,1 @@
+//! Store-and-forward bridge between message brokers.

@@ -1,0 +1,1 @@
+//! REST and Ajax messaging for Corriere.

@@ -1,0 +1,1 @@
+//! RabbitMQ provider for Corriere.

@@ -1,0 +1,1 @@
+//! STOMP 1.0 to 1.2 acceptor for Corriere.
