@@ -1,0 +1,148 @@
+//! Database URLs and connection pools.
+
+use std::fmt;
+use std::io;
+use std::path::Path;
+use std::time::Duration;
+
+use sqlx::any::AnyConnectOptions;
+use sqlx::pool::PoolOptions;
+use sqlx::{AnyConnection, ConnectOptions, Database, Executor, Pool};
+
+use crate::dialect::Dialect;
+use crate::error::SqlError;
+
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Write-ahead logging lets readers run during a write, and `FULL` fsyncs every commit.
+const SQLITE_SETUP: &str =
+    "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
+
+/// A validated database URL, from which connections and pools are created. The `Display` and `Debug` output
+/// omits the credentials and the URL options.
+#[derive(Clone)]
+pub struct DataSource {
+    options: AnyConnectOptions,
+    dialect: Dialect,
+}
+
+impl DataSource {
+    /// Parses a `sqlx` URL, such as `postgres://user:password@host/shop` or `sqlite:data/shop.db`. Does not
+    /// connect.
+    ///
+    /// # Errors
+    /// Fails if the URL is invalid, or if the Cargo feature for the database is not enabled.
+    pub fn from_url(url: &str) -> Result<Self, SqlError> {
+        const HINT: &str = "percent-encode special characters in the user name and password";
+        let dialect = Dialect::from_url(url)?;
+        let mut options: AnyConnectOptions =
+            url.parse().map_err(|error| SqlError::InvalidUrl(format!("{error}; {HINT}")))?;
+        let parsed = &mut options.database_url;
+        if dialect == Dialect::Sqlite {
+            if url.contains(":memory:") || url.contains("mode=memory") || sqlite_path(url).is_empty() {
+                return Err(SqlError::InvalidUrl("SQLite needs a file, such as `sqlite:shop.db`".to_owned()));
+            }
+            if !parsed.query_pairs().any(|(name, _)| name == "mode") {
+                parsed.query_pairs_mut().append_pair("mode", "rwc");
+            }
+        } else if [Some(parsed.path()), parsed.query(), parsed.fragment()]
+            .iter()
+            .flatten()
+            .any(|part| part.contains('@'))
+        {
+            // A part of the password was parsed as the host or the path, which appear in error messages.
+            return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
+        }
+        sqlx::any::install_default_drivers();
+        Ok(Self { options, dialect })
+    }
+
+    /// Returns the kind of database.
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        self.dialect
+    }
+
+    /// Opens a connection that belongs to no pool. Creates a missing SQLite file and its directory.
+    pub(crate) async fn connect(&self) -> Result<AnyConnection, SqlError> {
+        let connect = async {
+            if self.dialect != Dialect::Sqlite {
+                return self.options.connect().await;
+            }
+            if let Some(directory) = Path::new(sqlite_path(self.options.database_url.as_str())).parent() {
+                std::fs::create_dir_all(directory)?;
+            }
+            let mut connection = self.options.connect().await?;
+            connection.execute(SQLITE_SETUP).await?;
+            Ok(connection)
+        };
+        let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
+        result
+            .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
+            .map_err(self.error("connect to"))
+    }
+
+    /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this database.
+    ///
+    /// # Errors
+    /// Fails if the driver rejects the URL.
+    pub fn pool<DB: Database>(&self, mut options: PoolOptions<DB>) -> Result<Pool<DB>, SqlError>
+    where
+        for<'c> &'c mut DB::Connection: Executor<'c>,
+    {
+        if self.dialect == Dialect::Sqlite {
+            options = options.after_connect(|connection, _| {
+                let setup = connection.execute(SQLITE_SETUP);
+                Box::pin(async move { setup.await.map(drop) })
+            });
+        }
+        options.connect_lazy(self.options.database_url.as_str()).map_err(self.error("connect to"))
+    }
+
+    /// Returns a function that adds the operation and the database to a driver error.
+    pub(crate) fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
+        move |source| SqlError::Database { operation, database: self.to_string(), source }
+    }
+}
+
+fn sqlite_path(url: &str) -> &str {
+    let path = url.trim_start_matches("sqlite://").trim_start_matches("sqlite:");
+    path.split_once('?').map_or(path, |(path, _)| path)
+}
+
+impl fmt::Display for DataSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut url = self.options.database_url.clone();
+        // These calls fail only for a URL that cannot have credentials.
+        _ = (url.set_username(""), url.set_password(None));
+        url.set_query(None);
+        url.fmt(f)
+    }
+}
+
+impl fmt::Debug for DataSource {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "DataSource({self})")
+    }
+}
+
+#[cfg(all(test, feature = "postgres"))]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn password_is_never_printed() {
+        for url in [
+            "postgres://shop:secret@db/shop",
+            "postgres://db/shop?password=secret",
+            "postgres://shop:1/secret@db/shop",
+            "postgres://shop:a@secret#b@db/shop",
+            "postgres://shop:secret/x@db/shop",
+            "postgres:shop:secret@db",
+            "secret@db:5432",
+        ] {
+            let printed = format!("{:?}", DataSource::from_url(url));
+            assert!(!printed.contains("secret"), "{printed}");
+        }
+    }
+}

@@ -1,0 +1,82 @@
+//! The differences between the supported databases.
+
+use std::fmt::Write;
+
+use sqlx::{AssertSqlSafe, SqlSafeStr, SqlStr};
+
+use crate::error::SqlError;
+
+/// A supported database.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Dialect {
+    /// PostgreSQL, selected by a `postgres://` URL.
+    Postgres,
+    /// MySQL or MariaDB, selected by a `mysql://` or `mariadb://` URL.
+    MySql,
+    /// SQLite, selected by a `sqlite:` URL.
+    Sqlite,
+}
+
+impl Dialect {
+    /// Returns the database that the scheme of `url` selects.
+    ///
+    /// # Errors
+    /// Fails if the scheme is unknown, or if the Cargo feature for the database is not enabled.
+    pub fn from_url(url: &str) -> Result<Self, SqlError> {
+        let (dialect, feature, is_enabled) = match url.split_once(':').unwrap_or_default().0 {
+            "postgres" | "postgresql" => (Self::Postgres, "postgres", cfg!(feature = "postgres")),
+            "mysql" | "mariadb" => (Self::MySql, "mysql", cfg!(feature = "mysql")),
+            "sqlite" => (Self::Sqlite, "sqlite", cfg!(feature = "sqlite")),
+            _ => {
+                let reason = "expected `postgres://`, `mysql://`, `mariadb://` or `sqlite:` at the start";
+                return Err(SqlError::InvalidUrl(reason.to_owned()));
+            }
+        };
+        if is_enabled { Ok(dialect) } else { Err(SqlError::FeatureDisabled(feature)) }
+    }
+
+    /// Translates a portable statement, which must not contain untrusted text.
+    ///
+    /// | Token | Meaning |
+    /// |---|---|
+    /// | `?` | A bind parameter |
+    /// | `{now}` | The database's time, in milliseconds since the Unix epoch |
+    /// | `{blob}` | The type of a binary column |
+    /// | `{key}` | The type of a case-sensitive, indexable string of up to 255 bytes |
+    /// | `{serial}` | The type of an increasing primary key whose values are not reused |
+    pub(crate) fn sql(self, statement: &str) -> SqlStr {
+        let replacements = match self {
+            Self::Postgres => [
+                "CAST(EXTRACT(EPOCH FROM statement_timestamp()) * 1000 AS BIGINT)",
+                "BYTEA",
+                "TEXT",
+                "BIGINT GENERATED ALWAYS AS IDENTITY PRIMARY KEY",
+            ],
+            Self::MySql => [
+                "(TIMESTAMPDIFF(MICROSECOND, '1970-01-01', UTC_TIMESTAMP(6)) DIV 1000)",
+                "LONGBLOB",
+                "VARBINARY(255)",
+                "BIGINT AUTO_INCREMENT PRIMARY KEY",
+            ],
+            Self::Sqlite => [
+                "CAST(unixepoch('subsec') * 1000 AS INTEGER)",
+                "BLOB",
+                "TEXT",
+                "INTEGER PRIMARY KEY AUTOINCREMENT",
+            ],
+        };
+        let mut sql = String::with_capacity(statement.len());
+        for (index, part) in statement.split('?').enumerate() {
+            match (index, self) {
+                (0, _) => {}
+                (_, Self::Postgres) => _ = write!(sql, "${index}"),
+                (_, Self::MySql | Self::Sqlite) => sql.push('?'),
+            }
+            sql.push_str(part);
+        }
+        for (token, replacement) in ["{now}", "{blob}", "{key}", "{serial}"].into_iter().zip(replacements) {
+            sql = sql.replace(token, replacement);
+        }
+        AssertSqlSafe(sql).into_sql_str()
+    }
+}

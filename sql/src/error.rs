@@ -1,0 +1,40 @@
+//! The error type of this crate.
+
+use thiserror::Error;
+
+/// An error from opening or using a database. The text never contains the password.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum SqlError {
+    /// The database URL is invalid.
+    #[error("invalid database URL: {0}")]
+    InvalidUrl(String),
+    /// The driver for the database is not compiled in.
+    #[error("this database URL requires the Cargo feature `{0}` of `corriere`")]
+    FeatureDisabled(&'static str),
+    /// The database is unreachable or rejected an operation.
+    #[error("cannot {operation} database `{database}`: {source}")]
+    Database {
+        /// The operation as it appears in the error message, such as `connect to`.
+        operation: &'static str,
+        /// The database URL without credentials and options.
+        database: String,
+        /// The driver's error.
+        source: sqlx::Error,
+    },
+    /// A later release of Corriere has migrated the tables.
+    #[error(
+        "the {component} tables in database `{database}` have schema version {found}, but this program \
+         supports only version {supported}; upgrade Corriere"
+    )]
+    NewerSchema {
+        /// The owner of the tables, such as `outbox`.
+        component: &'static str,
+        /// The database URL without credentials and options.
+        database: String,
+        /// The version in the database.
+        found: usize,
+        /// The latest version that this program supports.
+        supported: usize,
+    },
+}

@@ -1,0 +1,80 @@
+//! Versioned schema migrations. The `corriere_schema` table holds the current version of each component.
+
+use sqlx::{AnyConnection, Connection, Executor};
+
+use crate::data_source::DataSource;
+use crate::dialect::Dialect;
+use crate::error::SqlError;
+
+/// The tables of one component.
+pub(crate) struct Schema {
+    pub(crate) component: &'static str,
+    /// The statements of each version, in the syntax of [`Dialect::sql`]. MySQL commits DDL implicitly, so
+    /// each statement must be safe to repeat after an interrupted migration. `CREATE INDEX` is exempt.
+    pub(crate) versions: &'static [&'static [&'static str]],
+}
+
+impl Schema {
+    /// Creates or upgrades the tables. Several processes can call this method concurrently. If the schema is
+    /// current, no DDL privileges are required.
+    pub(crate) async fn migrate(&self, source: &DataSource) -> Result<(), SqlError> {
+        let (dialect, supported) = (source.dialect(), self.versions.len());
+        let mut connection = source.connect().await?;
+        let found = match self.version(&mut connection, dialect).await {
+            Ok(version) if version >= supported => Ok(version),
+            _ => self.upgrade(&mut connection, dialect).await,
+        };
+        // Closing the connection releases the migration lock.
+        _ = connection.close().await;
+        let found = found.map_err(source.error("create or upgrade the tables in"))?;
+        if found > supported {
+            let database = source.to_string();
+            return Err(SqlError::NewerSchema { component: self.component, database, found, supported });
+        }
+        Ok(())
+    }
+
+    async fn version(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
+        let query =
+            sqlx::query_scalar(dialect.sql("SELECT version FROM corriere_schema WHERE component = ?"));
+        let version: Option<i64> = query.bind(self.component).fetch_optional(connection).await?;
+        Ok(version.unwrap_or(0) as usize)
+    }
+
+    /// Applies the missing versions under a database-wide lock, and returns the version that it found.
+    async fn upgrade(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
+        let lock = match dialect {
+            Dialect::Postgres => {
+                "BEGIN ISOLATION LEVEL READ COMMITTED; SET LOCAL client_min_messages = warning; \
+                 SELECT 1 FROM pg_advisory_xact_lock(hashtext('corriere_schema'))"
+            }
+            Dialect::MySql => "DO GET_LOCK('corriere_schema', 3600)",
+            Dialect::Sqlite => "BEGIN IMMEDIATE",
+        };
+        connection.execute(lock).await?;
+        let create = "CREATE TABLE IF NOT EXISTS corriere_schema (component {key} PRIMARY KEY, version BIGINT NOT NULL)";
+        connection.execute(dialect.sql(create)).await?;
+        let found = self.version(connection, dialect).await?;
+        for (version, statements) in (1_i64..).zip(self.versions).skip(found) {
+            for statement in *statements {
+                match connection.execute(dialect.sql(statement)).await {
+                    // MySQL has no `CREATE INDEX IF NOT EXISTS`.
+                    Err(sqlx::Error::Database(error))
+                        if error.message().starts_with("Duplicate key name") => {}
+                    result => _ = result?,
+                }
+            }
+            let record = match version {
+                1 => "INSERT INTO corriere_schema (version, component) VALUES (?, ?)",
+                _ => "UPDATE corriere_schema SET version = ? WHERE component = ?",
+            };
+            sqlx::query(dialect.sql(record))
+                .bind(version)
+                .bind(self.component)
+                .execute(&mut *connection)
+                .await?;
+        }
+        connection.execute("COMMIT").await?;
+        Ok(found)
+    }
+}
