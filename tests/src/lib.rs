@@ -4,6 +4,8 @@ pub mod admin_client;
 pub mod broker_helpers;
 pub mod certificates;
 pub mod client_helpers;
+#[cfg(unix)]
+pub mod databases;
 pub mod fault_proxy;
 pub mod interceptor;
 pub mod isolated_runtime;

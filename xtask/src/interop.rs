@@ -18,6 +18,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
+    ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
+    ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
     ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("npm", "npm --version"),

@@ -25,6 +25,6 @@ mod tests;
 mod write;
 
 pub use error::OpenError;
-pub(crate) use format::message::{decode_message, encode_message};
+pub use format::message::{decode_message, encode_message};
 pub use options::JournalOptions;
 pub use store::JournalStore;

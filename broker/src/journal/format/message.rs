@@ -41,9 +41,10 @@ impl Summary {
     }
 }
 
-/// Encodes a complete message, both summary and payload, and appends it to `out`. Returns `None` if a field
-/// is too long to encode.
-pub(crate) fn encode_message(out: &mut Vec<u8>, message: &Message) -> Option<()> {
+/// Appends a message to `out` in the journal's binary format, which later versions of Corriere can read. The
+/// delivery count is not encoded. Returns `None` if a field is longer than 4 GiB.
+#[must_use]
+pub fn encode_message(out: &mut Vec<u8>, message: &Message) -> Option<()> {
     let mut summary = Vec::new();
     Summary::put(&mut summary, message.headers()).ok()?;
     put_u32(out, u32::try_from(summary.len()).ok()?);
@@ -52,7 +53,8 @@ pub(crate) fn encode_message(out: &mut Vec<u8>, message: &Message) -> Option<()>
 }
 
 /// Decodes a message that was encoded by [`encode_message`]. Returns `None` if the bytes are invalid.
-pub(crate) fn decode_message(bytes: &Bytes) -> Option<Message> {
+#[must_use]
+pub fn decode_message(bytes: &Bytes) -> Option<Message> {
     let end = 4 + FieldReader::new(bytes).u32().ok()? as usize;
     let summary = Summary::read(&mut FieldReader::new(bytes.get(4..end)?)).ok()?;
     read_message(summary, &bytes.slice(end..)).ok()

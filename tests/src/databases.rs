@@ -1,0 +1,203 @@
+//! Runs private PostgreSQL and MariaDB servers. `cargo xtask interop` installs the programs.
+
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
+use std::fs::{self, File};
+use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt, chown};
+use std::os::unix::process::CommandExt;
+use std::path::PathBuf;
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+use tempfile::TempDir;
+
+/// The password of the database user `corriere`.
+pub const PASSWORD: &str = "s3cr3t-pw";
+
+/// The id of the user and the group `nobody`. The servers refuse to run as root.
+const NOBODY: u32 = 65_534;
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
+const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
+const MARIADB_OPTIONS: [&str; 3] = ["--no-defaults", "--innodb-log-file-size=32M", "--skip-name-resolve"];
+/// Runs a program and sends it the signal `$0` when stdin closes, so that a server cannot outlive a test.
+const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
+
+/// A database server on a free loopback port. Dropping the value stops the server and deletes its data.
+#[derive(Debug)]
+pub struct Database {
+    is_postgres: bool,
+    is_root: bool,
+    port: u16,
+    process: Option<Child>,
+    directory: TempDir,
+}
+
+impl Database {
+    /// Starts a PostgreSQL server with an empty database. Blocks until the server accepts connections.
+    #[must_use]
+    pub fn postgres() -> Self {
+        let server = Self::new(true);
+        let options = ["-D", "data", "-U", "root", "-E", "UTF8", "--no-sync", "--auth-host=md5"];
+        run(server.command(postgres_program("initdb")).args(options)).unwrap();
+        // SCRAM takes a long time in an unoptimized client.
+        server
+            .initialize(&format!("SET password_encryption = md5; CREATE USER corriere PASSWORD '{PASSWORD}'"))
+    }
+
+    /// Starts a MariaDB server with an empty database. Blocks until the server accepts connections.
+    #[must_use]
+    pub fn mariadb() -> Self {
+        let server = Self::new(false);
+        let options = ["--auth-root-authentication-method=normal", "--skip-test-db"];
+        run(server.command("mariadb-install-db").args(server.mariadb_options()).args(options)).unwrap();
+        server.initialize(&format!("CREATE USER corriere IDENTIFIED BY '{PASSWORD}'"))
+    }
+
+    fn new(is_postgres: bool) -> Self {
+        // Unlike `TMPDIR`, this directory is accessible to every user and short enough for socket paths.
+        let directory = tempfile::tempdir_in("/tmp").unwrap();
+        let is_root = directory.path().metadata().unwrap().uid() == 0;
+        if is_root {
+            chown(&directory, Some(NOBODY), Some(NOBODY)).unwrap();
+        }
+        Self { is_postgres, is_root, port: 0, process: None, directory }
+    }
+
+    fn initialize(mut self, create_user: &str) -> Self {
+        self.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
+        self.start();
+        self.execute(self.system_database(), create_user);
+        self.create("corriere");
+        self
+    }
+
+    /// Returns the server's TCP port.
+    #[must_use]
+    pub fn port(&self) -> u16 {
+        self.port
+    }
+
+    /// Returns the URL of the database `corriere`, including the credentials.
+    #[must_use]
+    pub fn url(&self) -> String {
+        self.url_of("corriere")
+    }
+
+    fn url_of(&self, database: &str) -> String {
+        let scheme = if self.is_postgres { "postgres" } else { "mysql" };
+        format!("{scheme}://corriere:{PASSWORD}@127.0.0.1:{}/{database}", self.port)
+    }
+
+    /// Creates another empty database and returns its URL, so that several scenarios can share the server.
+    pub fn create(&self, name: &str) -> String {
+        let sql = if self.is_postgres {
+            format!("CREATE DATABASE {name} OWNER corriere")
+        } else {
+            format!("CREATE DATABASE {name}; GRANT ALL ON {name}.* TO corriere")
+        };
+        self.execute(self.system_database(), &sql);
+        self.url_of(name)
+    }
+
+    /// Runs `sql` in `database` as the superuser and returns the result rows, one per line.
+    #[track_caller]
+    pub fn execute(&self, database: &str, sql: &str) -> String {
+        self.try_execute(database, sql).unwrap()
+    }
+
+    fn try_execute(&self, database: &str, sql: &str) -> Result<String, String> {
+        if self.is_postgres {
+            let options = ["-XAtq", "-U", "root", "-p", &self.port.to_string(), "-d", database, "-c", sql];
+            run(self.command(postgres_program("psql")).args(options).arg("-h").arg(self.directory.path()))
+        } else {
+            let options = ["--no-defaults", "-BN", "-u", "root", "-S", "socket", "-e", sql, database];
+            run(self.command("mariadb").args(options))
+        }
+    }
+
+    /// Crashes the server and starts it again on the same port.
+    pub fn restart(&mut self) {
+        self.stop();
+        self.start();
+    }
+
+    /// Crashes the server, which must then recover from its write-ahead log at the next start.
+    pub fn stop(&mut self) {
+        if let Some(mut process) = self.process.take() {
+            // Waiting closes stdin, which triggers the signal.
+            _ = process.wait();
+        }
+    }
+
+    /// Starts a stopped server and blocks until it accepts connections.
+    pub fn start(&mut self) {
+        let (deadline, log) = (Instant::now() + STARTUP_TIMEOUT, self.directory.path().join("log"));
+        while let Err(error) = self.try_execute(self.system_database(), "SELECT 1") {
+            assert!(Instant::now() < deadline, "{error}\n{}", fs::read_to_string(&log).unwrap_or_default());
+            // The server exits if another process is using its port at the moment.
+            if self.process.as_mut().is_none_or(|process| process.try_wait().unwrap().is_some()) {
+                self.process =
+                    Some(self.server_command().stderr(File::create(&log).unwrap()).spawn().unwrap());
+            }
+            std::thread::sleep(Duration::from_millis(100));
+        }
+    }
+
+    fn server_command(&self) -> Command {
+        let (mut command, directory) = (self.command("sh"), self.directory.path());
+        command.args(["-c", SUPERVISOR]).stdin(Stdio::piped()).stdout(Stdio::null());
+        if self.is_postgres {
+            command.arg("QUIT").arg(postgres_program("postgres"));
+            command.args(["-D", "data", "-h", "127.0.0.1", "-k"]).arg(directory);
+        } else {
+            command.args(["KILL", "mariadbd"]).args(self.mariadb_options()).arg("--bind-address=127.0.0.1");
+            command.arg(format!("--socket={}/socket", directory.display()));
+        }
+        command.arg(format!("--port={}", self.port));
+        command
+    }
+
+    fn mariadb_options(&self) -> Vec<String> {
+        let directory = self.directory.path().display();
+        // A starting server deletes the temporary tables of any other server that shares its `tmpdir`.
+        let paths = [format!("--datadir={directory}/data"), format!("--tmpdir={directory}")];
+        MARIADB_OPTIONS.map(str::to_owned).into_iter().chain(paths).collect()
+    }
+
+    fn system_database(&self) -> &'static str {
+        if self.is_postgres { "postgres" } else { "mysql" }
+    }
+
+    fn command(&self, program: impl Into<PathBuf>) -> Command {
+        let mut command = Command::new(program.into());
+        command.current_dir(&self.directory).env_clear().env("PATH", "/usr/bin:/usr/sbin:/bin");
+        if self.is_root {
+            command.uid(NOBODY).gid(NOBODY);
+        }
+        command
+    }
+}
+
+impl Drop for Database {
+    fn drop(&mut self) {
+        self.stop();
+    }
+}
+
+/// Returns the path of a PostgreSQL program. Debian installs them in a directory for each major version.
+fn postgres_program(name: &str) -> PathBuf {
+    let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
+    let programs = versions.map(|version| version.path().join("bin").join(name));
+    programs.filter(|program| program.exists()).max().unwrap_or_else(|| name.into())
+}
+
+fn run(command: &mut Command) -> Result<String, String> {
+    let output = command.output().map_err(|error| format!("{command:?}: {error}; run {INSTALL_HINT}"))?;
+    let [stdout, stderr] = [&output.stdout, &output.stderr].map(|bytes| String::from_utf8_lossy(bytes));
+    if output.status.success() {
+        Ok(stdout.trim().to_owned())
+    } else {
+        Err(format!("{command:?}: {stdout}{stderr}"))
+    }
+}
