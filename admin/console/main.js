@@ -11,6 +11,7 @@ import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
 import { overviewPage } from "./pages/overview.js";
 import { subscriptionListPage, subscriptionPage } from "./pages/subscriptions.js";
+import { transactionListPage } from "./pages/transactions.js";
 import { closeDialogs, field, form, heading, link, notice } from "./widgets.js";
 
 const REFRESH_MILLIS = 2000;
@@ -23,6 +24,7 @@ const SECTIONS = [
   { id: "dead-letters", title: "Dead letters", list: deadLetterPage, detail: deadLetterGroupPage },
   { id: "consumers", title: "Consumers", list: consumerListPage },
   { id: "connections", title: "Connections", list: connectionListPage, detail: connectionPage, isShown: (it) => it.is_monitor },
+  { id: "transactions", title: "Transactions", list: transactionListPage, isShown: (it) => it.is_monitor },
   { id: "listeners", title: "Listeners", list: listenerListPage, isShown: (it) => it.listeners > 0 },
 ];
 

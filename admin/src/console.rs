@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/destinations.js",
     "pages/overview.js",
     "pages/subscriptions.js",
+    "pages/transactions.js",
     "style.css",
     "table.js",
     "vendor/uplot/LICENSE",

@@ -84,6 +84,7 @@ impl From<ProviderError> for ApiError {
             ProviderError::Unsupported(_) => StatusCode::BAD_REQUEST,
             ProviderError::UnknownSubscription { .. } => StatusCode::NOT_FOUND,
             ProviderError::InvalidDestination { .. }
+            | ProviderError::Xa { .. }
             | ProviderError::SubscriptionInUse { .. }
             | ProviderError::ClientIdInUse { .. } => StatusCode::CONFLICT,
             error if error.is_resource_exhausted() => StatusCode::INSUFFICIENT_STORAGE,

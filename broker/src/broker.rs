@@ -7,7 +7,7 @@ use corriere_core::nearest::nearest;
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, ProviderScheme,
 };
-use corriere_core::{Clock, Destination, DestinationKind};
+use corriere_core::{Clock, Destination, DestinationKind, Xid};
 use tokio::runtime::Handle;
 
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
@@ -16,7 +16,7 @@ use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::vm::VmConnection;
 use crate::runtime::{BrokerRuntime, registry};
 use crate::stats::DestinationStats;
-use crate::status::{BrokerStatus, ConnectionStatus, ConsumerStatus};
+use crate::status::{BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, Resolution};
 use crate::store::{LifetimeStats, MessageStore, Recipient, StoreError, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 
@@ -83,6 +83,25 @@ impl Broker {
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerStatus> {
         self.0.query(crate::machine::Machine::consumers)
+    }
+
+    /// Returns the prepared XA branches, oldest first, followed by the branches that an operator has completed.
+    #[must_use]
+    pub fn in_doubt_branches(&self) -> Vec<BranchStatus> {
+        self.0.query(crate::machine::Machine::in_doubt_branches)
+    }
+
+    /// Completes a prepared XA branch without its transaction manager, or forgets such a decision. A decision
+    /// that differs from the transaction manager's leaves the transaction's resources inconsistent.
+    ///
+    /// The outcome is durable when this method returns. Dropping the future after its first poll does not
+    /// cancel the request.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails if
+    /// the broker or its store stops.
+    pub async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
     }
 
     /// Forcibly closes the connection with the given [`number`](ConnectionStatus::number). Returns `false` if

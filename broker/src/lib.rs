@@ -29,6 +29,7 @@ pub use operation_counts::OperationCounts;
 pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
 pub use stats::DestinationStats;
 pub use status::{
-    BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, MessageState, WaitReason,
+    BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,
+    MessageState, Resolution, WaitReason,
 };
 pub use subscriptions::DurableSubscription;

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::RemotePeer;
-use corriere_core::{ConnectionId, Destination, Selector, Timestamp};
+use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
 
 use crate::stats::DestinationStats;
 
@@ -109,6 +109,44 @@ pub struct ConsumerStatus {
     pub unacknowledged: u64,
     /// The number of messages dispatched since the consumer was opened.
     pub dispatched: u64,
+}
+
+/// An XA branch that is waiting for its transaction manager.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct BranchStatus {
+    /// The id that the transaction manager assigned to the branch.
+    pub xid: Xid,
+    /// The state of the branch.
+    pub state: BranchState,
+    /// The time at which the branch was prepared, or `None` if that was before the broker started.
+    pub prepared_at: Option<Timestamp>,
+    /// The number of messages that a commit publishes.
+    pub sent: usize,
+    /// The number of messages that a commit acknowledges.
+    pub received: usize,
+}
+
+/// The state of an in-doubt XA branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BranchState {
+    /// The branch is prepared. Its messages are not available to consumers.
+    Prepared,
+    /// An operator has committed the branch.
+    HeuristicCommit,
+    /// An operator has rolled back the branch.
+    HeuristicRollback,
+}
+
+/// An operator's decision about an in-doubt XA branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Resolution {
+    /// Commits a prepared branch.
+    Commit,
+    /// Rolls back a prepared branch.
+    Rollback,
+    /// Deletes the record of an earlier commit or rollback by an operator.
+    Forget,
 }
 
 /// The delivery state of a pending message.

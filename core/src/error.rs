@@ -7,6 +7,7 @@ use crate::message::MessageError;
 use crate::provider::{Capability, ProviderError};
 use crate::selector::SelectorError;
 pub use crate::url_option::UrlOptionError;
+use crate::xa::XaCode;
 
 /// An error from a connection, session, producer or consumer (Jakarta Messaging 3.1, section 10.3).
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
@@ -57,6 +58,18 @@ impl From<ProviderError> for Error {
 }
 
 impl Error {
+    /// Returns the code to report to a transaction manager if an [`XaSession`](crate::XaSession) returns this
+    /// error.
+    #[must_use]
+    pub fn xa_code(&self) -> XaCode {
+        match self {
+            Self::Provider(error) => error.xa_code(),
+            Self::TransactionRolledBack { .. } => XaCode::RolledBack,
+            Self::IllegalState { .. } => XaCode::Protocol,
+            _ => XaCode::Rejected,
+        }
+    }
+
     /// Converts a provider error into a client error. A missing client id is reported as `IllegalState` for
     /// `operation`.
     pub(crate) fn from_provider(operation: &'static str, error: ProviderError) -> Self {

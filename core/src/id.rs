@@ -158,13 +158,15 @@ impl fmt::Display for TransactionId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Local(number) => write!(f, "TX:{number}"),
-            Self::Xa(xid) => {
-                write!(f, "XID:{}:", xid.format)?;
-                xid.global.iter().try_for_each(|byte| write!(f, "{byte:02x}"))?;
-                f.write_str(":")?;
-                xid.branch.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
-            }
+            Self::Xa(xid) => write!(f, "{xid}"),
         }
+    }
+}
+
+impl fmt::Display for Xid {
+    /// Formats the id as `XID:<format>:<global>:<branch>`, with the byte strings in hexadecimal.
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "XID:{}:{:x}:{:x}", self.format, self.global, self.branch)
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! The client uses only the provider SPI and does not depend on any broker or wire protocol.
 
+pub mod advisory;
 pub mod client;
 pub mod destination;
 mod destination_pattern;
@@ -14,6 +15,7 @@ pub mod redelivery;
 pub mod selector;
 mod text;
 pub mod time;
+pub mod xa;
 
 // Utilities for the other Corriere crates. Not public API.
 #[doc(hidden)]
@@ -27,7 +29,7 @@ pub mod user_info;
 
 pub use client::{
     AcknowledgeMode, Connection, ConnectionFactory, Consumer, ConsumerOptions, Delivery, Producer,
-    QueueBrowser, Release, SendOptions, Session, SlowConsumer, TemporaryDestination, with_session,
+    QueueBrowser, Release, SendOptions, Session, SlowConsumer, TemporaryDestination, XaSession, with_session,
     with_session_sync,
 };
 pub use destination::{Destination, DestinationError, DestinationKind};

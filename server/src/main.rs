@@ -11,7 +11,9 @@ use std::process::ExitCode;
 use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
-use crate::commands::{Incomplete, backup, broker, messages, operations, perf, resources, store, user};
+use crate::commands::{
+    Incomplete, backup, broker, messages, operations, perf, resources, store, transactions, user,
+};
 use crate::terminal::Terminal;
 
 const AFTER_HELP: &str = "\
@@ -48,6 +50,8 @@ enum Command {
     Subscriptions(resources::Manage<resources::SubscriptionName>),
     /// List or close client connections.
     Connections(resources::Manage<resources::ConnectionNumber>),
+    /// List or resolve in-doubt XA transactions.
+    Transactions(transactions::Options),
     /// Delete messages from a queue.
     Purge(operations::Selection),
     /// Move or copy messages to another destination.
@@ -90,6 +94,7 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
         Command::Topics(command) => command.run("topic", terminal),
         Command::Subscriptions(command) => command.run("subscription", terminal),
         Command::Connections(command) => command.run("connection", terminal),
+        Command::Transactions(options) => options.run(terminal),
         Command::Purge(selection) => selection.purge(terminal),
         Command::Move(command) => command.run(terminal),
         Command::Retry(selection) => selection.retry(terminal),

@@ -86,6 +86,8 @@ async fn each_operation_requires_its_permissions() {
         ("DELETE queues/SECRET", "", ""),
         ("GET history", "", "monitor"),
         ("GET listeners", "", "monitor"),
+        ("GET transactions", "", "monitor"),
+        ("POST transactions/x/commit", "", ""),
         ("GET connections", "", "monitor"),
         ("DELETE connections/999", "", ""),
         ("POST listeners/any/pause", "", ""),

@@ -11,6 +11,7 @@ mod messaging;
 mod metrics;
 mod monitoring;
 mod operations;
+mod transactions;
 
 use std::sync::Arc;
 
@@ -62,6 +63,10 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(clients::list_listeners))
         .routes(routes!(clients::pause_listener))
         .routes(routes!(clients::resume_listener))
+        .routes(routes!(transactions::list_transactions))
+        .routes(routes!(transactions::commit_transaction))
+        .routes(routes!(transactions::roll_back_transaction))
+        .routes(routes!(transactions::forget_transaction))
         .routes(routes!(export::export))
         .routes(routes!(import::import));
     let (router, document) = OpenApiRouter::with_openapi(Document::openapi())

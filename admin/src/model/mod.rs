@@ -7,10 +7,12 @@ mod backup;
 mod message;
 mod operations;
 mod status;
+mod transaction;
 mod value;
 
 pub use backup::*;
 pub use message::*;
 pub use operations::*;
 pub use status::*;
+pub use transaction::*;
 pub use value::*;

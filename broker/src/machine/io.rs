@@ -217,6 +217,8 @@ pub enum AdminRequest {
     Import(Recipient, Vec<Arc<Message>>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),
+    /// Completes or forgets an in-doubt XA branch.
+    ResolveBranch(corriere_core::Xid, crate::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.
     DeleteSubscription(SubscriptionName),
     /// Closes a connection as if it had been lost, and notifies its client.

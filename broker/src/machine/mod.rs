@@ -7,6 +7,7 @@
 //! Tests can therefore replay any history of inputs and compare the effects with a reference model.
 
 mod admission;
+mod advisories;
 mod attempts;
 mod cache;
 mod clients;

@@ -4,6 +4,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp};
 
 use super::admission::{Admission, DuplicateDetector};
+use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
 use super::cache::MessageCache;
 use super::clients::Clients;
@@ -65,6 +66,7 @@ pub struct Machine {
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
     pub(super) warnings: Warnings,
+    pub(super) advisories: Advisories,
     pub(super) transactions: Transactions,
     pub(super) transfers: Transfers,
     pub(super) writes: StoreWrites<OnStored>,
@@ -87,6 +89,7 @@ impl Machine {
             cache: MessageCache::new(config.memory_limit),
             pager: Pager::new(false, &config),
             warnings: Warnings::default(),
+            advisories: Advisories::default(),
             transactions: Transactions::default(),
             transfers: Transfers::default(),
             writes: StoreWrites::new(),

@@ -22,6 +22,8 @@ pub(crate) enum Timer {
     RetrySpill,
     /// Frees the next batch of messages from deleted queues.
     Reap,
+    /// Looks for slow consumers while advisories have subscribers.
+    CheckSlowConsumers,
     /// Resumes a queue's dispatch scan after the scan yielded to other work.
     ResumeDispatch(QueueKey),
     /// Resumes a browser's scan after the scan yielded to other work.

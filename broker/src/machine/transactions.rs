@@ -1,28 +1,31 @@
 //! The state of local and XA transactions, including their uncommitted sends and acknowledgements.
 //!
-//! An unprepared XA transaction belongs to the connection that began it. Only that connection can complete
-//! the transaction, and closing the connection causes a rollback. A prepared transaction survives restarts
-//! and can be completed by any connection.
+//! Several connections can work on one XA branch, and any connection can complete the branch once they have
+//! ended their work. An unprepared branch is rolled back when all of its connections have closed. A prepared
+//! branch survives restarts.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionId, MessageId, TransactionId};
+use corriere_core::xa::XaCode;
+use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
 
 use super::cache::{MessageCache, RoutedMessage};
 use super::errors::{Expected, already_exists, not_found};
 use super::ids::{
     ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, RequestId, Target, TransactionKey, transaction_key,
 };
+use crate::status::{BranchState, BranchStatus};
 use crate::store::{StoreOperation, StoreTransaction, StoredId};
+
+/// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
+const MAX_XID_PART_BYTES: usize = 64;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
     /// The transaction is open and can include further sends and acknowledgements.
     Active,
-    /// The client has ended its work on the XA branch (`xa_end`).
-    Idle,
     /// The client has requested a commit or prepare, which must wait until flow control admits the
     /// transaction's blocked sends.
     Waiting(Decision, RequestId),
@@ -64,8 +67,11 @@ pub(crate) struct TransactedAck {
 
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    /// The connection that began the transaction, or `None` once the transaction is prepared.
-    owner: Option<ConnectionKey>,
+    /// The open connections that have worked on an XA branch, each with the number of its sessions that have not
+    /// ended their work. Empty for a local transaction, whose key identifies its connection.
+    participants: BTreeMap<ConnectionKey, u64>,
+    /// The time at which the branch was prepared. `None` if it was recovered from the store.
+    prepared_at: Option<Timestamp>,
     phase: Phase,
     store_id: StoreTransaction,
     /// Whether any operation of the transaction was submitted to the store.
@@ -83,7 +89,8 @@ pub(crate) struct Transaction {
 impl Transaction {
     fn new(store_id: StoreTransaction, work: Work) -> Self {
         Self {
-            owner: work.origin,
+            participants: BTreeMap::new(),
+            prepared_at: None,
             phase: Phase::Active,
             store_id,
             is_stored: false,
@@ -94,7 +101,7 @@ impl Transaction {
         }
     }
 
-    pub(crate) fn set_rollback_only(&mut self, error: &ProviderError) {
+    pub(crate) fn set_rollback_only(&mut self, error: &impl ToString) {
         self.failure.get_or_insert_with(|| error.to_string());
     }
 
@@ -171,16 +178,51 @@ impl Transaction {
     }
 
     pub(crate) fn set_prepared(&mut self, order: u64) {
-        self.owner = None;
         self.phase = Phase::Prepared(order);
     }
 
-    fn accepts_decision_from(&self, connection: ConnectionKey) -> bool {
-        self.owner == Some(connection) && matches!(self.phase, Phase::Active | Phase::Idle)
+    /// Returns the open connections that have worked on an XA branch.
+    pub(crate) fn participants(&self) -> impl Iterator<Item = ConnectionKey> {
+        self.participants.keys().copied()
     }
 
-    fn is_abortable_by(&self, connection: ConnectionKey) -> bool {
-        self.owner == Some(connection) && !self.is_in_doubt()
+    fn is_xa(&self) -> bool {
+        matches!(self.store_id, StoreTransaction::Xa(_))
+    }
+
+    fn accepts_work_from(&self, connection: ConnectionKey) -> bool {
+        self.phase == Phase::Active
+            && (!self.is_xa() || self.participants.get(&connection).is_some_and(|sessions| *sessions > 0))
+    }
+
+    fn accepts_decision_from(&self, connection: ConnectionKey) -> bool {
+        self.phase == Phase::Active
+            && self.participants.iter().all(|(other, sessions)| *other == connection || *sessions == 0)
+    }
+
+    fn accepts_rollback_from(&self, connection: ConnectionKey) -> bool {
+        match self.phase {
+            Phase::Prepared(_) => true,
+            Phase::Storing => false,
+            Phase::Active | Phase::Waiting(..) => {
+                self.participants.contains_key(&connection) || self.participants.values().all(|it| *it == 0)
+            }
+        }
+    }
+
+    /// Returns the error for a request that the transaction's phase does not allow.
+    fn wrong_phase(&self, id: &TransactionId) -> ProviderError {
+        let (code, state) = match self.phase {
+            _ if !self.is_xa() => return not_found("transaction", id),
+            Phase::Active => {
+                (XaCode::Protocol, "is not associated with this connection, or is in use by another one")
+            }
+            Phase::Waiting(..) | Phase::Storing => {
+                (XaCode::Unavailable, "is being prepared or committed; retry later")
+            }
+            Phase::Prepared(_) => (XaCode::Protocol, "is already prepared"),
+        };
+        ProviderError::Xa { code, reason: format!("branch {id} {state}") }
     }
 }
 
@@ -188,6 +230,9 @@ impl Transaction {
 pub(crate) struct Transactions {
     by_key: BTreeMap<TransactionKey, Transaction>,
     next_prepare_order: u64,
+    /// The branches that an operator has completed. They are kept until the transaction manager has learned
+    /// the outcome, but are not stored.
+    heuristics: BTreeMap<TransactionId, BranchStatus>,
     /// The transactions that may hold uncommitted messages that can be paged out.
     pageable: BTreeSet<TransactionKey>,
 }
@@ -200,15 +245,23 @@ impl Transactions {
         id: TransactionId,
     ) -> Result<(), ProviderError> {
         let key = transaction_key(connection, &id);
-        if self.by_key.contains_key(&key) {
+        let is_joinable = |it: &Transaction| it.is_xa() && it.phase == Phase::Active;
+        if !self.by_key.get(&key).is_none_or(is_joinable) || self.heuristics.contains_key(&id) {
             return Err(already_exists("transaction", id));
         }
         let store_id = match id {
             TransactionId::Local(number) => StoreTransaction::Local(connection_id.clone(), number),
+            TransactionId::Xa(xid) if xid.global.len().max(xid.branch.len()) > MAX_XID_PART_BYTES => {
+                let reason = format!("a part of the branch id is longer than {MAX_XID_PART_BYTES} bytes");
+                return Err(ProviderError::Xa { code: XaCode::InvalidId, reason });
+            }
             TransactionId::Xa(xid) => StoreTransaction::Xa(xid),
         };
         let work = Work { origin: Some(connection), ..Work::default() };
-        self.by_key.insert(key, Transaction::new(store_id, work));
+        let transaction = self.by_key.entry(key).or_insert_with(|| Transaction::new(store_id, work));
+        if transaction.is_xa() {
+            *transaction.participants.entry(connection).or_default() += 1;
+        }
         Ok(())
     }
 
@@ -217,7 +270,7 @@ impl Transactions {
         let key = (NO_CONNECTION, TransactionId::Xa(xid.clone()));
         let transaction = Transaction::new(StoreTransaction::Xa(xid), work);
         self.by_key.insert(key.clone(), Transaction { is_stored: true, ..transaction });
-        self.mark_prepared(&key);
+        self.mark_prepared(&key, None);
     }
 
     pub(crate) fn get_mut(&mut self, key: &TransactionKey) -> Option<&mut Transaction> {
@@ -229,13 +282,13 @@ impl Transactions {
         self.by_key.remove(key)
     }
 
-    /// Looks up a transaction. Fails unless the transaction is active and owned by `connection`.
+    /// Looks up a transaction. Fails unless the transaction is active and associated with `connection`.
     pub(crate) fn active(
         &mut self,
         connection: ConnectionKey,
         id: &TransactionId,
     ) -> Result<&mut Transaction, ProviderError> {
-        self.find(connection, id, |it| it.phase == Phase::Active && it.owner == Some(connection))
+        self.find(connection, id, |it| it.accepts_work_from(connection))
     }
 
     /// Marks a transaction as rollback-only because the broker rejected one of its commands. Has no effect if
@@ -244,7 +297,7 @@ impl Transactions {
         &mut self,
         connection: ConnectionKey,
         id: Option<&TransactionId>,
-        error: &ProviderError,
+        error: &impl ToString,
     ) {
         if let Some(Ok(transaction)) = id.map(|id| self.active(connection, id)) {
             transaction.set_rollback_only(error);
@@ -254,8 +307,8 @@ impl Transactions {
     /// Ends a connection's work on an XA branch. Has no effect on a local transaction.
     pub(crate) fn end(&mut self, connection: ConnectionKey, id: &TransactionId) -> Result<(), ProviderError> {
         let transaction = self.active(connection, id)?;
-        if matches!(id, TransactionId::Xa(_)) {
-            transaction.phase = Phase::Idle;
+        if let Some(sessions) = transaction.participants.get_mut(&connection) {
+            *sessions -= 1;
         }
         Ok(())
     }
@@ -291,37 +344,99 @@ impl Transactions {
         Ok(())
     }
 
-    pub(crate) fn can_roll_back(&self, connection: ConnectionKey, key: &TransactionKey) -> bool {
-        let transaction = self.by_key.get(key);
-        transaction.is_some_and(|it| matches!(it.phase, Phase::Prepared(_)) || it.is_abortable_by(connection))
+    pub(crate) fn check_rollback(
+        &mut self,
+        connection: ConnectionKey,
+        id: &TransactionId,
+    ) -> Result<(), ProviderError> {
+        self.find(connection, id, |it| it.accepts_rollback_from(connection)).map(drop)
     }
 
-    pub(crate) fn mark_prepared(&mut self, key: &TransactionKey) {
+    pub(crate) fn mark_prepared(&mut self, key: &TransactionKey, now: Option<Timestamp>) {
         let Some(transaction) = self.by_key.get_mut(key).expected() else { return };
         transaction.set_prepared(self.next_prepare_order);
+        transaction.prepared_at = now;
         self.next_prepare_order += 1;
     }
 
-    /// Returns the transactions to roll back when a connection closes.
-    pub(crate) fn abortable_by(&self, connection: ConnectionKey) -> Vec<TransactionKey> {
-        let all = [connection, NO_CONNECTION].into_iter().flat_map(|scope| {
-            self.by_key.range((scope, TransactionId::Local(0))..).take_while(move |(key, _)| key.0 == scope)
-        });
-        all.filter(|(_, it)| it.is_abortable_by(connection)).map(|(key, _)| key.clone()).collect()
+    /// Removes a closing connection from its transactions, and returns the transactions to roll back.
+    ///
+    /// A branch that other connections have joined remains. If it were removed, they could start it again and
+    /// commit only a part of its work.
+    pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
+        let mut abandoned = Vec::new();
+        for scope in [connection, NO_CONNECTION] {
+            let range = self.by_key.range_mut((scope, TransactionId::Local(0))..);
+            for (key, transaction) in range.take_while(|(key, _)| key.0 == scope) {
+                let sessions = transaction.participants.remove(&connection);
+                if transaction.is_in_doubt() || (transaction.is_xa() && sessions.is_none()) {
+                    continue;
+                }
+                if transaction.participants.is_empty() {
+                    abandoned.push(key.clone());
+                } else if sessions != Some(0) {
+                    transaction.set_rollback_only(&"a connection closed while it was working on the branch");
+                }
+            }
+        }
+        abandoned
     }
 
     pub(crate) fn is_xa_in_doubt(&self, id: &TransactionId) -> bool {
         self.by_key.get(&(NO_CONNECTION, id.clone())).is_some_and(Transaction::is_in_doubt)
     }
 
-    /// Returns the prepared XA transactions, oldest first.
-    pub(crate) fn prepared(&self) -> Vec<Xid> {
-        let prepared =
-            self.by_key.iter().filter_map(|((_, id), transaction)| match (id, transaction.phase) {
-                (TransactionId::Xa(xid), Phase::Prepared(order)) => Some((order, xid.clone())),
-                _ => None,
-            });
-        prepared.collect::<BTreeMap<_, _>>().into_values().collect()
+    /// Returns the prepared XA branches, oldest first, followed by the heuristically completed branches.
+    pub(crate) fn in_doubt(&self) -> Vec<BranchStatus> {
+        let prepared = self.by_key.iter().filter_map(|((_, id), it)| {
+            let (TransactionId::Xa(xid), Phase::Prepared(order)) = (id, it.phase) else { return None };
+            let status = BranchStatus {
+                xid: xid.clone(),
+                state: BranchState::Prepared,
+                prepared_at: it.prepared_at,
+                sent: it.work.sends.len(),
+                received: it.work.acks.len(),
+            };
+            Some((order, status))
+        });
+        prepared.collect::<BTreeMap<_, _>>().into_values().chain(self.heuristics.values().cloned()).collect()
+    }
+
+    /// Records that an operator is completing a prepared branch. Fails if the branch is not prepared.
+    pub(crate) fn record_heuristic(&mut self, xid: &Xid, state: BranchState) -> Result<(), ProviderError> {
+        let branch =
+            self.in_doubt().into_iter().find(|it| it.xid == *xid && it.state == BranchState::Prepared);
+        let branch = branch.ok_or_else(|| ProviderError::Xa {
+            code: XaCode::UnknownBranch,
+            reason: format!("branch {xid} is not prepared"),
+        })?;
+        self.heuristics.insert(TransactionId::Xa(xid.clone()), BranchStatus { state, ..branch });
+        Ok(())
+    }
+
+    /// Compares the transaction manager's decision with an earlier decision of an operator. Returns `false` if
+    /// there is none, and `true` if they agree, in which case the branch is forgotten. Fails if they differ.
+    pub(crate) fn confirm_heuristic(
+        &mut self,
+        id: &TransactionId,
+        commits: bool,
+    ) -> Result<bool, ProviderError> {
+        let Some(branch) = self.heuristics.get(id).filter(|_| !self.is_xa_in_doubt(id)) else {
+            return Ok(false);
+        };
+        let (code, outcome) = match (branch.state, commits) {
+            (BranchState::HeuristicCommit, false) => (XaCode::HeuristicCommit, "committed"),
+            (BranchState::HeuristicRollback, true) => (XaCode::HeuristicRollback, "rolled back"),
+            _ => return self.forget(id).map(|()| true),
+        };
+        Err(ProviderError::Xa { code, reason: format!("an operator has {outcome} branch {id}") })
+    }
+
+    pub(crate) fn forget(&mut self, id: &TransactionId) -> Result<(), ProviderError> {
+        self.heuristics.remove(id).map(drop).ok_or_else(|| ProviderError::Xa {
+            code: XaCode::UnknownBranch,
+            reason: format!("branch {id} has not been completed by an operator"),
+        })
     }
 
     /// Makes a stored, uncommitted message eligible for paging out. Topic messages are exempt, because
@@ -358,6 +473,7 @@ impl Transactions {
         is_allowed: impl FnOnce(&Transaction) -> bool,
     ) -> Result<&mut Transaction, ProviderError> {
         let transaction = self.by_key.get_mut(&transaction_key(connection, id));
-        transaction.filter(|transaction| is_allowed(transaction)).ok_or_else(|| not_found("transaction", id))
+        let transaction = transaction.ok_or_else(|| not_found("transaction", id))?;
+        if is_allowed(transaction) { Ok(transaction) } else { Err(transaction.wrong_phase(id)) }
     }
 }

@@ -4,6 +4,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
 mod acknowledgement;
+mod advisories;
 mod backoff;
 mod browsing;
 mod commands;

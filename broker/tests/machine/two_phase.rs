@@ -8,6 +8,7 @@ use corriere_broker::store::{
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError};
+use corriere_core::xa::XaCode;
 use corriere_core::{DestinationPattern, RedeliveryOverrides, TransactionId, Xid};
 
 use super::harness::*;
@@ -65,7 +66,7 @@ fn prepared_xa_branch_can_be_completed_from_another_connection() {
 }
 
 #[test]
-fn unprepared_branch_is_hidden_from_other_connections_and_aborted_on_disconnect() {
+fn active_branch_is_protected_from_other_connections_and_aborted_on_disconnect() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     begin(&mut harness, connection);
@@ -76,19 +77,46 @@ fn unprepared_branch_is_hidden_from_other_connections_and_aborted_on_disconnect(
         Command::Prepare { transaction: branch(1) },
         Command::End { transaction: branch(1) },
         send(message(&orders, 3), Some(branch(1))),
-        Command::Forget { transaction: branch(1) },
     ];
     for command in commands {
         let description = format!("{command:?}");
-        assert!(matches!(harness.call(other, command), Err(ProviderError::NotFound { .. })), "{description}");
+        assert_eq!(harness.call(other, command).unwrap_err().xa_code(), XaCode::Protocol, "{description}");
     }
-    let duplicate = harness.call(other, Command::Begin { transaction: branch(1) });
-    assert!(matches!(duplicate, Err(ProviderError::AlreadyExists { .. })));
     let early = harness.call(connection, Command::Commit { transaction: branch(1), one_phase: false });
     assert!(matches!(early, Err(ProviderError::NotPrepared { .. })));
     harness.step(Input::Disconnected { connection });
     let reader = harness.consumer(other, &orders, window(9));
     assert_eq!(delivery_counts(&harness.received(reader)), [(1, 2)]);
+}
+
+#[test]
+fn joined_branch_can_commit_after_a_disconnect_only_if_that_connection_had_ended_its_work() {
+    for has_ended in [true, false] {
+        let mut harness = Harness::new();
+        let (connection, other) = (harness.connect(), harness.connect());
+        begin(&mut harness, connection);
+        harness.call_ok(other, Command::Begin { transaction: branch(1) });
+        if has_ended {
+            harness.call_ok(connection, Command::End { transaction: branch(1) });
+        }
+        harness.step(Input::Disconnected { connection });
+        let code = prepare(&mut harness, other, 1).err().map(|error| error.xa_code());
+        assert_eq!(code, (!has_ended).then_some(XaCode::RolledBack));
+    }
+}
+
+#[test]
+fn prepared_branch_cannot_be_joined_and_is_not_reported_unknown_while_it_commits() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    begin(&mut harness, connection);
+    assert_eq!(prepare(&mut harness, connection, 1), VOTE_COMMIT);
+    let join = harness.call(connection, Command::Begin { transaction: branch(1) });
+    assert_eq!(join.unwrap_err().xa_code(), XaCode::DuplicateId);
+    harness.store_paused = true;
+    let commit = || Command::Commit { transaction: branch(1), one_phase: false };
+    harness.submit(connection, commit());
+    assert_eq!(harness.call(connection, commit()).unwrap_err().xa_code(), XaCode::Unavailable);
 }
 
 #[test]

@@ -117,7 +117,7 @@ impl DeliverySink for Sink {
                 );
                 self.slow_consumers.notify(SlowConsumer { destination, unacknowledged });
             }
-            Event::DestinationChanged { .. } => {}
+            Event::DestinationChanged { .. } | Event::BranchCompleted { .. } => {}
         }
     }
 }

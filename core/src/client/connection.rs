@@ -10,7 +10,7 @@ use tokio::runtime::Handle;
 
 use super::buffer::Sink;
 use super::session::SessionInner;
-use super::{AcknowledgeMode, ConnectionFactory, Session, SlowConsumer};
+use super::{AcknowledgeMode, ConnectionFactory, Session, SlowConsumer, XaSession};
 use crate::error::Error;
 use crate::id::{ConnectionId, SessionId, TransactionId};
 use crate::provider::{
@@ -179,6 +179,18 @@ impl Connection {
         Ok(session)
     }
 
+    /// Creates a session for distributed (XA) transactions. Dropping the future closes the new session.
+    ///
+    /// # Errors
+    /// Returns [`Error::IllegalState`] if the connection is closed, or [`Error::Unsupported`] if the provider
+    /// does not support XA transactions.
+    pub async fn create_xa_session(&self) -> Result<XaSession, Error> {
+        if !self.inner.supports(Capability::DistributedTransactions) {
+            return Err(Error::Unsupported(Capability::DistributedTransactions));
+        }
+        self.create_session(AcknowledgeMode::Transacted).await.map(XaSession::new)
+    }
+
     /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions. Does
     /// nothing if the connection is already closed.
     ///
@@ -235,7 +247,7 @@ impl ConnectionInner {
         self.provider.capabilities().has(capability)
     }
 
-    fn sessions(&self) -> Vec<Arc<SessionInner>> {
+    pub(super) fn sessions(&self) -> Vec<Arc<SessionInner>> {
         self.sessions.lock().values().filter_map(Weak::upgrade).collect()
     }
 

@@ -31,7 +31,7 @@ pub use handler::{with_session, with_session_sync};
 pub use listener::ListenerFailure;
 pub use names::validate_name;
 pub use producer::{Producer, SendOptions};
-pub use session::{AcknowledgeMode, ConsumerOptions, Session};
+pub use session::{AcknowledgeMode, ConsumerOptions, Session, XaSession};
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;
 

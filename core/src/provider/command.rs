@@ -137,10 +137,21 @@ pub enum Command {
         /// See [`Credit::Window`].
         extension: Option<u32>,
     },
-    /// Begins a transaction on this connection.
+    /// Begins a transaction on this connection. If an XA branch exists and is not prepared, the connection
+    /// joins or resumes it. Each `Begin` of an XA branch needs its own [`Command::End`].
     Begin {
         /// A client-assigned transaction id.
         transaction: TransactionId,
+    },
+    /// Marks an active transaction rollback-only. Has no effect on any other transaction.
+    ///
+    /// Only the broker's protocol acceptors submit this command. They do so when they reject a transacted
+    /// operation themselves, because the provider would otherwise commit the rest of the transaction.
+    SetRollbackOnly {
+        /// The transaction that must not commit.
+        transaction: TransactionId,
+        /// The reason to report when the client requests a commit or a prepare.
+        reason: String,
     },
     /// Dissociates an XA transaction from this connection.
     End {
@@ -175,7 +186,7 @@ pub enum Command {
         /// The transaction to forget.
         transaction: TransactionId,
     },
-    /// Requests the list of prepared XA transactions, which is returned in the confirmation.
+    /// Requests the prepared and the heuristically completed XA branches, which are returned in the confirmation.
     Recover,
     /// Opens a browser on a snapshot of a queue. Completes when the snapshot has been taken.
     ///

@@ -8,6 +8,7 @@ use thiserror::Error;
 use super::Capability;
 use crate::nearest::did_you_mean;
 use crate::text::sanitize;
+use crate::xa::XaCode;
 
 /// A destination's memory usage, reported by [`ProviderError::MemoryFull`].
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -192,6 +193,14 @@ pub enum ProviderError {
         /// The transaction id.
         transaction: String,
     },
+    /// A request for an XA branch failed.
+    #[error("XA request failed: {reason}")]
+    Xa {
+        /// The code for the transaction manager.
+        code: XaCode,
+        /// The broker's explanation.
+        reason: String,
+    },
     /// An operation on the broker's message store failed.
     #[error("the message store failed: {reason}")]
     Store {
@@ -205,6 +214,21 @@ impl ProviderError {
     #[must_use]
     pub fn ends_connection(&self) -> bool {
         matches!(self, Self::ConnectionLost | Self::Stopped { .. })
+    }
+
+    /// Returns the code to report to a transaction manager if an XA request fails with this error.
+    #[must_use]
+    pub fn xa_code(&self) -> XaCode {
+        match self {
+            Self::Xa { code, .. } => *code,
+            Self::RolledBack { .. } => XaCode::RolledBack,
+            Self::NotFound { .. } => XaCode::UnknownBranch,
+            Self::AlreadyExists { .. } => XaCode::DuplicateId,
+            Self::NotPrepared { .. } => XaCode::Protocol,
+            Self::Security { .. } | Self::Unsupported(_) => XaCode::Rejected,
+            // With any other code, the transaction manager would abandon a branch that may still be prepared.
+            _ => XaCode::Unavailable,
+        }
     }
 
     /// Returns `true` if a send failed because the broker is out of memory or storage.

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use super::ProviderError;
 use crate::destination::Destination;
-use crate::id::SubscriptionId;
+use crate::id::{SubscriptionId, Xid};
 use crate::message::Message;
 
 /// A message dispatched to a consumer.
@@ -72,6 +72,14 @@ pub enum Event {
         destination: Destination,
         /// The number of unacknowledged messages.
         unacknowledged: u64,
+    },
+    /// An XA branch that this connection worked on has completed, possibly through another connection. Only
+    /// the embedded broker sends this event, for the benefit of its protocol acceptors.
+    BranchCompleted {
+        /// The id of the branch.
+        xid: Xid,
+        /// `true` after a commit, `false` after a rollback.
+        is_committed: bool,
     },
     /// A temporary destination was created or deleted.
     DestinationChanged {

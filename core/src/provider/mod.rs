@@ -11,6 +11,7 @@
 mod ack;
 mod capability;
 mod command;
+mod completion;
 mod connect_options;
 mod error;
 mod event;
@@ -27,6 +28,7 @@ pub use capability::{Capabilities, Capability};
 pub use command::{
     AcknowledgeMode, Command, Credit, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES, SendMessage, Subscribe,
 };
+pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};
 pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};

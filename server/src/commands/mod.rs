@@ -7,6 +7,7 @@ pub(crate) mod operations;
 pub(crate) mod perf;
 pub(crate) mod resources;
 pub(crate) mod store;
+pub(crate) mod transactions;
 pub(crate) mod user;
 
 /// The error for a command that only partially succeeded. The program exits with code 1.

@@ -7,3 +7,4 @@ mod commands;
 mod server;
 mod store;
 mod support;
+mod transactions;

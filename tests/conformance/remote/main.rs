@@ -38,6 +38,7 @@ macro_rules! over_each_peer {
 }
 
 mod acknowledgement;
+mod advisories;
 mod async_sends;
 mod bodies;
 mod broker_crash;
@@ -64,3 +65,4 @@ mod spi;
 mod temporary;
 mod transactions;
 mod type_mismatch;
+mod xa;

@@ -161,11 +161,9 @@ async fn rejected_commands_are_logged_once_per_command_type() {
     let address = peer.stream.local_addr().unwrap();
     let client_id = Some("billing".into());
     peer.request(wire::ConnectionInfo { client_id, ..peer.connection_info() }).await;
-    let xid = wire::TransactionId::Xa(wire::XaTransactionId { format_id: 1, ..Default::default() });
     let begin = peer.transaction(1, wire::TransactionOperation::Begin);
     for _ in 0..3 {
-        peer.expect_rejection(wire::TransactionInfo { transaction_id: Some(xid.clone()), ..begin.clone() })
-            .await;
+        peer.expect_rejection(wire::TransactionInfo { transaction_id: None, ..begin.clone() }).await;
         let removal = DestinationInfo {
             destination: None,
             operation_type: DestinationOperation::Remove,
@@ -174,9 +172,9 @@ async fn rejected_commands_are_logged_once_per_command_type() {
         peer.expect_rejection(removal).await;
     }
     let logged = logged_for(address);
-    let [xa, removal] = logged.as_slice() else { panic!("{logged:?}") };
+    let [begin, removal] = logged.as_slice() else { panic!("{logged:?}") };
     for (line, parts) in [
-        (xa, ["command=\"TransactionInfo\"", "XA transactions are not supported"]),
+        (begin, ["command=\"TransactionInfo\"", "has no transaction id"]),
         (removal, ["command=\"DestinationInfo\"", "has no destination"]),
     ] {
         for part in ["WARN", "client_id=\"billing\"", parts[0], parts[1]] {

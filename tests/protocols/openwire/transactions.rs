@@ -162,11 +162,15 @@ async fn command_with_an_unknown_transaction_id_returns_an_error() {
 }
 
 #[tokio::test]
-async fn xa_transaction_commands_fail_with_an_xa_exception() {
+async fn requests_for_an_unknown_or_invalid_xa_branch_fail_with_an_xa_exception() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     peer.open_and_send(&queue("orders"), &[]).await;
-    let xid = TransactionId::Xa(XaTransactionId { format_id: 1, ..Default::default() });
+    let xid = TransactionId::Xa(XaTransactionId {
+        format_id: 1,
+        branch_qualifier: Some(vec![0; 65].into()),
+        ..Default::default()
+    });
     for operation in [Begin, End, Prepare, CommitOnePhase, CommitTwoPhase, Rollback, Forget] {
         let info = TransactionInfo {
             transaction_id: Some(xid.clone()),
@@ -175,11 +179,12 @@ async fn xa_transaction_commands_fail_with_an_xa_exception() {
         };
         let (class, message) = peer.expect_rejection(info).await;
         assert_eq!(class, "javax.transaction.xa.XAException");
-        assert_eq!(message, "XA transactions are not supported over OpenWire xaErrorCode:-3");
+        let code = if operation == Begin { -5 } else { -4 };
+        assert!(message.ends_with(&format!(" xaErrorCode:{code}")), "{message}");
     }
     let mut message = peer.text(&queue("orders"), "x", true);
     message.transaction_id = Some(xid);
-    assert_eq!(peer.expect_rejection(message).await.0, "javax.transaction.xa.XAException");
+    assert_eq!(peer.expect_rejection(message).await.0, "javax.jms.IllegalStateException");
     let id =
         peer.send_request(TransactionInfo { transaction_id: None, ..peer.transaction(1, Recover) }).await;
     let Structure::DataArrayResponse(prepared) = peer.response(id).await else {

@@ -17,7 +17,7 @@ async fn broker_rejects_consumers_that_request_unsupported_features() {
         (ConsumerInfo { retroactive: true, ..consumer(topic("t")) }, "consumer.retroactive"),
         (ConsumerInfo { maximum_pending_message_limit: 9, ..consumer(topic("t")) }, "pending message"),
         (consumer(queue("Consumer.billing.VirtualTopic.orders")), "virtual topics"),
-        (consumer(topic("ActiveMQ.Advisory.Connection")), "advisories"),
+        (consumer(topic("ActiveMQ.Advisory.MasterBroker")), "advisories"),
     ] {
         let (_, error) = peer.expect_rejection(info).await;
         assert!(error.contains(feature), "{error}");

@@ -41,7 +41,10 @@ impl ExpectedResponse {
     fn matches(&self, outcome: &Result<Confirmation, ProviderError>) -> bool {
         match self {
             Self::Done => matches!(outcome, Ok(Confirmation::Done)),
-            Self::NotFound => matches!(outcome, Err(ProviderError::NotFound { .. })),
+            // An XA branch in the wrong phase has a more specific error.
+            Self::NotFound => {
+                matches!(outcome, Err(ProviderError::NotFound { .. } | ProviderError::Xa { .. }))
+            }
             Self::InvalidDestination => matches!(outcome, Err(ProviderError::InvalidDestination { .. })),
             Self::Created(destination) => *outcome == Ok(Confirmation::Created(destination.clone())),
             Self::StoreFull => matches!(outcome, Err(ProviderError::StoreFull { .. })),

@@ -124,7 +124,8 @@ impl Model {
     /// Checks that exactly the expected destination and prefetch events were emitted.
     pub(super) fn check_events(&self, effects: &Effects) -> CheckResult {
         let sorted = |changes: &[(ConnectionKey, Event)]| {
-            let mut changes: Vec<_> = changes.iter().map(|change| format!("{change:?}")).collect();
+            let changes = changes.iter().filter(|(_, event)| !matches!(event, Event::BranchCompleted { .. }));
+            let mut changes: Vec<_> = changes.map(|change| format!("{change:?}")).collect();
             changes.sort();
             changes
         };

@@ -177,6 +177,10 @@ impl Consumer {
         }
     }
 
+    pub(crate) fn is_window_full(&self) -> bool {
+        matches!(self.flow, Flow::Window { .. }) && self.credit() == 0
+    }
+
     pub(crate) fn can_receive(&self) -> bool {
         !self.is_closed && self.credit() > 0
     }

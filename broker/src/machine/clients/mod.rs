@@ -86,7 +86,11 @@ impl Clients {
     }
 
     pub(crate) fn connection_statuses(&self) -> Vec<ConnectionStatus> {
-        let status = |(&key, connection): (&ConnectionKey, &Connection)| {
+        self.connections.keys().filter_map(|key| self.connection_status(*key)).collect()
+    }
+
+    pub(crate) fn connection_status(&self, key: ConnectionKey) -> Option<ConnectionStatus> {
+        self.connections.get(&key).map(|connection| {
             let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
             ConnectionStatus {
                 number: key.0,
@@ -98,8 +102,7 @@ impl Clients {
                 producers: sessions.map(|(_, session)| session.producers.len()).sum(),
                 consumers: self.open_consumers(key).count(),
             }
-        };
-        self.connections.iter().map(status).collect()
+        })
     }
 
     pub(crate) fn all_open_consumers(&self) -> impl Iterator<Item = &Consumer> {

@@ -1,6 +1,6 @@
 //! The registry that owns all queues and topics and resolves their names.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
 use corriere_core::provider::Subscribe;
@@ -32,6 +32,8 @@ pub(crate) struct Destinations {
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
     last_key: u64,
+    /// The destinations that were created (`true`) or deleted (`false`) and have no advisory yet.
+    changes: VecDeque<(Destination, bool)>,
 }
 
 impl Destinations {
@@ -62,6 +64,15 @@ impl Destinations {
     /// Returns a queue entry, or `None` if the queue was deleted.
     pub(crate) fn entry_mut(&mut self, at: EntryKey) -> Option<&mut Entry> {
         self.backlog_mut(at.queue)?.get_mut(at.position).expected()
+    }
+
+    pub(crate) fn pop_change(&mut self) -> Option<(Destination, bool)> {
+        self.changes.pop_front()
+    }
+
+    /// Returns the number of topics and queues, including the queues of subscriptions.
+    pub(crate) fn count(&self) -> usize {
+        self.queues.len() + self.topics.len()
     }
 
     pub(crate) fn temporaries(&mut self) -> &mut Temporaries {
@@ -96,6 +107,7 @@ impl Destinations {
     }
 
     fn add(&mut self, destination: Destination) -> Target {
+        self.changes.push_back((destination.clone(), true));
         if !destination.is_topic() {
             return Target::Queue(self.add_queue(destination, QueueKind::PointToPoint));
         }
@@ -136,6 +148,7 @@ impl Destinations {
 
     /// Unregisters a temporary destination and returns its queues, which the caller must delete.
     pub(crate) fn remove_temporary(&mut self, destination: &Destination) -> Vec<QueueKey> {
+        self.changes.push_back((destination.clone(), false));
         match self.temporaries.remove(destination).expected() {
             Some(Target::Queue(queue)) => vec![queue],
             Some(Target::Topic(topic)) => self.topics.remove(&topic).iter().flat_map(Topic::queues).collect(),
@@ -291,6 +304,7 @@ impl Destinations {
 
     /// Unregisters a destination that is not temporary. The caller must delete its queues.
     pub(crate) fn remove(&mut self, destination: &Destination) {
+        self.changes.extend(self.find(destination).map(|_| (destination.clone(), false)));
         let names = if destination.is_topic() { &mut self.topic_names } else { &mut self.queue_names };
         if let Some(Target::Topic(topic)) = names.remove(destination.name()) {
             self.topics.remove(&topic);

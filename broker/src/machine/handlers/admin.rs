@@ -43,6 +43,7 @@ impl Machine {
             AdminRequest::Import(recipient, messages) => self.import(id, &recipient, messages),
             AdminRequest::CreateDestination(destination) => self.create_destination(&destination).map(drop),
             AdminRequest::DeleteSubscription(name) => self.unsubscribe(name),
+            AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),
             AdminRequest::CloseConnection(connection) => {
                 self.close_by_operator(id, connection);
                 Ok(())

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Destination, SessionId};
 
+use crate::machine::advisories::EndpointKey;
 use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey};
 use crate::machine::queue::Failure;
@@ -46,6 +47,7 @@ impl Machine {
 
     /// Stops dispatching to a consumer, and releases its prefetched messages and pending redeliveries.
     fn stop_consumer(&mut self, key: ConsumerKey) {
+        self.advisories.close(EndpointKey::Consumer(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         let (queue_key, reserved) = (consumer.queue(), consumer.close());
         if let Some(queue) = self.destinations.suspend(key, queue_key) {
@@ -92,6 +94,7 @@ impl Machine {
     }
 
     pub(super) fn close_session(&mut self, connection: ConnectionKey, session: SessionId, cause: &Cause) {
+        self.advisories.close_producers(connection, session);
         for consumer in self.clients.close_session(connection, session) {
             self.abort_consumer(consumer, cause);
         }
@@ -100,18 +103,14 @@ impl Machine {
     /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its active
     /// transactions. Transactions that are already prepared or committing are not rolled back.
     pub(super) fn close_connection(&mut self, connection: ConnectionKey, cause: &Cause) {
-        for number in self.admission.blocked_from(connection) {
-            self.cancel_blocked_send(number, ProviderError::ConnectionLost);
-        }
-        for transaction in self.transactions.abortable_by(connection) {
-            self.abort_transaction(&transaction, Some(cause));
-        }
+        self.abandon_work(connection, cause);
         while let Some(session) = self.clients.first_session(connection) {
             self.close_session(connection, session, cause);
         }
         for destination in self.destinations.temporaries().disconnect(connection) {
             self.remove_temporary(connection, &destination);
         }
+        self.advise_connection(connection, false);
         self.clients.disconnect(connection);
     }
 }

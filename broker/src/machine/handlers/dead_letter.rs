@@ -61,6 +61,9 @@ impl Machine {
         let Some(entry) = queue.backlog().get(at.position).expected() else { return };
         let name = queue.policy().dlq_name(queue.destination(), entry.message().is_persistent());
         let Some(dlq) = name.and_then(|name| Destination::queue(&name).ok()) else {
+            if failure.is_none() {
+                self.advise_removal(at, true);
+            }
             return self
                 .delete(at, if failure.is_some() { RemoveReason::Discarded } else { RemoveReason::Expired });
         };
@@ -76,6 +79,7 @@ impl Machine {
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
         message.headers_mut().destination = Some(dlq);
         let reason = if failure.is_some() { RemoveReason::DeadLettered } else { RemoveReason::Expired };
+        self.advise_removal(at, failure.is_none());
         let source = if is_stored {
             self.begin_transfer(at, reason, failure.cloned())
         } else {

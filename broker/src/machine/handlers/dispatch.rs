@@ -35,7 +35,7 @@ impl Machine {
             if let Some(key) = self.context.pop_due_queue() {
                 self.dispatch_ready(key);
                 self.trim(key);
-            } else if !self.page_out_excess() && !self.apply_full_policies() {
+            } else if !self.page_out_excess() && !self.apply_full_policies() && !self.flush_advisories() {
                 return;
             }
         }

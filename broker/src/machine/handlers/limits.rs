@@ -213,7 +213,7 @@ impl Machine {
         self.admission.recheck();
     }
 
-    fn close_slow_subscriber(&mut self, queue: QueueKey, topic: &Destination, reason: &str) {
+    pub(super) fn close_slow_subscriber(&mut self, queue: QueueKey, topic: &Destination, reason: &str) {
         let text = format!("slow subscriber closed: {reason}");
         self.warn(topic.clone(), Some(Target::Queue(queue)), text.clone());
         for key in self.clients.consumers_of(queue) {
@@ -249,6 +249,7 @@ impl Machine {
                 Limit::BrokerMemory => self.cache.largest_users(1).next().map(|(target, _)| target),
                 _ => self.destinations.find(destination),
             };
+            self.advise_full(destination, &self.describe_limit(limit));
             self.warn(destination.clone(), cause, format!("{action}: {}", self.describe_limit(limit)));
         }
     }
@@ -259,6 +260,7 @@ impl Machine {
         {
             let text =
                 format!("producer blocked: free disk space or raise `broker.store.store_limit` ({reason})");
+            self.advise_full(destination, "the store is full");
             self.warn(destination.clone(), self.destinations.find(destination), text);
         }
     }

@@ -11,6 +11,7 @@
 
 mod ack;
 mod admin;
+mod advisory;
 mod browse;
 mod connection;
 mod dead_letter;

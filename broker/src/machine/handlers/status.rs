@@ -13,7 +13,9 @@ use crate::machine::clients::Consumer;
 use crate::machine::ids::{QueueKey, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
-use crate::status::{BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason};
+use crate::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
+};
 
 impl Machine {
     /// Returns a snapshot of the broker and its destinations.
@@ -75,6 +77,12 @@ impl Machine {
             (None, Some(reason)) => format!("the store is full: {reason}"),
             (limit, _) => self.describe_limit(limit.unwrap_or(Limit::BrokerMemory)),
         }
+    }
+
+    /// Returns the prepared and the heuristically completed XA branches.
+    #[must_use]
+    pub fn in_doubt_branches(&self) -> Vec<BranchStatus> {
+        self.transactions.in_doubt()
     }
 
     /// Returns the open connections, oldest first.

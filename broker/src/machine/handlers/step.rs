@@ -3,6 +3,7 @@
 use corriere_core::Timestamp;
 use corriere_core::provider::{Cause, Command, Confirmation, ProviderError};
 
+use crate::machine::advisories::{self, EndpointKey};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::not_found;
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
@@ -102,6 +103,7 @@ impl Machine {
                 Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
                 Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
                 Timer::RetrySpill => self.resume_spilling(),
+                Timer::CheckSlowConsumers => self.check_slow_consumers(),
                 Timer::Cleanup => self.clean_up(),
                 Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
             }
@@ -116,6 +118,7 @@ impl Machine {
         match input {
             Input::Connect { connection, identity, client_id, peer } => {
                 self.clients.connect(connection, identity, client_id, peer, self.context.now());
+                self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
                 let mark = self.writes.mark();
@@ -187,12 +190,19 @@ impl Machine {
             Command::Begin { transaction } => {
                 self.transactions.begin(connection, connection_id, transaction)?;
             }
+            Command::SetRollbackOnly { transaction, reason } => {
+                self.transactions.fail(connection, Some(&transaction), &reason);
+            }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
                 self.transactions.request_prepare(connection, &transaction, request)?;
                 self.advance_transaction(&transaction_key(connection, &transaction));
                 return Ok(Reply::Deferred);
             }
+            Command::Commit { transaction, .. }
+                if self.transactions.confirm_heuristic(&transaction, true)? => {}
+            Command::Rollback { transaction, .. }
+                if self.transactions.confirm_heuristic(&transaction, false)? => {}
             Command::Commit { transaction, one_phase } => {
                 self.transactions.request_commit(connection, &transaction, one_phase, request)?;
                 self.advance_transaction(&transaction_key(connection, &transaction));
@@ -201,9 +211,11 @@ impl Machine {
             Command::Rollback { transaction, cause } => {
                 self.request_rollback(connection, &transaction, cause.as_ref())?;
             }
-            Command::Recover => return Ok(Reply::Now(Confirmation::Recovered(self.transactions.prepared()))),
-            // The broker never completes a transaction heuristically, so there is nothing to forget.
-            Command::Forget { transaction } => return Err(not_found("transaction", transaction)),
+            Command::Recover => {
+                let branches = self.transactions.in_doubt().into_iter().map(|branch| branch.xid);
+                return Ok(Reply::Now(Confirmation::Recovered(branches.collect())));
+            }
+            Command::Forget { transaction } => self.transactions.forget(&transaction)?,
             // The client implements the acknowledge mode.
             Command::OpenSession { session, mode: _ } => self.clients.open_session(connection, session)?,
             Command::CloseSession { session } => {
@@ -213,10 +225,17 @@ impl Machine {
             }
             Command::OpenProducer { producer, session, identity: _, destination } => {
                 self.open_producer((connection, producer), session, destination.as_ref())?;
+                self.advise_producer((connection, producer), session, destination);
             }
-            Command::CloseProducer { producer } => self.clients.close_producer((connection, producer))?,
+            Command::CloseProducer { producer } => {
+                self.clients.close_producer((connection, producer))?;
+                self.advisories.close(EndpointKey::Producer((connection, producer)));
+            }
             Command::OpenSubscription(subscribe) => {
-                return self.open_consumer(connection, request, &subscribe).map(|()| Reply::Deferred);
+                advisories::check_subscription(&subscribe)?;
+                self.open_consumer(connection, request, &subscribe)?;
+                self.advise_consumer(connection, &subscribe);
+                return Ok(Reply::Deferred);
             }
             Command::CloseSubscription { subscription, last_delivered: last_delivered_number } => {
                 self.close_consumer((connection, subscription), last_delivered_number)?;

@@ -5,15 +5,16 @@
 
 use std::sync::Arc;
 
-use corriere_core::TransactionId;
-use corriere_core::provider::{Cause, Confirmation, ProviderError};
+use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
+use corriere_core::{TransactionId, Xid};
 
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::{Expected, not_found};
-use crate::machine::ids::{ConnectionKey, RequestId, TransactionKey, transaction_key};
+use crate::machine::errors::Expected;
+use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
 use crate::machine::queue::Failure;
 use crate::machine::state::Machine;
-use crate::machine::transactions::{Decision, TransactedAck};
+use crate::machine::transactions::{Decision, TransactedAck, Transaction};
+use crate::status::{BranchState, Resolution};
 use crate::store::{EnqueueReason, RemoveReason};
 
 impl Machine {
@@ -42,7 +43,7 @@ impl Machine {
             self.writes.record(operation);
             self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
-            self.transactions.remove(key);
+            self.remove_transaction(key, true);
             self.confirm(request, Ok(Confirmation::Prepared { must_commit: false }));
         } else {
             self.apply_decision(key, decision, request);
@@ -69,6 +70,8 @@ impl Machine {
         if let (Decision::CommitPrepared(order), Some(error)) = (decision, error) {
             // A prepared transaction must remain committable, so the coordinator can retry.
             transaction.set_prepared(order);
+            // If an operator requested the commit, that decision has not taken effect.
+            _ = self.transactions.forget(&key.1);
             return self.confirm(request, Err(error.clone()));
         }
         match transaction.failure().or_else(|| error.map(ToString::to_string)) {
@@ -79,10 +82,10 @@ impl Machine {
 
     fn apply_decision(&mut self, key: &TransactionKey, decision: Decision, request: RequestId) {
         if decision == Decision::Prepare {
-            self.transactions.mark_prepared(key);
+            self.transactions.mark_prepared(key, Some(self.context.now()));
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
-        let Some(transaction) = self.transactions.remove(key).expected() else { return };
+        let Some(transaction) = self.remove_transaction(key, true).expected() else { return };
         let work = transaction.into_work();
         for TransactedAck { at, delivery } in work.acks {
             if let Some(removed) = self.remove_entry(at, RemoveReason::Acknowledged) {
@@ -115,12 +118,55 @@ impl Machine {
         id: &TransactionId,
         cause: Option<&Cause>,
     ) -> Result<(), ProviderError> {
-        let key = transaction_key(connection, id);
-        if !self.transactions.can_roll_back(connection, &key) {
-            return Err(not_found("transaction", id));
-        }
-        self.abort_transaction(&key, cause);
+        self.transactions.check_rollback(connection, id)?;
+        self.abort_transaction(&transaction_key(connection, id), cause);
         Ok(())
+    }
+
+    /// Applies an operator's decision about an in-doubt XA branch.
+    pub(super) fn resolve_branch(&mut self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
+        let key = (NO_CONNECTION, TransactionId::Xa(xid.clone()));
+        match resolution {
+            Resolution::Commit => {
+                self.transactions.record_heuristic(xid, BranchState::HeuristicCommit)?;
+                self.transactions.request_commit(NO_CONNECTION, &key.1, false, RequestId::ONE_WAY)?;
+                self.advance_transaction(&key);
+            }
+            Resolution::Rollback => {
+                self.transactions.record_heuristic(xid, BranchState::HeuristicRollback)?;
+                self.abort_transaction(
+                    &key,
+                    Some(&Cause::failure("an operator rolled back the transaction")),
+                );
+            }
+            Resolution::Forget => self.transactions.forget(&key.1)?,
+        }
+        Ok(())
+    }
+
+    /// Cancels the blocked sends of a closing connection, and rolls back the transactions that it abandons.
+    pub(super) fn abandon_work(&mut self, connection: ConnectionKey, cause: &Cause) {
+        let blocked = self.admission.blocked_from(connection).into_iter();
+        let incomplete: Vec<_> = blocked
+            .filter_map(|number| self.cancel_blocked_send(number, ProviderError::ConnectionLost))
+            .collect();
+        for transaction in self.transactions.disconnect(connection) {
+            self.abort_transaction(&transaction, Some(cause));
+        }
+        // An XA branch that other connections have joined still exists, but must not commit without these sends.
+        for transaction in incomplete {
+            self.fail_transaction(&transaction, &ProviderError::ConnectionLost);
+        }
+    }
+
+    /// Removes a completed transaction. For an XA branch, notifies the connections that worked on it.
+    fn remove_transaction(&mut self, key: &TransactionKey, is_committed: bool) -> Option<Transaction> {
+        let transaction = self.transactions.remove(key)?;
+        if let TransactionId::Xa(xid) = &key.1 {
+            let notify = |connection| (connection, Event::BranchCompleted { xid: xid.clone(), is_committed });
+            self.context.effects().notifications.extend(transaction.participants().map(notify));
+        }
+        Some(transaction)
     }
 
     /// Rolls back a transaction and fails any commit or prepare request that is still waiting.
@@ -135,7 +181,7 @@ impl Machine {
     /// Rolls back a transaction. Any of its sends that are still blocked fail with an error that includes
     /// `reason`. If the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
     fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &str) {
-        let Some(transaction) = self.transactions.remove(key).expected() else { return };
+        let Some(transaction) = self.remove_transaction(key, false).expected() else { return };
         for &number in transaction.blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }

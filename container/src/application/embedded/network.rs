@@ -56,6 +56,7 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
         users_file: file.map(|file| file.value.clone()),
         rules: rules.collect(),
         temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
+        xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
     };
     Security::new(options).map(Some).map_err(|error| invalid(location, error))
 }

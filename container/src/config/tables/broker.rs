@@ -50,6 +50,7 @@ static SCHEMA: TableSchema = TableSchema {
         network::USERS,
         network::PERMISSIONS,
         network::TEMPORARY_DESTINATION_GROUPS,
+        network::XA_GROUPS,
         network::TLS,
         KeySchema::new(
             "preset",

@@ -83,6 +83,13 @@ pub(super) const TEMPORARY_DESTINATION_GROUPS: KeySchema = KeySchema::new(
 )
 .equivalent("`tempDestinationAuthorizationEntry`");
 
+pub(super) const XA_GROUPS: KeySchema = KeySchema::new(
+    "xa_groups",
+    GROUPS,
+    "The groups that may use XA transactions, in addition to `admins`. Their members can list and complete each \
+     other's branches.",
+);
+
 pub(super) const PRIVATE_KEY: KeySchema = KeySchema::new(
     "private_key",
     FILE,
@@ -127,6 +134,8 @@ pub struct NetworkConfig {
     pub permissions: Vec<PermissionConfig>,
     /// The groups that may create temporary destinations.
     pub temporary_destination_groups: Option<Setting<Vec<String>>>,
+    /// The groups that may use XA transactions.
+    pub xa_groups: Option<Setting<Vec<String>>>,
     /// The `[broker.tls]` table.
     pub tls: Option<Setting<TlsConfig>>,
 }
@@ -190,6 +199,7 @@ impl NetworkConfig {
             users: users.collect(),
             permissions: permissions(broker),
             temporary_destination_groups: broker.setting("temporary_destination_groups", value::strings),
+            xa_groups: broker.setting("xa_groups", value::strings),
             tls: broker.table("tls").map(|table| Setting {
                 value: TlsConfig {
                     certificate: table.value("certificate", file),
@@ -202,11 +212,12 @@ impl NetworkConfig {
     }
 
     /// Returns the configuration location of the first permission rule, falling back to that of
-    /// `temporary_destination_groups`. Returns `None` if neither is configured.
+    /// `temporary_destination_groups` or `xa_groups`. Returns `None` if none is configured.
     #[cfg(feature = "embedded")]
     pub(crate) fn restriction_location(&self) -> Option<&crate::config::Location> {
         let rule = self.permissions.first().map(|rule| &rule.pattern.location);
-        rule.or(self.temporary_destination_groups.as_ref().map(|groups| &groups.location))
+        let groups = self.temporary_destination_groups.as_ref().or(self.xa_groups.as_ref());
+        rule.or(groups.map(|groups| &groups.location))
     }
 
     /// Adds an error to `problems` for each configured key that requires a disabled Cargo feature.

@@ -9,6 +9,7 @@ mod send;
 mod settlement;
 mod subscribe;
 mod transaction;
+mod xa;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
@@ -23,13 +24,14 @@ use super::producer::ProducerIdentity;
 use super::{Connection, Producer, SendOptions};
 use crate::destination::Destination;
 use crate::error::Error;
-use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId};
+use crate::id::{MessageId, SessionId, SubscriptionId, TransactionId, Xid};
 use crate::message::Message;
 use crate::provider::{AckKind, Cause, CauseKind, Receipt};
 use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
 pub use subscribe::ConsumerOptions;
+pub use xa::XaSession;
 
 /// A context for sending and receiving messages. Transactions and acknowledgements are scoped to a session.
 ///
@@ -64,6 +66,8 @@ struct SessionState {
     transaction: Option<TransactionId>,
     /// Why the transaction was marked rollback-only, or `None` if it can still commit.
     rollback_only: Option<String>,
+    /// The deliveries that belong to each incomplete XA branch. `None` unless this is an [`XaSession`].
+    xa_branches: Option<BTreeMap<Xid, Vec<transaction::Range>>>,
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
     /// Subscriptions that have unsettled deliveries.
@@ -338,9 +342,13 @@ impl SessionInner {
 
     fn check_transacted(&self, operation: &'static str) -> Result<(), Error> {
         self.check_usable(operation)?;
-        if self.mode == AcknowledgeMode::Transacted {
+        let reason = if self.mode != AcknowledgeMode::Transacted {
+            "the session is not transacted"
+        } else if self.state.lock().xa_branches.is_some() {
+            "the transactions of an XA session are completed through `XaSession`"
+        } else {
             return Ok(());
-        }
-        Err(Error::IllegalState { operation, reason: "the session is not transacted".to_owned() })
+        };
+        Err(Error::IllegalState { operation, reason: reason.to_owned() })
     }
 }

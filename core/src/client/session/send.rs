@@ -144,6 +144,10 @@ impl SessionInner {
         let state = &mut *self.state.lock();
         // Check under the lock: a transaction begun after the close would never be completed.
         self.check_usable("send")?;
+        if state.xa_branches.is_some() && state.transaction.is_none() {
+            let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
+            return Err(Error::IllegalState { operation: "send", reason });
+        }
         let window_size = self.window_size(state, destination, options);
         let (identity, window_size) = match producer {
             Some(producer) => (Arc::clone(producer), window_size),

@@ -68,19 +68,25 @@ impl SessionInner {
         ranges: Vec<Range>,
         outcome: Result<Confirmation, ProviderError>,
     ) -> Result<(), Error> {
+        let cause = outcome.as_ref().err().map(|error| Cause::failure(format!("the commit failed: {error}")));
+        self.finish_ranges(ranges, cause.as_ref());
+        outcome.map(drop).map_err(Error::from)
+    }
+
+    /// Stops tracking the deliveries of a completed transaction. If the transaction was rolled back, releases
+    /// them for redelivery with the given cause.
+    pub(super) fn finish_ranges(&self, ranges: Vec<Range>, rollback: Option<&Cause>) {
         let mut state = self.state.lock();
         for (subscription, first, last) in ranges {
-            if let Err(error) = &outcome {
+            if let Some(cause) = rollback.cloned() {
                 if let Some(tracker) = state.subscriptions.get_mut(&subscription) {
                     self.recall(subscription, tracker, last);
                 }
-                let cause = Cause::failure(format!("the commit failed: {error}"));
                 let kind = AckKind::Redelivered { delay: None, cause };
                 drop(self.acknowledge(subscription, first, last, kind, None));
             }
             remove_if_settled(&mut state, subscription);
         }
-        outcome.map(drop).map_err(Error::from)
     }
 
     /// Rolls back the transaction and releases its received messages for redelivery. The future submits the
@@ -116,8 +122,10 @@ impl SessionInner {
         release: Option<(SubscriptionId, u64, AckKind)>,
         cause: Cause,
     ) -> Vec<Receipt> {
-        state.rollback_only = None;
-        let rollback = state.transaction.take().map(|transaction| {
+        // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
+        let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
+        state.rollback_only = is_xa.then(|| "a received message was released".to_owned());
+        let rollback = state.transaction.take_if(|_| !is_xa).map(|transaction| {
             let cause = Some(cause.clone());
             self.connection.submit(Command::Rollback { transaction, cause })
         });

@@ -167,3 +167,31 @@ async fn user_cannot_take_over_the_connection_temporary_queue_or_producer_id_of_
     let (_, reason) = successor.expect_rejection(create).await;
     assert!(reason.contains("another user's temporary destination"), "{reason}");
 }
+
+#[tokio::test]
+async fn xa_and_advisories_need_permissions_and_a_denied_send_fails_a_joined_branch() {
+    let keys = format!(
+        "listen = ['tcp://127.0.0.1:0']\nxa_groups = ['jta']
+         users.first = {{ password = '{PASSWORD}', groups = ['jta'] }}
+         users.second = {{ password = '{PASSWORD}', groups = ['jta'] }}
+         users.guest = {{ password = '{PASSWORD}' }}
+         permissions.events = {{ topic = 'ActiveMQ.Advisory.>', read = ['jta'] }}"
+    );
+    let app = start("xa-permissions", &keys).await;
+    let open = async |user| connect_as(&app, user).await.unwrap().create_xa_session().await.unwrap();
+    let (first, second, guest) = (open("first").await, open("second").await, open("guest").await);
+    let connections = Destination::topic("ActiveMQ.Advisory.Connection").unwrap();
+    assert!(is_allowed(first.create_consumer(&connections).await));
+    assert!(!is_allowed(guest.create_consumer(&connections).await));
+
+    let xid = corriere_core::Xid { format: 1, global: "g".into(), branch: "b".into() };
+    first.start(&xid).await.unwrap();
+    first.end(&xid).await.unwrap();
+    for result in [guest.start(&xid).await, guest.rollback(&xid).await, guest.recover().await.map(drop)] {
+        assert_fails(result, "broker.xa_groups");
+    }
+    second.start(&xid).await.unwrap();
+    send_text(&second, &queue("SECRET"), "x").await;
+    second.end(&xid).await.unwrap();
+    assert_fails(first.prepare(&xid).await, "no write permission");
+}

@@ -53,6 +53,8 @@ pub struct SecurityOptions {
     pub rules: Vec<Rule>,
     /// The groups that may create temporary destinations. Default: every client.
     pub temporary_destination_groups: Option<Vec<String>>,
+    /// The groups that may use XA transactions, in addition to `admins`. Default: none.
+    pub xa_groups: Vec<String>,
 }
 
 /// A broker's users and permission rules. Pass it to [`Network::new`](crate::Network::new).
@@ -62,6 +64,7 @@ pub struct Security {
     users_file: Option<PathBuf>,
     rules: Arc<[Rule]>,
     temporary_destination_groups: Option<Vec<String>>,
+    xa_groups: Vec<String>,
     accounts: Mutex<HashMap<String, Arc<Account>>>,
     ownership: Arc<Mutex<Ownership>>,
     /// Throttles failed logins per IP address and user name. The address is part of the key so that an
@@ -97,6 +100,7 @@ impl Security {
             users_file: options.users_file,
             rules: options.rules.into(),
             temporary_destination_groups: options.temporary_destination_groups,
+            xa_groups: options.xa_groups,
             accounts: Mutex::default(),
             ownership: Arc::default(),
             attempts: Throttle::new(),
@@ -224,11 +228,13 @@ impl Security {
     ) -> Arc<dyn ProviderConnection> {
         let may_create_temporary = principal.is_admin()
             || self.temporary_destination_groups.as_ref().is_none_or(|groups| principal.is_in(groups));
+        let may_use_xa = principal.is_admin() || principal.is_in(&self.xa_groups);
         Arc::new(AuthorizedConnection::new(
             inner,
             principal,
             peer,
             may_create_temporary,
+            may_use_xa,
             Arc::clone(&self.ownership),
         ))
     }

@@ -1,6 +1,5 @@
 //! Wraps a provider connection to check permissions on every command, regardless of the wire protocol.
 
-use std::collections::HashMap;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -23,11 +22,8 @@ pub(super) struct AuthorizedConnection {
     principal: Principal,
     peer: SocketAddr,
     may_create_temporary: bool,
+    may_use_xa: bool,
     ownership: Arc<Mutex<Ownership>>,
-    /// Open transactions that are rollback-only because one of their sends was denied. This wrapper must
-    /// track them because the provider never sees a denied send and would otherwise commit the rest of the
-    /// transaction.
-    rollback_only: Mutex<HashMap<TransactionId, AccessDenied>>,
     denials: AtomicU64,
 }
 
@@ -37,6 +33,7 @@ impl AuthorizedConnection {
         principal: Principal,
         peer: SocketAddr,
         may_create_temporary: bool,
+        may_use_xa: bool,
         ownership: Arc<Mutex<Ownership>>,
     ) -> Self {
         Self {
@@ -44,8 +41,8 @@ impl AuthorizedConnection {
             principal,
             peer,
             may_create_temporary,
+            may_use_xa,
             ownership,
-            rollback_only: Mutex::default(),
             denials: AtomicU64::new(0),
         }
     }
@@ -83,12 +80,25 @@ impl AuthorizedConnection {
             | Command::Begin { transaction: TransactionId::Local(_) }
             | Command::Commit { transaction: TransactionId::Local(_), .. }
             | Command::Rollback { transaction: TransactionId::Local(_), .. }
+            | Command::SetRollbackOnly { .. }
             | Command::DeleteTemporary { .. }
             | Command::Unsubscribe { .. }
             | Command::WatchEvents
             | Command::Close => Ok(()),
-            // XA commands can complete the transactions of other users. Commands that are added to the SPI
-            // later are also restricted until they are listed above.
+            // XA commands can complete the transactions of other users.
+            Command::Begin { .. }
+            | Command::End { .. }
+            | Command::Prepare { .. }
+            | Command::Commit { .. }
+            | Command::Rollback { .. }
+            | Command::Forget { .. }
+            | Command::Recover => {
+                let is_allowed = self.may_use_xa && !self.principal.is_revoked();
+                is_allowed
+                    .then_some(())
+                    .ok_or_else(|| self.principal.denial("may not use XA transactions (`broker.xa_groups`)"))
+            }
+            // Commands that are added to the SPI later are restricted until they are listed above.
             _ if self.principal.is_admin() => Ok(()),
             _ => Err(self.principal.denial("must be in the group `admins` for this operation")),
         }
@@ -133,26 +143,14 @@ impl AuthorizedConnection {
             if let Command::Send(send) = command
                 && let Some(transaction) = &send.transaction
             {
-                self.rollback_only.lock().insert(transaction.clone(), denial.clone());
+                // The provider never sees the denied send, and would commit the rest of the transaction.
+                let (transaction, reason) = (transaction.clone(), denial.to_string());
+                self.inner.submit_oneway(Command::SetRollbackOnly { transaction, reason });
             }
             return Err(denial.into());
         }
-        match command {
-            Command::Commit { transaction, .. } | Command::Prepare { transaction } => {
-                let Some(denial) = self.rollback_only.lock().remove(transaction) else { return Ok(()) };
-                self.inner.submit_oneway(Command::Rollback { transaction: transaction.clone(), cause: None });
-                return Err(ProviderError::RolledBack {
-                    transaction: transaction.to_string(),
-                    reason: denial.to_string(),
-                });
-            }
-            Command::Rollback { transaction, .. } => {
-                self.rollback_only.lock().remove(transaction);
-            }
-            Command::DeleteDestination { destination } => {
-                tracing::info!(target: "corriere::audit", %user, %peer, %destination, "deletion requested");
-            }
-            _ => {}
+        if let Command::DeleteDestination { destination } = command {
+            tracing::info!(target: "corriere::audit", %user, %peer, %destination, "deletion requested");
         }
         Ok(())
     }

@@ -2,18 +2,21 @@
 //! a temporary destination after it has received an advisory for that destination.
 //!
 //! When the provider reports that a temporary destination was created or deleted, the acceptor publishes a
-//! message on `ActiveMQ.Advisory.TempQueue` or `ActiveMQ.Advisory.TempTopic`. Other advisory topics are not
-//! supported, and subscribing to them fails.
+//! message on `ActiveMQ.Advisory.TempQueue` or `ActiveMQ.Advisory.TempTopic`. This serves the consumer that
+//! every client opens implicitly, which therefore needs neither a permission nor a queue in the broker. The
+//! advisory consumers of applications are ordinary subscriptions.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
-use corriere_core::{Destination, DestinationKind};
+use corriere_core::advisory::is_advisory_topic;
+use corriere_core::{Destination, DestinationKind, Message};
 
 use crate::codec::Structure;
+use crate::codec::conversion::advisory::destination_info;
 use crate::codec::primitive::PrimitiveMap;
 use crate::codec::structures::{self as wire, DestinationOperation};
 
-const PREFIX: &str = "ActiveMQ.Advisory.";
 const TEMP_QUEUE_ADVISORY: &str = "ActiveMQ.Advisory.TempQueue";
 const TEMP_TOPIC_ADVISORY: &str = "ActiveMQ.Advisory.TempTopic";
 
@@ -26,16 +29,18 @@ pub(super) struct AdvisoryInterest {
 
 impl AdvisoryInterest {
     /// Determines which advisories a consumer of `destination` wants. Returns `None` unless `destination` is
-    /// an advisory topic or a composite of advisory topics.
+    /// made up of the advisory topics for temporary destinations.
     pub(super) fn from_destination(destination: &wire::Destination) -> Option<Self> {
         let mut interest = Self { queues: false, topics: false };
         let mut count = 0;
         for element in destination.elements() {
-            if element.kind != DestinationKind::Topic || !element.physical_name.starts_with(PREFIX) {
-                return None;
-            }
             // Strip destination options.
             let name = element.physical_name.split('?').next().unwrap_or_default();
+            if element.kind != DestinationKind::Topic
+                || ![TEMP_QUEUE_ADVISORY, TEMP_TOPIC_ADVISORY].contains(&name)
+            {
+                return None;
+            }
             interest.queues |= name == TEMP_QUEUE_ADVISORY;
             interest.topics |= name == TEMP_TOPIC_ADVISORY;
             count += 1;
@@ -45,11 +50,6 @@ impl AdvisoryInterest {
 
     fn matches(self, destination: &Destination) -> bool {
         if destination.is_topic() { self.topics } else { self.queues }
-    }
-
-    /// Returns whether the consumer subscribes to at least one supported advisory topic.
-    pub(super) fn watches_any(self) -> bool {
-        self.queues || self.topics
     }
 }
 
@@ -112,13 +112,13 @@ impl AdvisoryConsumers {
 #[derive(Debug)]
 pub(super) struct AdvisoryPublisher {
     pub(super) broker_id: wire::BrokerId,
-    pub(super) broker_name: std::sync::Arc<str>,
-    pub(super) broker_url: std::sync::Arc<str>,
+    pub(super) broker_name: Arc<str>,
+    pub(super) broker_url: Arc<str>,
     last_sequence: std::sync::atomic::AtomicI64,
 }
 
 impl AdvisoryPublisher {
-    pub(super) fn new(broker_id: &str, broker_name: std::sync::Arc<str>, broker_url: &str) -> Self {
+    pub(super) fn new(broker_id: &str, broker_name: Arc<str>, broker_url: &str) -> Self {
         Self {
             broker_id: wire::BrokerId { value: broker_id.into() },
             broker_name,
@@ -132,15 +132,7 @@ impl AdvisoryPublisher {
         let Advisory { consumer, destination, exists } = advisory;
         let topic = if destination.is_topic() { TEMP_TOPIC_ADVISORY } else { TEMP_QUEUE_ADVISORY };
         let topic = wire::Destination::new(DestinationKind::Topic, topic);
-        let temporary = wire::Destination::from(destination);
-        let owner = temporary.owner().map(|owner| wire::ConnectionId { value: owner.into() });
         let operation_type = if *exists { DestinationOperation::Add } else { DestinationOperation::Remove };
-        let change = wire::DestinationInfo {
-            connection_id: owner,
-            destination: Some(temporary),
-            operation_type,
-            ..wire::DestinationInfo::default()
-        };
         let producer =
             wire::ProducerId { connection_id: self.broker_id.value.clone(), ..wire::ProducerId::default() };
         let number = self.last_sequence.fetch_add(1, std::sync::atomic::Ordering::Relaxed) + 1;
@@ -154,7 +146,7 @@ impl AdvisoryPublisher {
             destination: Some(topic.clone()),
             message_type: Some("Advisory".into()),
             marshalled_properties: self.properties().encode().ok(),
-            data_structure: Some(change.into()),
+            data_structure: Some(destination_info(destination, operation_type)),
             ..wire::Message::default()
         };
         let dispatch = wire::MessageDispatch {
@@ -166,12 +158,28 @@ impl AdvisoryPublisher {
         dispatch.into()
     }
 
+    /// Adds the broker's id, name and URL to `message` if it is an advisory from the provider.
+    pub(super) fn stamp(&self, message: &mut Arc<Message>) {
+        if message.headers().destination.as_ref().is_some_and(is_advisory_topic) {
+            let properties = Arc::make_mut(message).properties_mut_unchecked();
+            self.origin().into_iter().for_each(|(name, value)| properties.set_unchecked(name, value.into()));
+        }
+    }
+
     fn properties(&self) -> PrimitiveMap {
         let mut properties = PrimitiveMap::default();
-        properties.push("originBrokerId", self.broker_id.value.clone());
-        properties.push("originBrokerName", self.broker_name.clone());
-        properties.push("originBrokerURL", self.broker_url.clone());
+        for (name, value) in self.origin() {
+            properties.push(name, value);
+        }
         properties
+    }
+
+    fn origin(&self) -> [(&'static str, Arc<str>); 3] {
+        [
+            ("originBrokerId", self.broker_id.value.clone()),
+            ("originBrokerName", self.broker_name.clone()),
+            ("originBrokerURL", self.broker_url.clone()),
+        ]
     }
 }
 
@@ -189,11 +197,13 @@ mod tests {
             "ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic",
         ));
         assert_eq!(both, Some(AdvisoryInterest { queues: true, topics: true }));
-        let other = AdvisoryInterest::from_destination(&topics("ActiveMQ.Advisory.Connection")).unwrap();
-        assert!(!other.watches_any());
-        for name in
-            ["ActiveMQ.Advisory.TempQueue,orders", "orders", "", "queue://ActiveMQ.Advisory.TempQueue"]
-        {
+        for name in [
+            "ActiveMQ.Advisory.TempQueue,orders",
+            "ActiveMQ.Advisory.Queue",
+            "orders",
+            "",
+            "queue://ActiveMQ.Advisory.TempQueue",
+        ] {
             assert_eq!(AdvisoryInterest::from_destination(&topics(name)), None, "{name}");
         }
     }

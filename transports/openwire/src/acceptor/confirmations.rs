@@ -41,14 +41,10 @@ pub(super) enum PendingAction {
     /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses a flow
     /// control window.
     Sent { responder: Responder, producer_ack: Option<Box<wire::ProducerAck>>, send_info: SendInfo },
-    /// Applies a transaction's acks on commit, or reverts them on rollback. `rollback_reason` is set if the
-    /// client requested a commit but the transaction was rolled back.
-    TransactionEnded {
-        transaction: TransactionId,
-        is_commit: bool,
-        rollback_reason: Option<String>,
-        responder: Responder,
-    },
+    /// Applies a transaction's acks on commit, or reverts them on rollback.
+    TransactionEnded { transaction: TransactionId, is_commit: bool, responder: Responder },
+    /// Responds to an XA request. `joined` is the branch if the request is this connection's first `Begin` of it.
+    Xa { joined: Option<TransactionId>, responder: Responder },
     /// Runs when the provider has dispatched all available messages in response to a drain request. If the
     /// client is still waiting, sends an empty `MessageDispatch` to signal that there are no more messages.
     Drained { subscription: SubscriptionId },

@@ -292,6 +292,10 @@ impl Connection {
                 }
                 Ok(())
             }
+            ConnectionEvent::BranchCompleted { transaction, is_committed } => {
+                self.finish_transaction(&transaction, is_committed);
+                Ok(())
+            }
             ConnectionEvent::AdvisoryOverflow => Err(CloseReason::Rejected(Rejection::illegal_state(
                 "client is not reading its temporary destination advisories",
             ))),
@@ -367,7 +371,10 @@ impl Connection {
     }
 
     fn run_action(&mut self, action: PendingAction, outcome: Result<Confirmation, ProviderError>) {
-        let outcome = outcome.map(drop);
+        let (confirmation, outcome) = match outcome {
+            Ok(confirmation) => (confirmation, Ok(())),
+            Err(error) => (Confirmation::Done, Err(error)),
+        };
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
             PendingAction::ProducerOpened { key, responder } => {
@@ -414,8 +421,11 @@ impl Connection {
                 }
                 self.respond(responder, outcome);
             }
-            PendingAction::TransactionEnded { transaction, is_commit, rollback_reason, responder } => {
-                self.on_transaction_ended(&transaction, is_commit, rollback_reason, responder, outcome);
+            PendingAction::TransactionEnded { transaction, is_commit, responder } => {
+                self.on_transaction_ended(&transaction, is_commit, responder, outcome);
+            }
+            PendingAction::Xa { joined, responder } => {
+                self.on_xa_response(joined.as_ref(), responder, outcome.map(|()| confirmation));
             }
             PendingAction::Drained { subscription } => self.on_drained(subscription),
             PendingAction::Closed(responder) => {

@@ -6,7 +6,7 @@
 use std::collections::BTreeMap;
 
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
-use corriere_core::{Destination, MessageId, SubscriptionId};
+use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
 
@@ -70,6 +70,8 @@ pub(super) enum ConnectionEvent {
     CreditReady { subscription: SubscriptionId },
     /// A third-party consumer's deliveries up to `number` were written.
     Written { subscription: SubscriptionId, number: u64 },
+    /// An XA branch that this connection worked on has completed.
+    BranchCompleted { transaction: TransactionId, is_committed: bool },
     /// The client subscribed to advisories but is not reading them.
     AdvisoryOverflow,
     /// A consumer has stopped acknowledging messages.
@@ -343,6 +345,12 @@ impl DeliverySink for Deliveries {
                         unacknowledged,
                     }));
                 }
+            }
+            Event::BranchCompleted { xid, is_committed } => {
+                self.emit(ConnectionEvent::BranchCompleted {
+                    transaction: TransactionId::Xa(xid),
+                    is_committed,
+                });
             }
             Event::BrowseEnded { subscription } => self.send_empty_dispatch(subscription),
             Event::DestinationChanged { destination, exists } => {

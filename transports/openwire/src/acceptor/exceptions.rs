@@ -31,11 +31,13 @@ impl Rejection {
         Self::new(JavaException::IllegalState, reason)
     }
 
-    pub(super) fn xa_unsupported() -> Self {
-        /// `XAER_RMERR` in the XA specification.
-        const RESOURCE_MANAGER_ERROR: i32 = -3;
-        let reason = "XA transactions are not supported over OpenWire";
-        Self(Throwable::xa_error(RESOURCE_MANAGER_ERROR, reason))
+    /// Creates the `XAException` for a failed XA request.
+    pub(super) fn xa(error: &ProviderError) -> Self {
+        let reason = match error {
+            ProviderError::Xa { reason, .. } => reason.clone(),
+            other => other.to_string(),
+        };
+        Self(Throwable::xa_error(error.xa_code() as i32, truncate(&reason)))
     }
 
     pub(super) fn into_throwable(self) -> Throwable {

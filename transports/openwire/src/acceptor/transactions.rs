@@ -1,4 +1,4 @@
-//! The state of a connection's local transactions.
+//! The state of a connection's local transactions and of the XA branches that it has worked on.
 
 use std::collections::HashMap;
 
@@ -14,8 +14,6 @@ pub(super) struct Transactions(HashMap<TransactionId, OpenTransaction>);
 
 #[derive(Debug, Default)]
 struct OpenTransaction {
-    /// The reason why the acceptor marked the transaction rollback-only, or `None` if it has not done so.
-    rollback_reason: Option<String>,
     /// Whether the transaction contains a send or an ack.
     has_work: bool,
     /// The deliveries acknowledged in this transaction, as `(subscription, first, last)` ranges of delivery
@@ -38,17 +36,12 @@ impl Transactions {
         self.0.remove(transaction).unwrap_or_default().ranges
     }
 
-    /// Converts an OpenWire transaction id to the provider's id type. Returns an error for an XA id, because
-    /// XA is not supported.
+    /// Converts an OpenWire transaction id to the provider's id type.
     pub(super) fn resolve(
         &self,
         id: Option<&wire::TransactionId>,
     ) -> Result<Option<TransactionId>, Rejection> {
-        match id {
-            None => Ok(None),
-            Some(wire::TransactionId::Xa(_)) => Err(Rejection::xa_unsupported()),
-            Some(id) => id.to_core().map(Some).map_err(Rejection::illegal_state),
-        }
+        id.map(wire::TransactionId::to_core).transpose().map_err(Rejection::illegal_state)
     }
 
     pub(super) fn check_open(&self, transaction: &TransactionId) -> Result<(), Rejection> {
@@ -58,15 +51,6 @@ impl Transactions {
         Err(Rejection::illegal_state(format_args!("transaction {transaction} is not active")))
     }
 
-    /// Marks a transaction rollback-only. Called when the acceptor itself rejects a transacted command,
-    /// because the provider never sees that failure and would allow the commit.
-    pub(super) fn mark_rollback_only(&mut self, id: Option<&wire::TransactionId>, rejection: &Rejection) {
-        let transaction = self.resolve(id).ok().flatten();
-        if let Some(open) = transaction.and_then(|transaction| self.0.get_mut(&transaction)) {
-            open.rollback_reason.get_or_insert_with(|| rejection.to_string());
-        }
-    }
-
     /// Records that a transaction contains a send or an ack.
     pub(super) fn record_work(&mut self, transaction: Option<&TransactionId>) {
         if let Some(open) = transaction.and_then(|transaction| self.0.get_mut(transaction)) {
@@ -74,24 +58,15 @@ impl Transactions {
         }
     }
 
-    /// Returns the reason a transaction must not commit, if any.
-    pub(super) fn rollback_reason(
-        &self,
-        transaction: &TransactionId,
-        is_failover_reconnect: bool,
-    ) -> Option<String> {
-        let open = self.0.get(transaction)?;
-        // After failover, the ActiveMQ client replays a transaction's begin and sends, but not its acks.
-        // Committing an empty transaction would report success for messages that will be redelivered.
-        let is_empty_replay = is_failover_reconnect && !open.has_work;
-        let replay_reason =
-            || "transaction is empty after failover, so its acknowledgements may have been lost".to_owned();
-        open.rollback_reason.clone().or_else(|| is_empty_replay.then(replay_reason))
+    /// Returns whether a transaction is open and contains neither a send nor an ack.
+    pub(super) fn is_empty(&self, transaction: &TransactionId) -> bool {
+        self.0.get(transaction).is_some_and(|open| !open.has_work)
     }
 
-    /// Returns the transactions that have no commit or rollback in flight.
+    /// Returns the local transactions that have no commit or rollback in flight.
     pub(super) fn active(&self) -> Vec<TransactionId> {
-        let open = self.0.iter().filter(|(_, open)| !open.is_ending);
+        let open =
+            self.0.iter().filter(|(id, open)| matches!(id, TransactionId::Local(_)) && !open.is_ending);
         open.map(|(transaction, _)| transaction.clone()).collect()
     }
 

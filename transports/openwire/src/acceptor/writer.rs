@@ -33,7 +33,8 @@ impl WriteLoop {
                     writer.put(&structure)?;
                 }
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
-                Outgoing::Delivery(delivery) => {
+                Outgoing::Delivery(mut delivery) => {
+                    shared.advisory_publisher.stamp(&mut delivery.dispatch.message);
                     let written = match delivery.to_structure(is_corriere) {
                         Ok(structure) => writer.put(&structure).map_err(|error| error.to_string()),
                         Err(error) => Err(error.to_string()),

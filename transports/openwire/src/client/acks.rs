@@ -6,7 +6,7 @@ use tokio::time::Instant;
 
 use super::commands::done;
 use super::error::RequestContext;
-use super::state::{PendingAction, State, TransactedAcks, not_found};
+use super::state::{PendingAction, State, TransactedAcks};
 use super::subscription::{AckRange, Subscription};
 use crate::codec::structures::{AckType, MessageAck, Throwable, TransactionId as WireTransactionId};
 use crate::extensions::{self, RedeliveryRequest};
@@ -97,15 +97,11 @@ impl State {
     ) -> Result<Receipt, ProviderError> {
         let Some(transaction) = transaction else { return Ok(done()) };
         let wire_id = self.transaction_id(&transaction)?;
-        if !self.transactions.contains_key(&transaction) {
-            return Err(not_found(format_args!("transaction {transaction}")));
-        }
+        self.check_transaction(&transaction)?;
         let (ranges, arrivals) = self.subscription(id)?.settle_in_transaction(first, last);
         let template = AckTemplate { transaction: Some(wire_id), ..AckTemplate::new(kind) };
         let receipt = self.send_acks(id, &ranges, &template, false);
-        if let Some(acknowledged) = self.transactions.get_mut(&transaction) {
-            acknowledged.push(TransactedAcks { subscription: id, arrivals });
-        }
+        self.transactions.entry(transaction).or_default().push(TransactedAcks { subscription: id, arrivals });
         Ok(receipt)
     }
 

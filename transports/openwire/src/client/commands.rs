@@ -3,8 +3,8 @@
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
-use corriere_core::provider::{Capability, Command, Confirmation, Credit, ProviderError, Receipt, Subscribe};
+use corriere_core::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
+use corriere_core::provider::{Command, Confirmation, Credit, ProviderError, Receipt, Subscribe};
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::error::RequestContext;
@@ -55,6 +55,19 @@ impl State {
             Command::GrantCredit { subscription, credit } => self.grant(subscription, credit),
             Command::Drain { subscription } => self.drain(subscription),
             Command::Begin { transaction } => self.begin(transaction),
+            Command::End { transaction } => self.xa_request(transaction, TransactionOperation::End),
+            Command::Prepare { transaction } => self.xa_request(transaction, TransactionOperation::Prepare),
+            Command::Commit { transaction: branch @ TransactionId::Xa(_), one_phase: true } => {
+                self.xa_request(branch, TransactionOperation::CommitOnePhase)
+            }
+            Command::Commit { transaction: branch @ TransactionId::Xa(_), one_phase: false } => {
+                self.xa_request(branch, TransactionOperation::CommitTwoPhase)
+            }
+            Command::Rollback { transaction: branch @ TransactionId::Xa(_), cause: _ } => {
+                self.xa_request(branch, TransactionOperation::Rollback)
+            }
+            Command::Forget { transaction } => self.xa_request(transaction, TransactionOperation::Forget),
+            Command::Recover => Ok(self.recover()),
             Command::Commit { transaction, one_phase: _ } => {
                 self.end_transaction(&transaction, TransactionOperation::CommitOnePhase)
             }
@@ -74,8 +87,7 @@ impl State {
             Command::SetPrefetch { subscription, prefetch, extension } => {
                 self.set_prefetch(subscription, prefetch, extension)
             }
-            // XA commands, and any command unknown to this client.
-            _ => Err(ProviderError::Unsupported(Capability::DistributedTransactions)),
+            _ => Err(not_found("handler for this command")),
         }
     }
 

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::ProviderError;
+use corriere_core::xa::XaCode;
 use corriere_core::{Destination, MessageId};
 
 use crate::codec::structures::{JavaException, Throwable};
@@ -26,6 +27,8 @@ pub(super) enum RequestContext {
         destination: Option<String>,
     },
     Transaction(String),
+    /// The request concerns the named XA branch.
+    Xa(String),
     Other,
 }
 
@@ -40,6 +43,7 @@ pub(super) fn to_provider_error(
 ) -> ProviderError {
     let throwable = exception.unwrap_or_default();
     let kind = throwable.exception();
+    let xa_code = throwable.xa_error_code().map_or(XaCode::Unavailable, XaCode::from);
     let Throwable { class, message, .. } = throwable;
     let reason = message.as_deref().unwrap_or("no reason given").to_owned();
     if let RequestContext::Durable { name, client_id, .. } = context
@@ -76,6 +80,10 @@ pub(super) fn to_provider_error(
         {
             ProviderError::InvalidDestination { destination: to_text(destination.as_ref()), reason }
         }
+        (Some(JavaException::Xa), RequestContext::Xa(branch)) => match xa_code {
+            XaCode::RolledBack => ProviderError::RolledBack { transaction: branch.clone(), reason },
+            code => ProviderError::Xa { code, reason },
+        },
         // ActiveMQ throws `XAException` for local transactions too.
         (
             Some(JavaException::TransactionRolledBack | JavaException::Xa),

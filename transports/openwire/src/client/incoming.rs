@@ -11,8 +11,8 @@ use super::temporary::advisory_topics;
 use crate::codec::Structure;
 use crate::codec::conversion::ConversionLimits;
 use crate::codec::structures::{
-    Destination as WireDestination, DestinationInfo, DestinationOperation, KeepAliveInfo, Message,
-    MessageAck, MessageDispatch,
+    Destination as WireDestination, DestinationInfo, DestinationOperation, IntegerResponse, KeepAliveInfo,
+    Message, MessageAck, MessageDispatch,
 };
 
 impl State {
@@ -22,10 +22,17 @@ impl State {
             Structure::Response(response) => self.response(response.correlation_id, ResponseStatus::Done),
             Structure::DataResponse(response) => self.response(response.correlation_id, ResponseStatus::Done),
             Structure::DataArrayResponse(response) => {
-                self.response(response.correlation_id, ResponseStatus::Done);
+                let branches = response.data.iter().flatten().filter_map(|structure| match structure {
+                    Structure::XaTransactionId(id) => Some(id.to_core()),
+                    _ => None,
+                });
+                let recovered = Confirmation::Recovered(branches.collect());
+                self.response(response.correlation_id, ResponseStatus::Value(recovered));
             }
             Structure::IntegerResponse(response) => {
-                self.response(response.correlation_id, ResponseStatus::Done);
+                let vote =
+                    Confirmation::Prepared { must_commit: response.result != IntegerResponse::XA_READ_ONLY };
+                self.response(response.correlation_id, ResponseStatus::Value(vote));
             }
             Structure::ExceptionResponse(response) => {
                 self.response(response.correlation_id, ResponseStatus::Failed(response.exception));

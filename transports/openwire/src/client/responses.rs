@@ -12,6 +12,8 @@ use crate::codec::structures::{FlushCommand, Throwable};
 #[derive(Debug)]
 pub(super) enum ResponseStatus {
     Done,
+    /// The response carries the result of an XA request.
+    Value(Confirmation),
     Failed(Option<Throwable>),
 }
 
@@ -21,7 +23,8 @@ impl State {
     pub(super) fn response(&mut self, command: i32, response: ResponseStatus) {
         let Some(PendingRequest { confirmer, context, action }) = self.take_pending(command) else { return };
         let outcome = match response {
-            ResponseStatus::Done => Ok(()),
+            ResponseStatus::Done => Ok(Confirmation::Done),
+            ResponseStatus::Value(value) => Ok(value),
             ResponseStatus::Failed(exception) => Err(to_provider_error(exception, &context, &self.peer.url)),
         };
         self.complete(confirmer, action, outcome);
@@ -39,9 +42,19 @@ impl State {
         &mut self,
         confirmer: Option<Confirmer>,
         action: PendingAction,
-        outcome: Result<(), ProviderError>,
+        result: Result<Confirmation, ProviderError>,
     ) {
+        let outcome = result.as_ref().map(drop).map_err(Clone::clone);
         let confirmation = match action {
+            PendingAction::Branch { transaction, request } => {
+                if let Some(is_committed) = request.is_committed(&result)
+                    && let Some(acknowledged) = self.transactions.remove(&transaction)
+                {
+                    self.finish_transaction(acknowledged, is_committed);
+                }
+                result.unwrap_or(Confirmation::Done)
+            }
+            PendingAction::Recovered => result.unwrap_or(Confirmation::Done),
             PendingAction::Confirm(confirmation) => confirmation,
             PendingAction::SendWindowEnded => {
                 self.unconfirmed_send_windows -= 1;

@@ -24,9 +24,7 @@ impl State {
         };
         let headers = message.headers();
         let transaction_id = transaction.as_ref().map(|id| self.transaction_id(id)).transpose()?;
-        if let Some(transaction) = transaction.as_ref().filter(|id| !self.transactions.contains_key(id)) {
-            return Err(not_found(format_args!("transaction {transaction}")));
-        }
+        transaction.iter().try_for_each(|id| self.check_transaction(id))?;
         let (ends_window, response_required) = if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
             let ends_window = self.async_send_bytes >= MAX_ASYNC_SEND_BYTES;

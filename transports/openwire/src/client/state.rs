@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::TransactionId;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
-    Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ProviderError, Receipt,
+    BranchRequest, Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ProviderError, Receipt,
 };
 use tokio::time::Instant;
 
@@ -36,6 +36,7 @@ impl Peer {
             Capability::ExplicitCredit,
             Capability::IndividualAcknowledge,
             Capability::DupsOkAcknowledge,
+            Capability::DistributedTransactions,
             Capability::Browse,
             Capability::Selectors,
             Capability::MessageGroups,
@@ -113,6 +114,13 @@ pub(super) enum PendingAction {
         acknowledged: Vec<TransactedAcks>,
         is_commit: bool,
     },
+    /// Handles the response to a request that may have completed an XA branch.
+    Branch {
+        transaction: TransactionId,
+        request: BranchRequest,
+    },
+    /// Completes the caller's receipt with the list of in-doubt XA branches.
+    Recovered,
     PullCompleted(SubscriptionId),
     /// Handles the broker's response to opening the advisory consumer.
     WatchStarted,

@@ -1,7 +1,7 @@
-//! Client support for local (non-XA) transactions.
+//! Client support for local and XA transactions.
 
 use corriere_core::TransactionId;
-use corriere_core::provider::{Capability, ProviderError, Receipt};
+use corriere_core::provider::{BranchRequest, Confirmation, ProviderError, Receipt};
 
 use super::commands::done;
 use super::error::RequestContext;
@@ -10,6 +10,9 @@ use crate::codec::structures::{TransactionId as WireTransactionId, TransactionIn
 
 impl State {
     pub(super) fn begin(&mut self, transaction: TransactionId) -> Result<Receipt, ProviderError> {
+        if let TransactionId::Xa(_) = transaction {
+            return self.xa_request(transaction, TransactionOperation::Begin);
+        }
         let info = self.transaction_info(&transaction, TransactionOperation::Begin)?;
         self.transactions.insert(transaction, Vec::new());
         self.send_oneway(info);
@@ -32,14 +35,48 @@ impl State {
         Ok(self.request(info, context, PendingAction::TransactionEnded { acknowledged, is_commit }))
     }
 
+    /// Sends a request for an XA branch, which this connection need not have started.
+    pub(super) fn xa_request(
+        &mut self,
+        transaction: TransactionId,
+        operation: TransactionOperation,
+    ) -> Result<Receipt, ProviderError> {
+        let info =
+            TransactionInfo { response_required: true, ..self.transaction_info(&transaction, operation)? };
+        let context = RequestContext::Xa(transaction.to_string());
+        let request = match operation {
+            TransactionOperation::Prepare => BranchRequest::Prepare,
+            TransactionOperation::CommitOnePhase => BranchRequest::CommitOnePhase,
+            TransactionOperation::CommitTwoPhase => BranchRequest::Commit,
+            TransactionOperation::Rollback => BranchRequest::Rollback,
+            _ => return Ok(self.request(info, context, PendingAction::Confirm(Confirmation::Done))),
+        };
+        Ok(self.request(info, context, PendingAction::Branch { transaction, request }))
+    }
+
+    pub(super) fn recover(&mut self) -> Receipt {
+        let info = TransactionInfo {
+            response_required: true,
+            connection_id: Some(self.peer.connection.clone()),
+            operation: TransactionOperation::Recover,
+            ..TransactionInfo::default()
+        };
+        self.request(info, RequestContext::Xa(String::new()), PendingAction::Recovered)
+    }
+
+    /// Fails if `transaction` is a local transaction that is not open. Only the broker knows the open XA branches.
+    pub(super) fn check_transaction(&self, transaction: &TransactionId) -> Result<(), ProviderError> {
+        if matches!(transaction, TransactionId::Xa(_)) || self.transactions.contains_key(transaction) {
+            return Ok(());
+        }
+        Err(not_found(format_args!("transaction {transaction}")))
+    }
+
     fn transaction_info(
         &self,
         transaction: &TransactionId,
         operation: TransactionOperation,
     ) -> Result<TransactionInfo, ProviderError> {
-        if let TransactionId::Xa(_) = transaction {
-            return Err(ProviderError::Unsupported(Capability::DistributedTransactions));
-        }
         Ok(TransactionInfo {
             connection_id: Some(self.peer.connection.clone()),
             transaction_id: Some(self.transaction_id(transaction)?),

@@ -26,7 +26,7 @@ impl Connection {
         self.provider()?;
         let result = self.try_acknowledge(ack, responder);
         if let Err(rejection) = &result {
-            self.transactions.mark_rollback_only(ack.transaction_id.as_ref(), rejection);
+            self.mark_rollback_only(ack.transaction_id.as_ref(), rejection);
         }
         result
     }
@@ -121,7 +121,7 @@ impl Connection {
                  connection",
                 ack.consumer_id
             ));
-            self.transactions.mark_rollback_only(ack.transaction_id.as_ref(), &rejection);
+            self.mark_rollback_only(ack.transaction_id.as_ref(), &rejection);
         }
     }
 

@@ -7,6 +7,7 @@ use corriere_core::provider::{Cause, Command, Credit, ProviderError, Subscribe};
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
 use tokio::time::Instant;
 
+use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::acceptor::advisories::AdvisoryInterest;
 use crate::acceptor::consumer_info::{self, durable_name, prefetch};
@@ -78,8 +79,12 @@ impl Connection {
         let Some(destination) = &info.destination else {
             return Err(Rejection::new(JavaException::InvalidDestination, "consumer has no destination"));
         };
-        if let Some(interest) = AdvisoryInterest::from_destination(destination) {
-            return self.open_advisory_consumer(info.consumer_id, interest, responder);
+        if id.session_id == DEFAULT_SESSION
+            && let Some(interest) = AdvisoryInterest::from_destination(destination)
+        {
+            let consumer = info.consumer_id;
+            return self
+                .submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder });
         }
         check_supported(&info)?;
         if let Some(name) = durable_name(&info) {
@@ -170,21 +175,6 @@ impl Connection {
                 self.consumers.remove(&id);
             }
             self.deliveries.lock().consumers.remove(&subscription);
-        }
-    }
-
-    /// Opens a consumer on an advisory topic. The acceptor generates advisories itself, so no subscription is
-    /// created in the provider.
-    fn open_advisory_consumer(
-        &mut self,
-        consumer: wire::ConsumerId,
-        interest: AdvisoryInterest,
-        responder: Responder,
-    ) -> Result<(), Rejection> {
-        if interest.watches_any() {
-            self.submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder })
-        } else {
-            Err(Rejection::unsupported("advisories other than `TempQueue` and `TempTopic`"))
         }
     }
 

@@ -19,7 +19,7 @@ impl Connection {
     pub(crate) fn send(&mut self, message: &wire::Message, responder: Responder) -> Result<(), Rejection> {
         let result = self.try_send(message, responder);
         if let Err(rejection) = &result {
-            self.transactions.mark_rollback_only(message.transaction_id.as_ref(), rejection);
+            self.mark_rollback_only(message.transaction_id.as_ref(), rejection);
             if let Some(producer_ack) = self.producer_ack(message, responder) {
                 self.deliveries.send_response(producer_ack);
             }

@@ -1,10 +1,10 @@
-//! Handles local transactions. A commit fails if a failover may have lost any of the transaction's acks.
+//! Handles local and XA transactions. A commit fails if a failover may have lost any of the transaction's acks.
 
 use corriere_core::TransactionId;
-use corriere_core::provider::{Command, ProviderError};
+use corriere_core::provider::{Command, Confirmation, ProviderError};
 
 use super::{Connection, PendingAction, Rejection, Responder};
-use crate::codec::structures::{self as wire, JavaException, TransactionOperation};
+use crate::codec::structures::{self as wire, TransactionOperation};
 
 impl Connection {
     /// Handles `TransactionInfo`.
@@ -15,21 +15,15 @@ impl Connection {
     ) -> Result<(), Rejection> {
         self.provider()?;
         if info.operation == TransactionOperation::Recover {
-            // XA is not supported, so there are no prepared transactions.
-            if responder.is_required {
-                let (correlation_id, data) = (responder.command_id, Some(Vec::new()));
-                self.deliveries.send_response(wire::DataArrayResponse {
-                    correlation_id,
-                    data,
-                    ..Default::default()
-                });
-            }
-            return Ok(());
+            return self.submit(Command::Recover, PendingAction::Xa { joined: None, responder });
         }
         let transaction = self
             .transactions
             .resolve(info.transaction_id.as_ref())?
             .ok_or_else(|| Rejection::illegal_state("TransactionInfo has no transaction id"))?;
+        if matches!(transaction, TransactionId::Xa(_)) {
+            return self.handle_xa(info.operation, transaction, responder);
+        }
         match info.operation {
             TransactionOperation::Begin => {
                 if !self.transactions.begin(&transaction) {
@@ -40,20 +34,17 @@ impl Connection {
             }
             TransactionOperation::CommitOnePhase => {
                 self.transactions.mark_ending(&transaction);
-                let rollback_reason =
-                    self.transactions.rollback_reason(&transaction, self.is_failover_reconnect);
-                let command = match &rollback_reason {
-                    None => Command::Commit { transaction: transaction.clone(), one_phase: true },
-                    Some(_) => Command::Rollback { transaction: transaction.clone(), cause: None },
-                };
+                // After failover, the ActiveMQ client replays a transaction's begin and sends, but not its acks.
+                // Committing an empty transaction would report success for messages that will be redelivered.
+                if self.is_failover_reconnect && self.transactions.is_empty(&transaction) {
+                    let reason =
+                        "transaction is empty after failover, so its acknowledgements may have been lost";
+                    self.mark_rollback_only(info.transaction_id.as_ref(), &reason);
+                }
+                let command = Command::Commit { transaction: transaction.clone(), one_phase: true };
                 self.submit(
                     command,
-                    PendingAction::TransactionEnded {
-                        transaction,
-                        is_commit: true,
-                        rollback_reason,
-                        responder,
-                    },
+                    PendingAction::TransactionEnded { transaction, is_commit: true, responder },
                 )
             }
             TransactionOperation::Rollback => {
@@ -61,12 +52,7 @@ impl Connection {
                 let command = Command::Rollback { transaction: transaction.clone(), cause: None };
                 self.submit(
                     command,
-                    PendingAction::TransactionEnded {
-                        transaction,
-                        is_commit: false,
-                        rollback_reason: None,
-                        responder,
-                    },
+                    PendingAction::TransactionEnded { transaction, is_commit: false, responder },
                 )
             }
             // `End` has no effect on a local transaction.
@@ -84,18 +70,90 @@ impl Connection {
         }
     }
 
-    /// Completes a commit or rollback and responds to the client. A commit makes the transaction's acks
-    /// final. A rollback marks the deliveries as unacknowledged again.
+    /// Forwards a request for an XA branch. The provider reports the completion of the branch with an event,
+    /// because the transaction manager may complete it through another connection.
+    fn handle_xa(
+        &mut self,
+        operation: TransactionOperation,
+        transaction: TransactionId,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
+        let is_joining = operation == TransactionOperation::Begin && self.transactions.begin(&transaction);
+        let joined = is_joining.then(|| transaction.clone());
+        let command = match operation {
+            TransactionOperation::Begin => Command::Begin { transaction },
+            TransactionOperation::End => Command::End { transaction },
+            TransactionOperation::Prepare => Command::Prepare { transaction },
+            TransactionOperation::CommitOnePhase => Command::Commit { transaction, one_phase: true },
+            TransactionOperation::CommitTwoPhase => Command::Commit { transaction, one_phase: false },
+            TransactionOperation::Rollback => Command::Rollback { transaction, cause: None },
+            TransactionOperation::Forget => Command::Forget { transaction },
+            TransactionOperation::Recover => Command::Recover,
+        };
+        self.submit(command, PendingAction::Xa { joined, responder })
+    }
+
+    pub(crate) fn on_xa_response(
+        &mut self,
+        joined: Option<&TransactionId>,
+        responder: Responder,
+        outcome: Result<Confirmation, ProviderError>,
+    ) {
+        let correlation_id = responder.command_id;
+        match outcome {
+            Ok(Confirmation::Prepared { must_commit }) if responder.is_required => {
+                let result = if must_commit {
+                    wire::IntegerResponse::XA_OK
+                } else {
+                    wire::IntegerResponse::XA_READ_ONLY
+                };
+                self.deliveries.send_response(wire::IntegerResponse {
+                    correlation_id,
+                    result,
+                    ..Default::default()
+                });
+            }
+            Ok(Confirmation::Recovered(branches)) if responder.is_required => {
+                let data = Some(branches.iter().map(|xid| wire::XaTransactionId::from(xid).into()).collect());
+                self.deliveries.send_response(wire::DataArrayResponse {
+                    correlation_id,
+                    data,
+                    ..Default::default()
+                });
+            }
+            Ok(_) => self.respond_ok(responder),
+            Err(error) => {
+                if let Some(transaction) = joined {
+                    self.finish_transaction(transaction, false);
+                }
+                self.respond_error(responder, Rejection::xa(&error));
+            }
+        }
+    }
+
+    /// Marks a transaction rollback-only. Called when the acceptor itself rejects a transacted command,
+    /// because the provider never sees that failure and would allow the commit.
+    pub(crate) fn mark_rollback_only(&self, id: Option<&wire::TransactionId>, reason: &impl ToString) {
+        if let (Ok(Some(transaction)), Ok(provider)) = (self.transactions.resolve(id), self.provider()) {
+            provider.submit_oneway(Command::SetRollbackOnly { transaction, reason: reason.to_string() });
+        }
+    }
+
+    /// Completes the commit or rollback of a local transaction and responds to the client.
     pub(crate) fn on_transaction_ended(
         &mut self,
         transaction: &TransactionId,
         is_commit: bool,
-        rollback_reason: Option<String>,
         responder: Responder,
         outcome: Result<(), ProviderError>,
     ) {
+        self.finish_transaction(transaction, is_commit && outcome.is_ok());
+        self.respond(responder, outcome);
+    }
+
+    /// Makes a transaction's acks final after a commit, or marks the deliveries as unacknowledged again.
+    pub(crate) fn finish_transaction(&mut self, transaction: &TransactionId, is_committed: bool) {
         let ranges = self.transactions.remove(transaction);
-        let is_committed = is_commit && rollback_reason.is_none() && outcome.is_ok();
         let mut state = self.deliveries.lock();
         for (subscription, first, last) in &ranges {
             if let Some(consumer) = state.consumers.get_mut(subscription) {
@@ -106,13 +164,5 @@ impl Connection {
         for (subscription, ..) in ranges {
             self.remove_consumer_if_done(subscription);
         }
-        let outcome = match (outcome, rollback_reason) {
-            (Ok(()), Some(reason)) => Err(Rejection::new(
-                JavaException::TransactionRolledBack,
-                format_args!("transaction {transaction} was rolled back: {reason}"),
-            )),
-            (outcome, _) => outcome.map_err(Rejection::from),
-        };
-        self.respond(responder, outcome);
     }
 }

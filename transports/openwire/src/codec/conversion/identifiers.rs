@@ -87,11 +87,7 @@ impl TransactionId {
             Self::Local(id) => u64::try_from(id.value)
                 .map(corriere_core::TransactionId::Local)
                 .map_err(|_| ConversionError::Number { number: id.value.into(), object: "transaction" }),
-            Self::Xa(id) => Ok(corriere_core::TransactionId::Xa(Xid {
-                format: id.format_id,
-                global: id.global_transaction_id.clone().unwrap_or_default(),
-                branch: id.branch_qualifier.clone().unwrap_or_default(),
-            })),
+            Self::Xa(id) => Ok(corriere_core::TransactionId::Xa(id.to_core())),
         }
     }
 
@@ -111,11 +107,31 @@ impl TransactionId {
                 })?;
                 Ok(Self::Local(LocalTransactionId { value, connection_id: connection.clone() }))
             }
-            corriere_core::TransactionId::Xa(xid) => Ok(Self::Xa(XaTransactionId {
-                format_id: xid.format,
-                global_transaction_id: Some(xid.global.clone()),
-                branch_qualifier: Some(xid.branch.clone()),
-            })),
+            corriere_core::TransactionId::Xa(xid) => Ok(Self::Xa(xid.into())),
+        }
+    }
+}
+
+impl XaTransactionId {
+    /// Converts to a core branch id. A missing part becomes an empty byte string.
+    #[must_use]
+    pub fn to_core(&self) -> Xid {
+        // A branch can be in doubt for a long time, so its id must not keep the read buffer alive.
+        let copy = |part: Option<&bytes::Bytes>| part.map(super::copy_if_small).unwrap_or_default();
+        Xid {
+            format: self.format_id,
+            global: copy(self.global_transaction_id.as_ref()),
+            branch: copy(self.branch_qualifier.as_ref()),
+        }
+    }
+}
+
+impl From<&Xid> for XaTransactionId {
+    fn from(xid: &Xid) -> Self {
+        Self {
+            format_id: xid.format,
+            global_transaction_id: Some(xid.global.clone()),
+            branch_qualifier: Some(xid.branch.clone()),
         }
     }
 }

@@ -5,7 +5,7 @@ use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::message::{Headers, Priority};
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
-use super::{ConversionError, ConversionLimits, USER_ID, body, value};
+use super::{ConversionError, ConversionLimits, USER_ID, advisory, body, value};
 use crate::codec::memo::Memo;
 use crate::codec::primitive::{PrimitiveLimits, PrimitiveMap};
 use crate::codec::structures::{Destination, Message, MessageDispatch, MessageId};
@@ -19,6 +19,9 @@ impl Message {
         let mut message = corriere_core::Message::new(body::read(self, limits)?);
         *message.headers_mut() = self.headers()?;
         self.add_properties(message.properties_mut_unchecked(), limits)?;
+        if let Some(advisory) = advisory::read(self, message.properties()) {
+            advisory.write_properties(message.properties_mut_unchecked());
+        }
         Ok(message)
     }
 

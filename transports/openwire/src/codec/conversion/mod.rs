@@ -11,6 +11,7 @@
 //! | `content` | the body, decompressed; Java objects stay serialised |
 //! | a nested map or list | [`Value::Bytes`](corriere_core::Value::Bytes), see [`nested_value`] |
 //! | `redelivery_counter` of a dispatch | the delivery count minus one |
+//! | `data_structure` of an advisory | the properties of an [`Advisory`](corriere_core::advisory::Advisory) |
 //! | other fields | not mapped, see [`Message::unmapped_fields`](crate::structures::Message::unmapped_fields) |
 //!
 //! As in Java, the priority is clamped to 0..=9 and a non-positive expiration means no expiry. A negative
@@ -33,6 +34,7 @@
 //! # }
 //! ```
 
+pub(crate) mod advisory;
 mod body;
 mod error;
 mod identifiers;

@@ -2,10 +2,11 @@
 
 use std::sync::Arc;
 
+use corriere_core::advisory::Advisory;
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Properties, Timestamp, Value};
 
-use super::{ConversionError, USER_ID, body, value};
+use super::{ConversionError, USER_ID, advisory, body, value};
 use crate::codec::primitive::encode_map;
 use crate::codec::structures::{Destination, Message, MessageId};
 
@@ -35,6 +36,7 @@ impl Message {
             timestamp: milliseconds(headers.timestamp),
             message_type: headers.message_type.clone(),
             redelivery_counter: i32::try_from(redeliveries).unwrap_or(i32::MAX),
+            data_structure: Advisory::from_message(message).and_then(advisory::write),
             ..Self::default()
         };
         converted.set_properties(message.properties())?;

@@ -43,3 +43,10 @@ describe! {
         result: i32,
     }
 }
+
+impl IntegerResponse {
+    /// The result of preparing an XA branch that must be committed or rolled back.
+    pub const XA_OK: i32 = 0;
+    /// The result of preparing an XA branch that has done no work (`XA_RDONLY`).
+    pub const XA_READ_ONLY: i32 = 3;
+}

@@ -1,0 +1,176 @@
+//! Turns the broker's events into advisories and enqueues them for their subscribers.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
+use corriere_core::provider::Subscribe;
+use corriere_core::{Destination, SessionId};
+
+use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
+use crate::machine::clients::Consumer;
+use crate::machine::errors::Expected;
+use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, QueueKey};
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::machine::warnings::WarningKind;
+use crate::status::ConnectionStatus;
+use crate::store::EnqueueReason;
+
+/// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow
+/// control, so only this limit bounds their memory.
+const MAX_PENDING_ADVISORIES: u64 = 10_000;
+const SLOW_CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+impl Machine {
+    /// Reports a connection that has just opened or is about to close.
+    pub(super) fn advise_connection(&mut self, key: ConnectionKey, is_open: bool) {
+        self.advisories.publish(|| connection_notice(self.clients.connection_status(key)?, is_open));
+    }
+
+    pub(super) fn advise_producer(
+        &mut self,
+        key: ProducerKey,
+        session: SessionId,
+        destination: Option<Destination>,
+    ) {
+        if let Some((destination, id)) = destination.zip(self.clients.connection_id(key.0).ok()) {
+            self.advisories.open(EndpointKey::Producer(key), Endpoint::new(id.clone(), session, destination));
+        }
+    }
+
+    /// Reports a new consumer. If it consumes advisories, subscribes it and reports the current state to it.
+    pub(super) fn advise_consumer(&mut self, connection: ConnectionKey, subscribe: &Subscribe) {
+        let key = (connection, subscribe.subscription);
+        let Ok(id) = self.clients.connection_id(connection) else { return };
+        let endpoint = Endpoint {
+            client_id: self.clients.client_id(connection).cloned(),
+            selector: subscribe.selector.clone(),
+            subscription_name: subscribe.durable_name.clone(),
+            priority: subscribe.priority,
+            ..Endpoint::new(id.clone(), subscribe.session, subscribe.destination.clone())
+        };
+        self.advisories.open(EndpointKey::Consumer(key), endpoint);
+        let topics: Vec<_> = subscribed_topics(subscribe).collect();
+        if topics.is_empty() {
+            return;
+        }
+        let Some(queue) = self.clients.consumer(key).map(Consumer::queue).expected() else { return };
+        // The new subscriber must not receive earlier changes in addition to their result.
+        self.flush_advisories();
+        self.advisories.subscribe(key, Subscriber { topics, selector: subscribe.selector.clone(), queue });
+        let mut existing: Vec<_> =
+            self.connections().into_iter().filter_map(|it| connection_notice(it, true)).collect();
+        existing.extend(self.destinations.list().iter().filter_map(|it| Notice::destination(it, true)));
+        existing.extend(self.advisories.existing_endpoints());
+        existing.iter().for_each(|notice| self.enqueue_notice(notice, Some(key)));
+        self.schedule_slow_consumer_check();
+    }
+
+    /// Reports that the message at `at` has expired, or else that it is being dead-lettered.
+    pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
+        self.advisories.publish(|| {
+            let headers = self.destinations.entry(at)?.body().map(|body| body.headers());
+            let message_id = headers.and_then(|it| it.message_id.clone());
+            // The queue of a wildcard subscription holds the messages of several topics.
+            let source = headers.and_then(|it| it.destination.as_ref()).filter(|it| it.is_topic());
+            let own = self.destinations.queue(at.queue)?.destination();
+            let subject = source.filter(|_| own.is_topic()).unwrap_or(own);
+            let destination = subject.clone();
+            if is_expired {
+                Notice::new(AdvisoryTopic::Expired, subject, Advisory::Expired { destination, message_id })
+            } else {
+                Notice::new(
+                    AdvisoryTopic::DeadLettered,
+                    subject,
+                    Advisory::DeadLettered { destination, message_id },
+                )
+            }
+        });
+    }
+
+    pub(super) fn advise_full(&mut self, destination: &Destination, limit: &str) {
+        let advisory = || Advisory::Full { destination: destination.clone(), limit: limit.into() };
+        self.advisories.publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
+    }
+
+    /// Looks for consumers whose prefetch window is full while messages wait for them. Sampling keeps this work
+    /// out of the dispatch path, and ignores short bursts.
+    pub(super) fn check_slow_consumers(&mut self) {
+        let full = self.clients.all_open_consumers().filter(|it| it.is_window_full());
+        self.advisories.report_lagging(full.filter_map(|consumer| {
+            let queue = self.destinations.queue(consumer.queue())?;
+            let is_lagging = queue.dispatcher().lacks_credit(consumer.key(), queue.backlog());
+            is_lagging.then(|| (consumer.key(), queue.destination().clone()))
+        }));
+        self.schedule_slow_consumer_check();
+    }
+
+    fn schedule_slow_consumer_check(&mut self) {
+        if self.advisories.schedule_check() {
+            let due = self.context.now().saturating_add(SLOW_CONSUMER_CHECK_INTERVAL);
+            self.timers.insert(due, Timer::CheckSlowConsumers);
+        }
+    }
+
+    /// Enqueues the pending advisories. Returns whether there were any.
+    pub(super) fn flush_advisories(&mut self) -> bool {
+        while let Some((destination, exists)) = self.destinations.pop_change() {
+            self.advisories.publish(|| Notice::destination(&destination, exists));
+        }
+        let mut has_published = false;
+        while let Some(notice) = self.advisories.pop_pending() {
+            self.enqueue_notice(&notice, None);
+            has_published = true;
+        }
+        has_published
+    }
+
+    fn enqueue_notice(&mut self, notice: &Notice, only: Option<ConsumerKey>) {
+        let Some((message, queues)) = self.advisories.route(notice, only, self.context.now()) else { return };
+        for key in queues {
+            if (only.is_some() || self.admit_notice(key, notice))
+                && let Some(queue) = self.destinations.queue(key).expected()
+            {
+                let message = self.cache.insert(Arc::clone(&message), queue.target());
+                self.enqueue(key, message, EnqueueReason::Sent);
+            }
+        }
+    }
+
+    /// Returns whether a subscriber's queue has space for `notice`. A subscriber that would miss a state change
+    /// is closed, so that it subscribes again and receives the current state.
+    fn admit_notice(&mut self, key: QueueKey, notice: &Notice) -> bool {
+        let Some(queue) = self.destinations.queue(key).expected() else { return false };
+        let pending = queue.backlog().deliverable();
+        let reason = || format!("{pending} advisories are pending");
+        if notice.is_state_change() {
+            // The report of the current state can legitimately be longer than the limit.
+            let state = self.advisories.endpoint_count()
+                + self.clients.connection_count()
+                + self.destinations.count();
+            if pending < 2 * MAX_PENDING_ADVISORIES + state as u64 {
+                return true;
+            }
+            self.close_slow_subscriber(key, &queue.destination().clone(), &reason());
+        } else if pending < MAX_PENDING_ADVISORIES {
+            return true;
+        } else {
+            self.warn_queue(key, WarningKind::Eviction, |_| format!("dropping advisories: {}", reason()));
+        }
+        false
+    }
+}
+
+fn connection_notice(status: ConnectionStatus, is_open: bool) -> Option<Notice> {
+    let id = status.id.as_str().into();
+    if !is_open {
+        return Notice::connection(Advisory::ConnectionClosed { id });
+    }
+    Notice::connection(Advisory::ConnectionOpened(ConnectionDetails {
+        id,
+        client_id: status.client_id,
+        address: status.peer.as_ref().map(|peer| format!("tcp://{}", peer.address).into()),
+        user: status.peer.and_then(|peer| peer.verified_user),
+    }))
+}

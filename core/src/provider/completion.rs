@@ -1,0 +1,46 @@
+//! The commands that can complete an XA branch, and the interpretation of their results.
+
+use super::{Command, Confirmation, ProviderError};
+use crate::id::TransactionId;
+use crate::xa::XaCode;
+
+/// A request that can complete an XA branch.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum BranchRequest {
+    /// The first phase of a two-phase commit.
+    Prepare,
+    /// The second phase of a two-phase commit.
+    Commit,
+    /// A commit without a preceding prepare.
+    CommitOnePhase,
+    /// A rollback.
+    Rollback,
+}
+
+impl BranchRequest {
+    /// Returns the command that applies this request to `transaction`.
+    #[must_use]
+    pub fn command(self, transaction: TransactionId) -> Command {
+        match self {
+            Self::Prepare => Command::Prepare { transaction },
+            Self::Commit => Command::Commit { transaction, one_phase: false },
+            Self::CommitOnePhase => Command::Commit { transaction, one_phase: true },
+            Self::Rollback => Command::Rollback { transaction, cause: None },
+        }
+    }
+
+    /// Returns whether the branch is committed or rolled back, given the `result` of this request. Returns
+    /// `None` if the branch may still be incomplete.
+    #[must_use]
+    pub fn is_committed(self, result: &Result<Confirmation, ProviderError>) -> Option<bool> {
+        match result.as_ref().map_err(ProviderError::xa_code) {
+            Ok(Confirmation::Prepared { must_commit: true }) => None,
+            Ok(_) => Some(self != Self::Rollback),
+            Err(XaCode::HeuristicCommit) => Some(true),
+            Err(XaCode::RolledBack | XaCode::HeuristicRollback) => Some(false),
+            // A prepared branch disappears only if the transaction manager's decision has already arrived.
+            Err(XaCode::UnknownBranch) => Some(self == Self::Commit),
+            Err(_) => None,
+        }
+    }
+}
