@@ -7,8 +7,8 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::Response;
-use base64::prelude::{BASE64_STANDARD, Engine};
 use corriere_net::security::AuthenticationError;
+use corriere_net::web;
 
 use crate::audit::AuditRecord;
 use crate::context::{Caller, Context};
@@ -103,13 +103,9 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
 }
 
 fn basic_credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {
-    let parse = |value: &str| {
-        let (_, encoded) =
-            value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
-        let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
-        decoded.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
-    };
     let invalid =
         || ApiError::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected HTTP Basic");
-    header(headers, "authorization").map(|value| parse(value).ok_or_else(invalid)).transpose()
+    header(headers, "authorization")
+        .map(|value| web::basic_credentials(value).ok_or_else(invalid))
+        .transpose()
 }

@@ -45,7 +45,6 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
     ("property concatenation", "s + s = '55'", "U", "T"),
     ("functions", "REGEX('5', s)", "I", "T"),
     ("comments", "t /* c */", "I", "T"),
-    ("string conversion", "convert_string_expressions:s = 5", "I", "T"),
 ];
 
 #[test]

@@ -60,6 +60,15 @@ mod observability {}
 #[doc = include_str!("../../docs/guide/java.md")]
 mod java {}
 
+#[doc = include_str!("../../docs/guide/protocols.md")]
+mod protocols {}
+
+#[doc = include_str!("../../docs/guide/stomp.md")]
+mod stomp {}
+
+#[doc = include_str!("../../docs/guide/rest.md")]
+mod rest {}
+
 #[doc = include_str!("../../docs/guide/spring.md")]
 mod spring {}
 

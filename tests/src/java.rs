@@ -24,6 +24,7 @@ const JARS: &[&str] = &[
     "activemq-broker",
     "activemq-client",
     "activemq-openwire-legacy",
+    "activemq-stomp",
     "hawtbuf",
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",
@@ -97,7 +98,16 @@ impl ActiveMq {
     /// Panics with installation instructions if the broker fails to start.
     #[must_use]
     pub fn start() -> Self {
-        let mut command = command("Broker", &[""; 0]);
+        Self::launch(&mut command("Broker", &[""; 0]))
+    }
+
+    /// Like [`ActiveMq::start`], but the broker accepts STOMP instead of OpenWire.
+    #[must_use]
+    pub fn start_stomp() -> Self {
+        Self::launch(command("Broker", &[""; 0]).env("BROKER_SCHEME", "stomp"))
+    }
+
+    fn launch(command: &mut Command) -> Self {
         let mut process = start(command.stdin(Stdio::piped()).stdout(Stdio::piped()));
         let mut lines = BufReader::new(process.stdout.take().unwrap()).lines();
         let url = lines.find_map(|line| {

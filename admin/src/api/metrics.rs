@@ -4,6 +4,8 @@
 //! receiving. For the same reason, a destination's time series disappear as soon as the destination is
 //! deleted.
 
+use std::collections::BTreeMap;
+
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use corriere_broker::{DestinationStatus, DurableSubscription};
@@ -44,6 +46,12 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     ] {
         text.add(&format!("broker_{name}"), help, [("", value)]);
     }
+    let mut by_protocol = BTreeMap::new();
+    for connection in context.broker.connections() {
+        *by_protocol.entry(connection.peer.map_or("vm", |peer| peer.protocol)).or_default() += 1;
+    }
+    let by_protocol = by_protocol.into_iter().map(|(name, count)| (labels(&[("protocol", name)]), count));
+    text.add("protocol_connections", "Open connections that use the protocol.", by_protocol);
 
     // Temporary destinations have unique names, so they would create an unbounded number of series.
     let destinations = status.destinations.iter().filter(|it| !it.destination.is_temporary());

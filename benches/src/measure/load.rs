@@ -5,9 +5,9 @@ use std::path::Path;
 use anyhow::Result;
 use serde_json::Value;
 
-use super::framework;
 use super::options::{Client, Load, ServerKind};
 use super::programs::{self, Server};
+use super::{framework, stomp};
 use crate::process::run_for_json;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
@@ -15,7 +15,12 @@ const JVM_WARM_UP_SECONDS: f64 = 4.0;
 const STORE_WARM_UP_SECONDS: f64 = 2.0;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
-    let server = load.server.map(|kind| Server::start(kind, directory)).transpose()?;
+    let scheme = match load.client {
+        Client::Stomp => "stomp",
+        Client::Ramqp => "amqp",
+        _ => "tcp",
+    };
+    let server = load.server.map(|kind| Server::start_with_scheme(kind, scheme, directory)).transpose()?;
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
     }
@@ -31,6 +36,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     }
     let mut command = match load.client {
         Client::Corriere => return framework::measure(&load, directory).await,
+        Client::Stomp => return stomp::measure(&load).await,
         Client::Spring => programs::java(directory)?,
         Client::Ramqp => programs::rust_peer("ramqp")?,
         Client::Ruststream => programs::rust_peer("ruststream")?,

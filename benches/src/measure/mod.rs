@@ -8,6 +8,7 @@ mod options;
 mod programs;
 mod server;
 mod start;
+mod stomp;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;

@@ -10,6 +10,7 @@ pub(crate) enum Client {
     Spring,
     Ramqp,
     Ruststream,
+    Stomp,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]

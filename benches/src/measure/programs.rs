@@ -15,7 +15,7 @@ const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 /// The Debian jars that ActiveMQ and Spring JMS need.
 const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store activemq-openwire-legacy activemq-protobuf \
-    activemq-jaas hawtbuf hawtbuf-proto geronimo-jms_1.1_spec geronimo-jta-1.2-spec geronimo-j2ee-management-1.1-spec \
+    activemq-jaas activemq-stomp hawtbuf hawtbuf-proto geronimo-jms_1.1_spec geronimo-jta-1.2-spec geronimo-j2ee-management-1.1-spec \
     slf4j-api slf4j-nop jcl-over-slf4j commons-net jackson-core jackson-databind jackson-annotations spring3-core \
     spring3-beans spring3-context spring3-aop spring3-expression spring3-transaction spring3-messaging spring3-jms";
 
@@ -32,8 +32,13 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(kind: ServerKind, directory: &Path) -> Result<Self> {
+        Self::start_with_scheme(kind, "tcp", directory)
+    }
+
+    /// Starts a broker that accepts the protocol with the URL scheme `scheme`. The ramqp broker always uses AMQP.
+    pub(super) fn start_with_scheme(kind: ServerKind, scheme: &str, directory: &Path) -> Result<Self> {
         let (address, admin) = (free_address()?, free_address()?);
-        let url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { "tcp" });
+        let url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { scheme });
         let mut command = match kind {
             ServerKind::Corriere => Command::new(built("../dist/corriere")?),
             ServerKind::Activemq => java(directory)?,

@@ -25,12 +25,13 @@ pub(super) enum Expr {
     /// An arithmetic chain such as `a + b - c`: the first operand, followed by `(operator, operand)` pairs
     /// that are applied from left to right.
     Arithmetic(Box<Expr>, Vec<(Operator, Expr)>),
-    Compare(Comparison, Box<[Expr; 2]>),
+    Compare(Comparison, Box<[Expr; 2]>, Typing),
     /// A `BETWEEN` or `NOT BETWEEN` test. Both operators evaluate to false for a non-numeric value, so
     /// `NOT BETWEEN` cannot be represented as the negation of `BETWEEN`.
     Between {
         operands: Box<[Expr; 3]>,
         negated: bool,
+        typing: Typing,
     },
     In(Field, BTreeSet<String>),
     Like(Field, Pattern),
@@ -64,10 +65,10 @@ impl Expr {
             Self::Not(operand) => !operand.test(message)?,
             Self::And(operands) => combine(false, operands.iter().map(|operand| operand.test(message)))?,
             Self::Or(operands) => combine(true, operands.iter().map(|operand| operand.test(message)))?,
-            Self::Compare(comparison, operands) => {
-                comparison.test(&operands[0].evaluate(message)?, &operands[1].evaluate(message)?)
+            Self::Compare(comparison, operands, typing) => {
+                comparison.test(&operands[0].evaluate(message)?, &operands[1].evaluate(message)?, *typing)
             }
-            Self::Between { operands, negated } => {
+            Self::Between { operands, negated, typing } => {
                 let value = operands[0].evaluate(message)?;
                 let tests = if *negated {
                     [Comparison::Lt, Comparison::Gt]
@@ -75,7 +76,10 @@ impl Expr {
                     [Comparison::Ge, Comparison::Le]
                 };
                 let bounds = tests.iter().zip(&operands[1..]);
-                combine(*negated, bounds.map(|(op, bound)| Some(op.test(&value, &bound.evaluate(message)?))))?
+                combine(
+                    *negated,
+                    bounds.map(|(op, bound)| Some(op.test(&value, &bound.evaluate(message)?, *typing))),
+                )?
             }
             Self::In(field, set) => matches!(field.read(message)?, Scalar::String(s) if set.contains(&*s)),
             Self::Like(field, like) => matches!(field.read(message)?, Scalar::String(s) if like.matches(&s)),
@@ -107,6 +111,23 @@ enum Scalar<'a> {
     Opaque,
 }
 
+impl Scalar<'_> {
+    /// Interprets a string as a boolean or a number.
+    fn convert(text: &str) -> Self {
+        let number = text.parse().map(Number::Long).or_else(|_| text.parse().map(Number::Double));
+        number.map(Self::Number).or_else(|_| text.parse().map(Self::Boolean)).unwrap_or(Self::Opaque)
+    }
+}
+
+/// The rule for comparing a string with a value of another type.
+#[derive(Clone, Copy, PartialEq)]
+pub(super) enum Typing {
+    /// The comparison is false, as JMS specifies.
+    Strict,
+    /// The string is converted first.
+    ConvertStrings,
+}
+
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Comparison {
     Eq,
@@ -122,7 +143,7 @@ impl Comparison {
         matches!(self, Self::Eq | Self::Ne)
     }
 
-    fn test(self, left: &Scalar<'_>, right: &Scalar<'_>) -> bool {
+    fn test(self, left: &Scalar<'_>, right: &Scalar<'_>, typing: Typing) -> bool {
         let equality = |equal| self == if equal { Self::Eq } else { Self::Ne };
         match (left, right) {
             (Scalar::Boolean(a), Scalar::Boolean(b)) => equality(a == b),
@@ -133,6 +154,9 @@ impl Comparison {
                 Some(Greater) => matches!(self, Self::Gt | Self::Ge | Self::Ne),
                 None => self == Self::Ne,
             },
+            _ if typing == Typing::Strict => false,
+            (Scalar::String(text), _) => self.test(&Scalar::convert(text), right, Typing::Strict),
+            (_, Scalar::String(text)) => self.test(left, &Scalar::convert(text), Typing::Strict),
             _ => false,
         }
     }

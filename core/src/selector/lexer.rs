@@ -13,11 +13,10 @@ const SYMBOLS: [&str; 13] = ["<>", "<=", ">=", "<", ">", "=", "+", "-", "*", "/"
 
 /// Unsupported syntax (ActiveMQ extensions and common mistakes), each paired with the error message to
 /// report.
-const UNSUPPORTED: [(&str, &str); 7] = [
+const UNSUPPORTED: [(&str, &str); 6] = [
     ("--", "comments are an unsupported ActiveMQ extension"),
     ("/*", "comments are an unsupported ActiveMQ extension"),
     ("%", "the `%` operator is an unsupported ActiveMQ extension"),
-    ("convert_string_expressions:", "string conversion is an unsupported ActiveMQ extension"),
     ("!=", "use `<>` instead of `!=`"),
     ("==", "use `=` instead of `==`"),
     ("\"", "string literals use single quotes"),

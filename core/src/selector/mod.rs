@@ -63,6 +63,18 @@ impl Selector {
         if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
     }
 
+    /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it with a number
+    /// or a boolean. Use this for clients whose properties are always strings, such as STOMP clients.
+    ///
+    /// # Errors
+    /// See [`Selector::parse`].
+    pub fn parse_converting(source: &str) -> Result<Option<Self>, SelectorError> {
+        if source.trim_ascii().is_empty() || source.starts_with(parser::CONVERT_STRINGS) {
+            return Self::parse_optional(source);
+        }
+        Self::parse(&format!("{}{source}", parser::CONVERT_STRINGS)).map(Some)
+    }
+
     /// Returns whether `message` matches the selector. A message does not match if the condition evaluates to
     /// SQL `UNKNOWN`, for example because a property is missing.
     ///

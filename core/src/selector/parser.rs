@@ -3,12 +3,15 @@
 use std::collections::BTreeSet;
 
 use super::SelectorError;
-use super::expr::{Comparison, Expr, Field};
+use super::expr::{Comparison, Expr, Field, Typing};
 use super::lexer::{Kind, Token, tokenize};
 use super::like::Pattern;
 use super::number::{Number, Operator};
 
 const MAX_SOURCE_BYTES: usize = 65_535;
+
+/// ActiveMQ's prefix for a selector that compares strings with numbers and booleans.
+pub(super) const CONVERT_STRINGS: &str = "convert_string_expressions:";
 
 /// Maximum nesting of parentheses and unary operators.
 const MAX_DEPTH: usize = 64;
@@ -33,7 +36,10 @@ pub(super) fn parse(source: &str) -> Result {
         let column = source.char_indices().take_while(|&(at, _)| at <= MAX_SOURCE_BYTES).count();
         return Err(SelectorError::new(column, format!("length exceeds {MAX_SOURCE_BYTES} bytes")));
     }
-    let mut parser = Parser { tokens: tokenize(source)?, position: 0, depth: 0, like_cost: 0 };
+    let (source, typing) = source
+        .strip_prefix(CONVERT_STRINGS)
+        .map_or((source, Typing::Strict), |rest| (rest, Typing::ConvertStrings));
+    let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0, like_cost: 0 };
     let (start, expr) = (parser.peek(), parser.or()?);
     if parser.peek().kind != Kind::End {
         return Err(parser.peek().expected("AND, OR or the end of the selector"));
@@ -74,6 +80,7 @@ impl Type {
 }
 
 struct Parser<'a> {
+    typing: Typing,
     tokens: Vec<Token<'a>>,
     position: usize,
     depth: usize,
@@ -121,7 +128,7 @@ impl<'a> Parser<'a> {
         if let [Expr::Boolean(_), Expr::Number(_) | Expr::String(_)] = operands {
             return Err(start.error("TRUE and FALSE cannot be used as identifiers"));
         }
-        Ok(Expr::Compare(comparison, operands.into()))
+        Ok(Expr::Compare(comparison, operands.into(), self.typing))
     }
 
     /// Parses the `BETWEEN`, `IN`, `LIKE` or `IS NULL` predicate that follows the operand `left`, if there is
@@ -143,7 +150,7 @@ impl<'a> Parser<'a> {
             let (value, low) = (Type::Number.check(left, start)?, self.typed(Type::Number, Self::sum)?);
             self.require("AND")?;
             let operands = Box::new([value, low, self.typed(Type::Number, Self::sum)?]);
-            return Ok(Expr::Between { operands, negated });
+            return Ok(Expr::Between { operands, negated, typing: self.typing });
         } else if negated {
             return Err(self.peek().expected("BETWEEN, IN or LIKE"));
         } else {

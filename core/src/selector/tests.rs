@@ -197,7 +197,6 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
         ("a % 2 = 0", 3, "`%` operator is an unsupported"),
         ("a + 'x' = b", 1, "concatenation is an unsupported"),
         ("a = 1 -- b", 7, "comments are an unsupported"),
-        ("convert_string_expressions:a = 1", 1, "conversion is an unsupported"),
         (&"é".repeat(32_768), 32_768, "length exceeds 65535 bytes"),
         (&"(".repeat(10_000), 66, "nesting exceeds 64"),
         (&"+".repeat(10_000), 66, "nesting exceeds 64"),
@@ -251,4 +250,11 @@ proptest! {
             Err(error) => prop_assert!((1..=source.chars().count() + 1).contains(&error.column)),
         }
     }
+}
+
+#[test]
+fn converting_selector_compares_strings_with_numbers_and_booleans() {
+    let matches = |source| Selector::parse_converting(source).unwrap().unwrap().matches(&message());
+    assert!(matches("s = 5 AND 4.5 < s AND s BETWEEN 1 AND 10 AND t = 'true' AND s = '5'"));
+    assert!(!matches("s = '5.0' OR JMSXGroupID <> 1 OR s = TRUE"));
 }

@@ -16,7 +16,7 @@ public final class Broker {
         broker.setUseJmx(false);
         broker.setUseShutdownHook(false);
         broker.setDestinationPolicy(individualDeadLetters("remote.>"));
-        broker.addConnector("tcp://127.0.0.1:0");
+        broker.addConnector(System.getenv().getOrDefault("BROKER_SCHEME", "tcp") + "://127.0.0.1:0");
         broker.start();
         broker.waitUntilStarted();
         System.out.println("url " + broker.getTransportConnectors().get(0).getPublishableConnectString());

@@ -38,6 +38,16 @@ pub enum BindError {
         /// A supported scheme with a similar spelling, if any.
         nearest: Option<&'static str>,
     },
+    /// The URL selects a protocol that is not included in this build.
+    #[error(
+        "cannot listen on `{url}`: the protocol requires the `{feature}` feature, which is not enabled in this build"
+    )]
+    Feature {
+        /// The URL, without options.
+        url: String,
+        /// The Cargo feature that provides the protocol.
+        feature: &'static str,
+    },
     /// A URL option is invalid.
     #[error(transparent)]
     Options(#[from] UrlOptionError),

@@ -1,8 +1,8 @@
 //! Authenticates a remote client and connects it to the broker.
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, RemotePeer,
@@ -18,14 +18,23 @@ use crate::user_id::UserIdConnection;
 pub struct Client {
     network: Network,
     peer: RemotePeer,
+    /// The protocol that an `auto://` listener has detected.
+    detected_protocol: OnceLock<&'static str>,
     stopping: watch::Receiver<bool>,
     eviction: Arc<Notify>,
-    has_connected: AtomicBool,
+    is_authenticated: AtomicBool,
 }
 
 impl Client {
     pub(crate) fn new(network: Network, peer: RemotePeer, stopping: watch::Receiver<bool>) -> Self {
-        Self { network, peer, stopping, eviction: Arc::default(), has_connected: AtomicBool::new(false) }
+        Self {
+            network,
+            peer,
+            detected_protocol: OnceLock::new(),
+            stopping,
+            eviction: Arc::default(),
+            is_authenticated: AtomicBool::new(false),
+        }
     }
 
     /// Returns the client's socket address.
@@ -49,8 +58,50 @@ impl Client {
         Arc::clone(&self.eviction)
     }
 
-    pub(crate) fn has_connected(&self) -> bool {
-        self.has_connected.load(Ordering::Relaxed)
+    pub(crate) fn is_authenticated(&self) -> bool {
+        self.is_authenticated.load(Ordering::Relaxed)
+    }
+
+    pub(crate) fn set_protocol(&self, name: &'static str) {
+        self.detected_protocol.get_or_init(|| name);
+    }
+
+    fn peer(&self) -> RemotePeer {
+        let protocol = self.detected_protocol.get().copied().unwrap_or(self.peer.protocol);
+        RemotePeer { protocol, ..self.peer.clone() }
+    }
+
+    /// Returns a client for the same peer that has its own eviction signal. Use it for a provider connection
+    /// whose lifetime differs from that of the socket.
+    #[must_use]
+    pub fn fork(&self) -> Self {
+        Self::new(self.network.clone(), self.peer(), self.stopping())
+    }
+
+    /// Verifies the credentials in `options` without connecting, for protocols that send credentials with
+    /// every request. Returns the verified user, or `None` for an anonymous client. If this call is
+    /// cancelled, login throttling treats the attempt as failed.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::Security`] if the credentials are invalid.
+    #[cfg_attr(
+        not(feature = "security"),
+        allow(unused_variables, clippy::unused_async, reason = "no users exist")
+    )]
+    pub async fn authenticate(&self, options: &ConnectOptions) -> Result<Option<Arc<str>>, ProviderError> {
+        #[cfg(feature = "security")]
+        if self.network.has_users() {
+            let principal = self.principal(options).await?;
+            self.is_authenticated.store(true, Ordering::Relaxed);
+            return Ok(principal.user().cloned());
+        }
+        Ok(None)
+    }
+
+    #[cfg(feature = "security")]
+    async fn principal(&self, options: &ConnectOptions) -> Result<crate::security::Principal, ProviderError> {
+        let password = options.password.as_ref().map(|password| &*password.0);
+        Ok(self.network.authenticate(options.user.as_deref(), password, self.address().ip()).await?)
     }
 
     /// Authenticates the client and connects it to `provider`. If the client's previous connection is still
@@ -71,9 +122,7 @@ impl Client {
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
         #[cfg(feature = "security")]
         if let Some(security) = self.network.security() {
-            let password = options.password.as_ref().map(|password| &*password.0);
-            let principal =
-                self.network.authenticate(options.user.as_deref(), password, self.address().ip()).await?;
+            let principal = self.principal(&options).await?;
             // The broker keys durable subscriptions by client id. The prefix gives each user a namespace that
             // other users cannot reach, even while the user is offline or after a restart.
             let client_id = options.client_id.map(|id| format!("{principal}/{id}").into());
@@ -97,9 +146,9 @@ impl Client {
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
         let registration = self.network.registry().register(&options, &self.eviction).await?;
-        options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer.clone() });
+        options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer() });
         let inner = provider.connect(options, sink).await?;
-        self.has_connected.store(true, Ordering::Relaxed);
+        self.is_authenticated.store(true, Ordering::Relaxed);
         Ok((Arc::new(UserIdConnection { inner, user }), registration))
     }
 }

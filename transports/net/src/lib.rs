@@ -4,10 +4,13 @@
 //! [`Listener`] binds one URL, enforces the limits, terminates TLS and passes each [`Stream`] to a
 //! [`Protocol`]. The protocol reads the client's credentials and calls [`Client::connect`], which
 //! authenticates the client and returns a provider connection that authorizes every command. A protocol
-//! therefore only translates between its frames and the provider SPI.
+//! therefore only translates between its frames and the provider SPI. [`Protocols`] selects the protocol for
+//! a listen URL, and implements `auto://`.
 //!
-//! The `security` feature adds users and permissions, and the `tls` feature adds TLS.
+//! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `web` feature adds
+//! the code that STOMP, WebSocket and HTTP share.
 
+mod auto;
 mod bind_error;
 mod client;
 mod descriptors;
@@ -15,15 +18,21 @@ mod detect;
 mod frame_budget;
 mod listen_url;
 mod listener;
+#[cfg(feature = "web")]
+pub mod mapping;
 mod network;
 mod protocol;
+mod protocols;
 mod registry;
 #[cfg(feature = "security")]
 pub mod security;
 mod stream;
 #[cfg(feature = "tls")]
 pub mod tls;
+mod upstream;
 mod user_id;
+#[cfg(feature = "web")]
+pub mod web;
 
 pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
@@ -34,6 +43,8 @@ pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions};
 pub use protocol::{ListenOptions, Protocol};
+pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
-pub use stream::{ReadHalf, Stream, WriteHalf};
+pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
+pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel};
 pub use user_id::set_user_id;

@@ -77,7 +77,7 @@ impl<P: Protocol> ListenUrl<P> {
         errors
     }
 
-    fn parse_options(address: &str, query: &str) -> Result<ListenOptions<P::Options>, BindError> {
+    pub(crate) fn parse_options(address: &str, query: &str) -> Result<ListenOptions<P::Options>, BindError> {
         let mut known: Vec<UrlOption<ListenOptions<P::Options>>> = vec![
             UrlOption {
                 name: "maximumConnections",

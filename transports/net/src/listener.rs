@@ -157,7 +157,7 @@ impl<P: Protocol> AcceptLoop<P> {
             if timeout(limit, &mut connection).await.is_ok() {
                 return;
             }
-            if !client.has_connected() {
+            if !client.is_authenticated() {
                 tracing::warn!(peer = %address, "closing connection: not authenticated within {limit:?}");
                 return;
             }

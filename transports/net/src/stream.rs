@@ -1,11 +1,15 @@
 //! A byte stream that hides whether the connection uses TLS.
 
-use std::io::{self, IoSlice};
+use std::io::{self, Cursor, IoSlice};
 use std::pin::Pin;
 use std::task::{Context, Poll};
+use std::time::Duration;
 
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
+
+/// The time that a client gets to read an error before its socket is closed.
+pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
 
 /// The read half of a [`Stream`].
 pub type ReadHalf = Box<dyn AsyncRead + Send + Sync + Unpin>;
@@ -14,7 +18,11 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 
 /// A TCP connection, with or without TLS.
 #[derive(Debug)]
-pub struct Stream(Transport);
+pub struct Stream {
+    transport: Transport,
+    /// The bytes that protocol detection has consumed, which are read again before the socket is read.
+    unread: Vec<u8>,
+}
 
 #[derive(Debug)]
 enum Transport {
@@ -25,14 +33,30 @@ enum Transport {
 
 impl From<TcpStream> for Stream {
     fn from(socket: TcpStream) -> Self {
-        Self(Transport::Tcp(socket))
+        Self { transport: Transport::Tcp(socket), unread: Vec::new() }
     }
 }
 
 impl Stream {
     #[cfg(feature = "tls")]
     pub(crate) fn from_tls(stream: impl Into<tokio_rustls::TlsStream<TcpStream>>) -> Self {
-        Self(Transport::Tls(Box::new(stream.into())))
+        Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
+    }
+
+    pub(crate) fn unread(&mut self, bytes: Vec<u8>) {
+        self.unread = bytes;
+    }
+
+    /// Writes a final message and closes the connection. Takes at most [`CLOSE_LINGER`], and ignores errors.
+    /// Cancelling this call closes the socket immediately.
+    pub async fn close_with(mut self, message: &[u8]) {
+        let close = async {
+            self.write_all(message).await?;
+            self.shutdown().await?;
+            // Closing a socket with unread input resets it, and the client could then miss the message.
+            tokio::io::copy(&mut self, &mut tokio::io::sink()).await
+        };
+        let _ = tokio::time::timeout(CLOSE_LINGER, close).await;
     }
 
     /// Sets `TCP_NODELAY` on the socket.
@@ -40,7 +64,7 @@ impl Stream {
     /// # Errors
     /// Fails if the operating system rejects the option.
     pub fn set_nodelay(&self, no_delay: bool) -> io::Result<()> {
-        match &self.0 {
+        match &self.transport {
             Transport::Tcp(socket) => socket.set_nodelay(no_delay),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => stream.get_ref().0.set_nodelay(no_delay),
@@ -50,10 +74,10 @@ impl Stream {
     /// Splits the stream into halves that separate tasks can use. The socket closes when both are dropped.
     #[must_use]
     pub fn into_split(self) -> (ReadHalf, WriteHalf) {
-        match self.0 {
+        match self.transport {
             Transport::Tcp(socket) => {
                 let (read, write) = socket.into_split();
-                (Box::new(read), Box::new(write))
+                (Box::new(Cursor::new(self.unread).chain(read)), Box::new(write))
             }
             #[cfg(feature = "tls")]
             Transport::Tls(_) => {
@@ -64,7 +88,7 @@ impl Stream {
     }
 
     fn writer(self: Pin<&mut Self>) -> Pin<&mut (dyn AsyncWrite + Unpin)> {
-        match &mut self.get_mut().0 {
+        match &mut self.get_mut().transport {
             Transport::Tcp(socket) => Pin::new(socket),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => Pin::new(stream),
@@ -78,7 +102,13 @@ impl AsyncRead for Stream {
         cx: &mut Context<'_>,
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        match &mut self.get_mut().0 {
+        let Self { transport, unread } = self.get_mut();
+        if !unread.is_empty() {
+            let rest = unread.split_off(unread.len().min(buffer.remaining()));
+            buffer.put_slice(&std::mem::replace(unread, rest));
+            return Poll::Ready(Ok(()));
+        }
+        match transport {
             Transport::Tcp(socket) => Pin::new(socket).poll_read(cx, buffer),
             #[cfg(feature = "tls")]
             Transport::Tls(stream) => Pin::new(stream).poll_read(cx, buffer).map(|result| match result {

@@ -34,9 +34,12 @@ mod client;
 mod codec;
 mod durable;
 pub mod extensions;
+mod fuzzing;
 mod link;
 
 pub use codec::{
     DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind, FrameDecoder,
     FrameError, Structure, Version, WireFormat, conversion, negotiation, primitive, structures,
 };
+#[doc(hidden)]
+pub use fuzzing::fuzz;

@@ -1,1 +1,36 @@
-//! STOMP 1.0 to 1.2 acceptor for Corriere.
+//! The server side of STOMP 1.0, 1.1 and 1.2, over TCP and over WebSocket, with ActiveMQ's extensions.
+//!
+//! Applications enable the `stomp` feature of `corriere` and add a `stomp://` or `ws://` URL to
+//! `broker.listen`. The protocols can also be bound directly:
+//!
+//! ```no_run
+//! use corriere_net::{BindError, BrokerContext, Listener, Protocols};
+//! use corriere_stomp::Stomp;
+//!
+//! async fn listen(broker: &BrokerContext) -> Result<Listener, BindError> {
+//!     let mut protocols = Protocols::default();
+//!     protocols.add(|broker, _url, options| Stomp::new(broker, options));
+//!     protocols.bind("stomp://127.0.0.1:61613", broker).await
+//! }
+//! ```
+//!
+//! One task serves each connection. The `codec` module converts between bytes and frames without doing I/O,
+//! `link` reads and writes the socket, and `session` translates frames to the provider SPI. The event loop in
+//! `connection` joins these parts and applies backpressure.
+
+mod codec;
+mod connection;
+mod error;
+mod fuzzing;
+mod handshake;
+mod link;
+mod message;
+mod options;
+mod protocol;
+mod receipts;
+mod session;
+
+#[doc(hidden)]
+pub use fuzzing::{fuzz, fuzz_websocket};
+pub use options::StompOptions;
+pub use protocol::{Stomp, WebSocket};

@@ -6,18 +6,17 @@
 use std::sync::Arc;
 
 use corriere_broker::Broker;
-use corriere_net::Network;
-use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_net::{BrokerContext, Listener, Network};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{network, reload};
+use super::{network, protocols, reload};
 use crate::application::Error;
 use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig};
 
 /// The broker's acceptors. Dropping them closes client connections abruptly.
 #[derive(Debug)]
 pub(super) struct Acceptors {
-    acceptors: Vec<Acceptor>,
+    acceptors: Vec<Listener>,
     network: Network,
     _reload_task: Option<AbortOnDropHandle<()>>,
 }
@@ -35,7 +34,7 @@ impl Acceptors {
         }
         let Some(listen) = &table.listen else { return };
         for address in &listen.value {
-            for error in Acceptor::validate_url(address, &network) {
+            for error in protocols::enabled().validate(address, &network) {
                 problems.push(ConfigError::Listen {
                     location: listen.location.narrow_to(address),
                     error: Box::new(error),
@@ -62,13 +61,14 @@ impl Acceptors {
         let reload_task = has_files.then(|| reload::spawn(network.clone()));
         let mut started = Self { acceptors: Vec::new(), network, _reload_task: reload_task };
         let Some(listen) = &table.listen else { return Ok(started) };
+        let protocols = protocols::enabled();
+        let context = BrokerContext {
+            provider: Arc::new(broker.clone()),
+            name: table.name.as_str().into(),
+            network: started.network().clone(),
+        };
         for address in &listen.value {
-            let options = AcceptorOptions {
-                broker_name: table.name.as_str().into(),
-                network: started.network().clone(),
-                ..AcceptorOptions::default()
-            };
-            match Acceptor::bind(address, Arc::new(broker.clone()), options).await {
+            match protocols.bind(address, &context).await {
                 Ok(acceptor) => {
                     tracing::info!("broker `{}` listening on {}", table.name, acceptor.url());
                     started.acceptors.push(acceptor);
@@ -90,12 +90,12 @@ impl Acceptors {
     /// Returns the URLs that the acceptors listen on. A configured port of 0 is replaced by the port that the
     /// OS assigned.
     pub(super) fn urls(&self) -> Vec<String> {
-        self.acceptors.iter().map(Acceptor::url).collect()
+        self.acceptors.iter().map(|acceptor| acceptor.url().to_owned()).collect()
     }
 
     /// Stops all acceptors and closes their connections gracefully. The acceptors stop concurrently, so that
     /// a failover client cannot reconnect to another acceptor that is about to stop.
     pub(super) async fn stop(self) {
-        futures_util::future::join_all(self.acceptors.iter().map(Acceptor::stop)).await;
+        futures_util::future::join_all(self.acceptors.iter().map(Listener::stop)).await;
     }
 }

@@ -7,6 +7,8 @@ mod admin;
 #[cfg(feature = "openwire")]
 mod network;
 #[cfg(feature = "openwire")]
+mod protocols;
+#[cfg(feature = "openwire")]
 mod reload;
 
 use std::fmt;

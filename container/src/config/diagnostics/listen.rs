@@ -20,6 +20,7 @@ fn redacted_bind_error(error: &BindError) -> String {
         BindError::Scheme { nearest: Some(nearest), .. } => {
             format!("unsupported scheme; did you mean `{nearest}`?")
         }
+        BindError::Feature { feature, .. } => format!("the protocol requires the `{feature}` feature"),
         BindError::Options(error) => redacted_option_error(error),
         BindError::NotLoopback { .. } => {
             "cannot listen on a non-loopback address without authentication; expected a loopback \

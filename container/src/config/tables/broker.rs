@@ -31,8 +31,8 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "listen",
             Kind::List("addresses such as [\"tcp://127.0.0.1:61616\"]"),
-            "Addresses on which the broker accepts OpenWire connections, including those from \
-             ActiveMQ clients.",
+            "Addresses on which the broker accepts clients. The scheme selects the protocol: \
+             `tcp` (OpenWire), `stomp`, `ws`, `amqp`, `http` or `auto`.",
         )
         .default("[]")
         .equivalent("`transportConnector`"),

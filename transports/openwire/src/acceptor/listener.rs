@@ -3,13 +3,11 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use corriere_core::ConnectionId;
 use corriere_core::provider::Provider;
-use corriere_net::{BindError, ListenUrl, Listener, Network};
+use corriere_net::{BindError, Listener};
 
-use super::advisories::AdvisoryPublisher;
-use super::shared::{AcceptorOptions, Shared};
-use crate::extensions;
+use super::protocol::OpenWire;
+use super::shared::AcceptorOptions;
 
 /// An OpenWire server. Dropping the acceptor shuts it down in the background; use [`Acceptor::stop`] to wait
 /// for the shutdown.
@@ -32,24 +30,9 @@ impl Acceptor {
     ) -> Result<Self, BindError> {
         // Each connection may use the timeout twice: to finish reading and to flush its writes.
         let shutdown_timeout = options.flush_timeout.saturating_mul(2);
-        let listener = Listener::bind::<Shared>(
-            url,
-            options.network.clone(),
-            shutdown_timeout,
-            |url, mut wire_options| {
-                extensions::announce(&mut wire_options.extra_properties);
-                let name = Arc::clone(&options.broker_name);
-                let advisory_publisher = AdvisoryPublisher::new(ConnectionId::unique().as_str(), name, url);
-                Shared { provider, options, wire_options, advisory_publisher }
-            },
-        );
-        listener.await.map(Self)
-    }
-
-    /// Returns all errors in a listen URL that can be found without resolving the host or binding.
-    #[must_use]
-    pub fn validate_url(url: &str, network: &Network) -> Vec<BindError> {
-        ListenUrl::<Shared>::validate(url, network)
+        let network = options.network.clone();
+        let create = |url: &str, wire_options| OpenWire::new(provider, options, url, wire_options);
+        Listener::bind(url, network, shutdown_timeout, create).await.map(Self)
     }
 
     /// Returns the listen URL, including the port that was actually bound.

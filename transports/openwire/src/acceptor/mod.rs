@@ -39,4 +39,5 @@ mod writer;
 
 pub use limits::ConnectionLimits;
 pub use listener::Acceptor;
+pub use protocol::OpenWire;
 pub use shared::AcceptorOptions;

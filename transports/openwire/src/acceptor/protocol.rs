@@ -3,17 +3,41 @@
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::ConnectionId;
+use corriere_core::provider::Provider;
 use corriere_core::url_option::{UrlOption, flag, milliseconds};
 use corriere_net::{Client, ListenOptions, Protocol, Stream};
 
+use super::advisories::AdvisoryPublisher;
 use super::connection::serve;
 use super::limits::MAX_HANDSHAKE_FRAME_BYTES;
-use super::shared::Shared;
+use super::shared::{AcceptorOptions, Shared};
 use super::shutdown::reject_connection;
 use crate::codec::negotiation::WireFormatOptions;
+use crate::extensions;
+
+/// The OpenWire protocol, for use with [`Protocols`](corriere_net::Protocols).
+#[derive(Debug)]
+pub struct OpenWire(Arc<Shared>);
+
+impl OpenWire {
+    /// Creates the protocol for the listener that is bound to `url`.
+    #[must_use]
+    pub fn new(
+        provider: Arc<dyn Provider>,
+        options: AcceptorOptions,
+        url: &str,
+        mut wire_options: WireFormatOptions,
+    ) -> Self {
+        extensions::announce(&mut wire_options.extra_properties);
+        let name = Arc::clone(&options.broker_name);
+        let advisory_publisher = AdvisoryPublisher::new(ConnectionId::unique().as_str(), name, url);
+        Self(Arc::new(Shared { provider, options, wire_options, advisory_publisher }))
+    }
+}
 
 #[async_trait]
-impl Protocol for Shared {
+impl Protocol for OpenWire {
     type Options = WireFormatOptions;
 
     const NAME: &'static str = "OpenWire";
@@ -22,11 +46,11 @@ impl Protocol for Shared {
     const URL_OPTIONS: &'static [UrlOption<ListenOptions<WireFormatOptions>>] = OPTIONS;
 
     async fn serve(self: Arc<Self>, stream: Stream, client: Arc<Client>) {
-        serve(self, stream, client).await;
+        serve(Arc::clone(&self.0), stream, client).await;
     }
 
     async fn reject(self: Arc<Self>, stream: Stream, reason: String) {
-        reject_connection(self, stream, reason).await;
+        reject_connection(Arc::clone(&self.0), stream, reason).await;
     }
 }
 
@@ -89,7 +113,7 @@ mod tests {
 
     use super::*;
 
-    type ListenAddress = ListenUrl<Shared>;
+    type ListenAddress = ListenUrl<OpenWire>;
 
     #[test]
     fn parses_activemq_options() {

@@ -1,16 +1,18 @@
-//! Fuzz target that splits arbitrary input into frames, then decodes, converts and re-encodes each frame. The
-//! first input byte selects the wire format.
-
-#![no_main]
+//! The entry point of the fuzz target.
 
 use bytes::Bytes;
-use corriere_openwire::conversion::ConversionLimits;
-use corriere_openwire::{FrameDecoder, Structure, Version, WireFormat};
-use libfuzzer_sys::fuzz_target;
+
+use crate::codec::conversion::ConversionLimits;
+use crate::codec::{FrameDecoder, Structure, Version, WireFormat};
 
 const LIMITS: ConversionLimits = ConversionLimits { memory: 1 << 20 };
 
-fuzz_target!(|bytes: &[u8]| {
+/// Splits the input into frames, then decodes, converts and re-encodes each frame. The first input byte selects
+/// the wire format.
+///
+/// # Panics
+/// Panics if a frame does not survive encoding and decoding.
+pub fn fuzz(bytes: &[u8]) {
     let Some((choice, sent)) = bytes.split_first() else { return };
     let version = Version::negotiate(9 + i32::from(choice % 4)).expect("versions 9 to 12 are supported");
     let format = WireFormat { version, stack_traces: choice & 0x80 != 0, maximum_frame_size: 1 << 20 };
@@ -22,7 +24,7 @@ fuzz_target!(|bytes: &[u8]| {
             assert_round_trip(format, structure);
         }
     }
-});
+}
 
 fn convert(structure: &Structure) {
     match structure {

@@ -1,0 +1,187 @@
+//! The REST API.
+
+use std::time::Duration;
+
+use corriere_tests::client_helpers::wait_until;
+use serde_json::{Value, json};
+
+use crate::clients::{Frame, Peer};
+use crate::server::Server;
+
+const SEND: &str = "POST /api/message/q?type=queue";
+const RECEIVE: &str = "GET /api/message/q?type=queue&readTimeout=0";
+const LEASE: &str = "GET /api/message/q?type=queue&lease=5000";
+const FORM: &str = "content-type: application/x-www-form-urlencoded";
+
+impl Server {
+    /// Sends a request on a new connection.
+    async fn http(&self, line: &str, headers: &[&str], body: &str) -> Frame {
+        Peer::open(self.url()).await.http(line, headers, body).await
+    }
+
+    async fn call(&self, line: &str) -> Frame {
+        self.http(line, &[], "").await
+    }
+
+    async fn settle(&self, leased: &Frame, action: &str) -> Frame {
+        self.call(&format!("POST /api/lease/{}/{action}", leased.header("lease-id"))).await
+    }
+}
+
+#[tokio::test]
+async fn activemq_form_post_sets_the_body_the_headers_and_the_properties() {
+    let server = Server::start("http", "").await;
+    let form = "body=a+%C3%BC&JMSCorrelationID=c&JMSReplyTo=r&JMSPriority=7&JMSTimeToLive=5&JMSType=t\
+                &cityName=K%C3%B6ln%0A&Set-Cookie=x&Refresh=0&id=forged";
+    let sent =
+        server.http("POST /api/message/a/b?type=queue", &[FORM], form).await.expect("200", "Message sent");
+    let received = server.call("DELETE /api/message?destination=queue://a.b&clientId=c").await;
+    assert_eq!((received.text(), received.header("id")), ("a ü", sent.header("messageid")));
+    let names = ["correlation-id", "reply-to", "priority", "expires", "type", "persistent", "cityname"];
+    assert_eq!(
+        names.map(|name| received.header(name)),
+        ["c", "queue://r", "7", "1700000000005", "t", "true", "K%C3%B6ln%0A"]
+    );
+    assert_eq!((received.get("set-cookie"), received.get("refresh")), (None, None));
+    let properties: Value = serde_json::from_str(received.header("properties")).unwrap();
+    assert_eq!(
+        properties,
+        json!({ "cityName": "Köln\n", "Set-Cookie": "x", "Refresh": "0", "id": "forged" })
+    );
+    assert_eq!(server.stats("a.b").pending, 0);
+}
+
+#[tokio::test]
+async fn media_type_selects_the_body_type() {
+    let server = Server::start("http", "").await;
+    for (media_type, expected) in [("application/soap+xml; charset=utf-8", "text"), ("image/png", "bytes")] {
+        server.http(SEND, &[&format!("content-type: {media_type}")], "body").await;
+        let received = server.call(RECEIVE).await.expect("200", "body");
+        assert_eq!(
+            (received.header("amq-msg-type"), received.header("content-type")),
+            (expected, media_type)
+        );
+    }
+}
+
+#[tokio::test]
+async fn long_poll_waits_for_a_matching_message_and_an_abandoned_poll_takes_none() {
+    let server = Server::start("http", "").await;
+    let poll = "GET /api/message/q?type=queue&readTimeout=600000 HTTP/1.1\r\nselector: n > 1\r\n\r\n";
+    let (mut abandoned, mut waiting) = (Peer::open(server.url()).await, Peer::open(server.url()).await);
+    abandoned.write(poll).await;
+    waiting.write(poll).await;
+    server.wait_for_consumers(2).await;
+    drop(abandoned);
+    server.wait_for_consumers(1).await;
+    for number in 1..=3 {
+        server.call(&format!("{SEND}&n={number}&body={number}")).await;
+    }
+    waiting.read().await.expect("200", "2");
+    assert_eq!(server.stats("q").pending, 2);
+}
+
+#[tokio::test]
+async fn leased_message_is_redelivered_until_it_is_acknowledged() {
+    let server = Server::start("http", "").await;
+    server.http(SEND, &[], "order").await;
+    let lost = server.call(LEASE).await.expect("200", "order");
+    server.call(RECEIVE).await.expect("204", "");
+    server.clock.advance(Duration::from_secs(5));
+    server.wait_for_consumers(0).await;
+    server.settle(&lost, "ack").await.expect("404", "expired");
+
+    for (count, action) in [("2", "nack"), ("3", "ack")] {
+        // The redelivery delay applies.
+        server.call(RECEIVE).await.expect("204", "");
+        server.clock.advance(Duration::from_secs(1));
+        let leased = server.call(LEASE).await;
+        assert_eq!(leased.header("jmsxdeliverycount"), count);
+        server.settle(&leased, action).await.expect("204", "");
+    }
+    assert_eq!(server.stats("q").pending, 0);
+}
+
+#[tokio::test]
+async fn extended_lease_outlasts_its_original_duration_and_leases_are_limited() {
+    let server = Server::start("http", "maximumConsumers=2").await;
+    server.http(SEND, &[], "1").await;
+    server.http(SEND, &[], "2").await;
+    let [extended, _] = [server.call(LEASE).await, server.call(LEASE).await];
+    server.call(LEASE).await.expect("503", "maximumConsumers");
+    server.settle(&extended, "extend?lease=60000").await.expect("204", "");
+    server.clock.advance(Duration::from_secs(5));
+    server.wait_for_consumers(1).await;
+    server.settle(&extended, "ack").await.expect("204", "");
+}
+
+#[tokio::test]
+async fn topic_subscription_lasts_until_it_is_closed_or_idle() {
+    let (server, poll) = (Server::start("http", "").await, "GET /api/message/t?clientId=c&readTimeout=0");
+    server.call(poll).await.expect("204", "");
+    server.call("POST /api/message/t?body=1").await;
+    server.call("POST /api/message/t?body=2").await;
+    let leased = server.call(&format!("{poll}&lease=5000")).await.expect("200", "1");
+    server.settle(&leased, "nack").await;
+    server.call(poll).await.expect("200", "2");
+    server.http(poll, &["selector: a = 1"], "").await.expect("409", "another selector");
+    server.call("POST /api/message/t?clientId=c&action=unsubscribe").await.expect("200", "");
+    server.wait_for_consumers(0).await;
+
+    server.call(poll).await.expect("204", "");
+    server.clock.advance(Duration::from_secs(300));
+    server.wait_for_consumers(0).await;
+}
+
+#[tokio::test]
+async fn stopping_the_listener_requeues_leased_messages() {
+    let server = Server::start("http", "").await;
+    server.http(SEND, &[], "order").await;
+    server.call(LEASE).await.expect("200", "order");
+    server.listener.stop().await;
+    wait_until("the requeue", || (server.stats("q").pending, server.stats("q").in_flight) == (1, 0)).await;
+}
+
+#[tokio::test]
+async fn rejected_request_neither_sends_nor_consumes() {
+    let server = Server::start("http", "").await;
+    server.http(SEND, &[], "order").await;
+    for (line, header, status, text) in [
+        (SEND, FORM, "400", "no `body` field"),
+        (&format!("{SEND}&JMSDeliveryMode=2"), "a: b", "400", "expected `persistent`"),
+        (&format!("{SEND}&sync=true"), "a: b", "400", "not supported"),
+        (&format!("{SEND}&body=%ff"), "a: b", "400", "UTF-8"),
+        (&format!("{RECEIVE}&leas=1"), "a: b", "400", "unknown parameter `leas`"),
+        (&format!("{RECEIVE}&lease=-1"), "a: b", "400", "milliseconds"),
+        ("HEAD /api/message/q?type=queue", "a: b", "405", ""),
+        (SEND, "origin: https://other.example", "403", "allowedOrigins"),
+        (RECEIVE, "sec-fetch-site: cross-site", "403", "CORS"),
+        (RECEIVE, "host: rebound.example", "403", "host `rebound.example`"),
+    ] {
+        server.http(line, &[header], "").await.expect(status, text);
+        assert_eq!(server.stats("q").pending, 1);
+    }
+}
+
+#[tokio::test]
+async fn allowed_origin_gets_cors_headers() {
+    let server = Server::start("http", "allowedOrigins=https://shop.example").await;
+    for (line, name) in [
+        ("OPTIONS /api/message/q", "access-control-allow-headers"),
+        (RECEIVE, "access-control-expose-headers"),
+    ] {
+        let response = server.http(line, &["origin: https://shop.example"], "").await.expect("204", "");
+        assert_eq!(response.header("access-control-allow-origin"), "https://shop.example");
+        assert!(response.get(name).is_some());
+    }
+}
+
+#[tokio::test]
+async fn openapi_document_describes_every_operation() {
+    let response = Server::start("http", "").await.call("GET /api/openapi.json").await;
+    let paths = &serde_json::from_slice::<Value>(&response.body).unwrap()["paths"];
+    assert_eq!(paths["/api/message/{name}"]["get"]["operationId"], "receive");
+    for path in ["message/{name}", "lease/{id}/ack", "lease/{id}/nack", "lease/{id}/extend"] {
+        assert_eq!(paths[format!("/api/{path}")]["post"]["parameters"][0]["in"], "path", "{path}");
+    }
+}

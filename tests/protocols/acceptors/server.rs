@@ -1,0 +1,51 @@
+//! A broker with a manual clock and one listener.
+
+use std::sync::Arc;
+
+use corriere_broker::store::MemoryStore;
+use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_core::{Clock, Timestamp};
+use corriere_net::{BrokerContext, Listener, Network, Protocols};
+use corriere_tests::broker_helpers::start_unique_broker;
+use corriere_tests::client_helpers::{queue, wait_until};
+
+pub(crate) struct Server {
+    pub(crate) broker: Broker,
+    pub(crate) clock: Clock,
+    pub(crate) listener: Listener,
+}
+
+impl Server {
+    pub(crate) async fn start(scheme: &str, options: &str) -> Self {
+        Self::start_with(scheme, options, BrokerConfig::default(), Network::default()).await
+    }
+
+    pub(crate) async fn start_with(
+        scheme: &str,
+        options: &str,
+        config: BrokerConfig,
+        network: Network,
+    ) -> Self {
+        let clock = Clock::manual(Timestamp(1_700_000_000_000));
+        let broker = start_unique_broker(config, Arc::new(MemoryStore), clock.clone());
+        let mut protocols = Protocols::default();
+        protocols.add(|broker, _, options| corriere_stomp::Stomp::new(broker, options));
+        protocols.add(|broker, _, options| corriere_stomp::WebSocket::new(broker, options));
+        protocols.add(|broker, _, options| corriere_http::Http::new(broker, options));
+        let context = BrokerContext { provider: Arc::new(broker.clone()), name: "test".into(), network };
+        let listener = protocols.bind(&format!("{scheme}://127.0.0.1:0?{options}"), &context).await.unwrap();
+        Self { broker, clock, listener }
+    }
+
+    pub(crate) fn url(&self) -> &str {
+        self.listener.url()
+    }
+
+    pub(crate) fn stats(&self, name: &str) -> DestinationStats {
+        self.broker.counts(&queue(name)).unwrap_or_default()
+    }
+
+    pub(crate) async fn wait_for_consumers(&self, count: usize) {
+        wait_until("the number of consumers", || self.broker.consumers().len() == count).await;
+    }
+}

@@ -1,0 +1,151 @@
+//! Body types, redelivery and flow control.
+
+use std::time::Duration;
+
+use corriere_broker::BrokerConfig;
+use corriere_net::Network;
+use corriere_tests::client_helpers::wait_until;
+use tokio::io::AsyncWriteExt;
+
+use crate::clients::Peer;
+use crate::server::Server;
+
+/// Covers C-52.
+#[tokio::test]
+async fn consumer_can_distinguish_text_from_bytes() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.subscribe("/queue/q").await;
+    for (headers, body, expected) in [
+        ("", "a", [None, None]),
+        ("\ncontent-length:1", "a", [Some("1"), None]),
+        ("\ncontent-length:1\namq-msg-type:text", "a", [None, None]),
+        ("\ncontent-length:1\namq-msg-type:text", "\0", [Some("1"), Some("text")]),
+    ] {
+        peer.send(&format!("/queue/q{headers}"), &[body]).await;
+        let message = peer.message(body).await;
+        assert_eq!(["content-length", "amq-msg-type"].map(|name| message.get(name)), expected);
+    }
+}
+
+#[tokio::test]
+async fn message_that_crashes_its_consumer_is_dead_lettered_but_the_next_message_is_not() {
+    let server = Server::start("stomp", "").await;
+    Peer::stomp(server.url()).await.send("/queue/q\npersistent:true", &["poison", "next"]).await;
+    for attempt in 0..7 {
+        let mut peer = Peer::stomp(server.url()).await;
+        peer.subscribe("/queue/q\nack:client").await;
+        peer.message("poison").await;
+        assert_eq!(peer.message("next").await.get("redelivered").is_some(), attempt > 0);
+        drop(peer);
+        server.wait_for_consumers(0).await;
+    }
+    wait_until("the dead letter", || server.stats("DLQ.q").pending == 1).await;
+    assert_eq!(server.stats("q").pending, 1);
+}
+
+#[tokio::test]
+async fn nack_with_requeue_redelivers_only_that_message() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("/queue/q", &["1", "2"]).await;
+    peer.subscribe("/queue/q\nack:client-individual").await;
+    let [first, second] = [peer.message("1").await, peer.message("2").await];
+    peer.settle("NACK\nrequeue:true", &first).await;
+    peer.settle("ACK", &second).await;
+    server.clock.advance(Duration::from_secs(1));
+    assert_eq!(peer.message("1").await.header("JMSXDeliveryCount"), "2");
+    assert_eq!(server.stats("q").pending, 1);
+}
+
+#[tokio::test]
+async fn transacted_nack_takes_effect_at_commit_and_is_not_covered_by_a_later_ack() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("/queue/q\npersistent:true", &["1", "2"]).await;
+    peer.subscribe("/queue/q\nack:client").await;
+    let [first, second] = [peer.message("1").await, peer.message("2").await];
+    for end in ["ABORT", "COMMIT"] {
+        peer.request("BEGIN\ntransaction:t").await;
+        peer.settle("NACK\ntransaction:t", &first).await;
+        peer.settle("ACK\ntransaction:t", &second).await;
+        assert_eq!(server.stats("q").pending, 2);
+        peer.request(&format!("{end}\ntransaction:t")).await;
+    }
+    wait_until("the dead letter", || (server.stats("q").pending, server.stats("DLQ.q").pending) == (0, 1))
+        .await;
+}
+
+/// Covers C-52.
+#[tokio::test]
+async fn one_unsubscribe_deletes_an_active_durable_subscription() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp_with(server.url(), "accept-version:1.2\nclient-id:a\\tb").await;
+    peer.subscribe("/topic/t\nack:client\nactivemq.subscriptionName:d").await;
+    peer.send("/topic/t", &["unacknowledged"]).await;
+    // The headers of CONNECT are not unescaped.
+    assert_eq!(&*server.broker.durable_subscriptions()[0].client_id, "a\\tb");
+    peer.request("UNSUBSCRIBE\nid:s\nactivemq.subscriptionName:d").await;
+    assert!(server.broker.durable_subscriptions().is_empty());
+}
+
+#[tokio::test]
+async fn client_receives_its_whole_prefetch_of_large_messages_without_acknowledging() {
+    let (server, body) = (Server::start("stomp", "").await, "x".repeat(1 << 20));
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("/queue/q", &[body.as_str(); 5]).await;
+    peer.subscribe("/queue/q\nack:client").await;
+    for _ in 0..5 {
+        peer.message(&body).await;
+    }
+}
+
+async fn small_server() -> Server {
+    let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
+    Server::start_with("stomp", "", config, Network::default()).await
+}
+
+fn body(number: usize) -> String {
+    format!("{number:010000}")
+}
+
+fn sends(count: usize) -> String {
+    (0..count).map(|number| ["SEND\ndestination:/queue/q\n\n", &body(number), "\0"].concat()).collect()
+}
+
+fn blocked_sends(server: &Server) -> usize {
+    server.broker.status().destinations.iter().map(|it| it.blocked_sends).sum()
+}
+
+#[tokio::test]
+async fn blocked_producer_loses_no_messages_even_if_it_disconnects() {
+    for count in [50, 1_000] {
+        let server = small_server().await;
+        let mut producer = Peer::stomp(server.url()).await;
+        tokio::spawn(async move { producer.write(sends(count)).await });
+        wait_until("blocked sends", || blocked_sends(&server) >= 40).await;
+        let mut consumer = Peer::stomp(server.url()).await;
+        consumer.subscribe("/queue/q").await;
+        for number in 0..count {
+            assert!(blocked_sends(&server) < 250, "the broker should have stopped reading");
+            consumer.message(&body(number)).await;
+        }
+    }
+}
+
+#[tokio::test]
+async fn connection_whose_blocked_sends_hide_its_acks_is_closed() {
+    let server = small_server().await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.subscribe("/queue/q\nack:client\nactivemq.prefetchSize:1").await;
+    let (mut input, mut output) = tokio::io::split(peer.stream);
+    tokio::spawn(async move { output.write_all(sends(400).as_bytes()).await });
+    wait_until("the connection to close", || {
+        server.clock.advance(Duration::from_secs(10));
+        server.broker.connections().is_empty()
+    })
+    .await;
+    let mut received = Vec::new();
+    tokio::io::copy(&mut input, &mut received).await.unwrap();
+    assert!(String::from_utf8_lossy(&received).contains("use separate connections"));
+}

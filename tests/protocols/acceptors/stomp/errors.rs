@@ -1,0 +1,65 @@
+//! Invalid requests, each of which must produce an `ERROR` frame and close the connection.
+
+use crate::clients::Peer;
+use crate::server::Server;
+
+/// Covers C-52.
+#[tokio::test]
+async fn invalid_frame_is_reported_after_the_receipts_of_earlier_frames() {
+    let server = Server::start("stomp", "").await;
+    for (head, expected) in [
+        ("PUBLISH", "unknown command `PUBLISH`"),
+        ("CONNECT", "already connected"),
+        ("SEND", "requires the `destination` header"),
+        ("SEND\ndestination:/queue/", "name is empty"),
+        ("SEND\ndestination:/remote-temp-queue/deleted", "cannot use temp-queue://deleted"),
+        ("SEND\ndestination:q\nh:\\t", "undefined escape"),
+        ("SEND\ndestination:q\npriority:10", "expected 0 to 9"),
+        ("SEND\ndestination:q\npersistent:yes", "expected `true` or `false`"),
+        ("SEND\ndestination:q\nJMS_AMQP_SECTIONS:x", "not allowed"),
+        ("SEND\ndestination:q\ntransformation:jms-map-xml", "not supported"),
+        ("SEND\ndestination:q\ntransaction:t", "transaction `t` not found"),
+        ("BEGIN\ntransaction:open", "already begun"),
+        ("SUBSCRIBE\ndestination:q\nid:s", "already exists"),
+        ("SUBSCRIBE\ndestination:q\nack:manual", "`client-individual`"),
+        ("SUBSCRIBE\ndestination:q\nselector:a ==", "invalid selector at column 3"),
+        ("SUBSCRIBE\ndestination:q\nactivemq.prefetchSize:0", "1 to 32767"),
+        ("SUBSCRIBE\ndestination:q\nactivemq.prefetchsize:1", "did you mean `activemq.prefetchSize`"),
+        ("SUBSCRIBE\ndestination:/topic/t\nactivemq.subscriptionName:d", "`client-id` header"),
+        ("UNSUBSCRIBE\nid:other", "`other` not found"),
+        ("ACK\nid:1-1", "`1-1` is not awaiting"),
+    ] {
+        let mut peer = Peer::stomp(server.url()).await;
+        peer.subscribe("q\nack:client").await;
+        peer.write(format!(
+            "BEGIN\ntransaction:open\nreceipt:1\n\n\0{head}\n\n\0DISCONNECT\nreceipt:2\n\n\0"
+        ))
+        .await;
+        assert_eq!(peer.read().await.header("receipt-id"), "1");
+        peer.read().await.expect("ERROR", expected);
+        assert_eq!(peer.rest().await, "");
+    }
+}
+
+#[tokio::test]
+async fn client_must_connect_first_and_in_time() {
+    let server = Server::start("stomp", "").await;
+    Peer::open(server.url())
+        .await
+        .exchange("SEND\ndestination:q", "")
+        .await
+        .expect("ERROR", "expected CONNECT");
+    Peer::open(server.url()).await.http("GET /", &[], "").await.expect("ERROR", "received HTTP");
+    let server = Server::start("stomp", "transport.connectAttemptTimeout=10").await;
+    Peer::open(server.url()).await.read().await.expect("ERROR", "no CONNECT frame");
+}
+
+/// Covers C-52.
+#[tokio::test]
+async fn client_learns_why_the_broker_closes_its_connection() {
+    let server = Server::start("stomp", "transport.defaultHeartBeat=100,0").await;
+    Peer::stomp(server.url()).await.read().await.expect("ERROR", "missed its heart-beat");
+    let mut peer = Peer::stomp_with(server.url(), "heart-beat:0,0").await;
+    drop(server.listener);
+    peer.read().await.expect("ERROR", "the broker is stopping");
+}

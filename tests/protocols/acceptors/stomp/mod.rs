@@ -1,0 +1,3 @@
+mod delivery;
+mod errors;
+mod scenarios;

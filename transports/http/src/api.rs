@@ -1,0 +1,221 @@
+//! The routes. The OpenAPI document is generated from their declarations and doc comments.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::body::Body;
+use axum::extract::{Path, RawQuery};
+use axum::http::{HeaderMap, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use axum::routing::get;
+use axum::{Json, Router};
+use corriere_core::Selector;
+use serde_json::json;
+use utoipa::OpenApi;
+use utoipa_axum::router::OpenApiRouter;
+use utoipa_axum::routes;
+
+use crate::caller::{Caller, Context};
+use crate::error::{Error, Result};
+use crate::parameters::Parameters;
+use crate::registry::Lease;
+use crate::{body, message};
+
+/// The time that a receive waits by default, which is the same as in ActiveMQ.
+const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// The destination name in the path. This is an alias because utoipa cannot analyse an optional `Path`.
+type OptionalName = Option<Path<String>>;
+
+#[derive(OpenApi)]
+#[openapi(info(title = "Corriere messaging API"), paths(send, receive), security(("basic" = []), ()))]
+struct Document;
+
+pub(crate) fn router() -> Router<Arc<Context>> {
+    // These routes are added separately because OpenAPI cannot describe a path parameter that contains slashes.
+    let messages = get(receive).delete(receive).post(send);
+    let (router, document) = OpenApiRouter::with_openapi(Document::openapi())
+        .route("/api/message", messages.clone())
+        .route("/api/message/", messages.clone())
+        .route("/api/message/{*name}", messages)
+        .routes(routes!(acknowledge))
+        .routes(routes!(release))
+        .routes(routes!(extend))
+        .split_for_parts();
+    let mut document = json!(document);
+    document["components"]["securitySchemes"] = json!({ "basic": { "type": "http", "scheme": "basic" } });
+    router
+        .route("/api/openapi.json", get(move || std::future::ready(Json(document))))
+        .fallback(|| async { Error::new(StatusCode::NOT_FOUND, "unknown path; see /api/openapi.json") })
+}
+
+/// Sends a message.
+///
+/// Parameters that are not listed here become string properties. Parameters may also be sent as a form, whose
+/// `body` field holds the text of the message.
+#[utoipa::path(
+    post, path = "/api/message/{name}", tag = "messages",
+    params(
+        ("name" = String, Path, description = "The name of the destination."),
+        ("type" = Option<String>, Query, description = "`queue` or `topic`. Default: `topic`."),
+        ("destination" = Option<String>, Query, description = "Overrides the path, as in `queue://orders`."),
+        ("amq-msg-type" = Option<String>, Query, description = "The JMS body type, such as `bytes` or `map`."),
+        ("JMSCorrelationID" = Option<String>, Query, description = "The correlation id."),
+        ("JMSReplyTo" = Option<String>, Query, description = "The destination for replies."),
+        ("JMSType" = Option<String>, Query, description = "The application's message type."),
+        ("JMSPriority" = Option<u8>, Query, description = "0 to 9. Default: 4."),
+        ("JMSTimeToLive" = Option<u64>, Query, description = "Milliseconds. Default: unlimited."),
+        ("JMSDeliveryMode" = Option<String>, Query, description = "`persistent` (default) or `non_persistent`."),
+        ("action" = Option<String>, Query, description = "`unsubscribe` closes a topic subscription instead."),
+        ("clientId" = Option<String>, Query, description = "The subscription that `unsubscribe` closes."),
+    ),
+    request_body(content = String, content_type = "*/*", description = "The body of the message."),
+    responses(
+        (status = 200, description = "The broker has stored the message.", body = String, headers(("messageID"))),
+        (status = "default", description = "The request failed.", body = String),
+    ),
+)]
+async fn send(
+    caller: Caller,
+    name: OptionalName,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+    body: Body,
+) -> Result<Response> {
+    let Context { broker, options, registry } = &*caller.context;
+    let mut parameters = Parameters::from_query(query.as_deref())?;
+    let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let content = body::read(body, options.max_body_bytes, broker.network.frame_budget()).await?;
+    if message::is_form(content_type) {
+        parameters.add_form(&content)?;
+    }
+    let destination = parameters.take_destination(name.as_ref().map(|it| it.as_str()), &headers)?;
+    if parameters.has("action", "unsubscribe")
+        && let Some(client_id) = parameters.take("clientId")
+    {
+        registry.unsubscribe(&(caller.user.clone(), client_id, destination));
+        return Ok(StatusCode::OK.into_response());
+    }
+    if parameters.take_flag("sync")? {
+        return Err(Error::bad_request("`sync` is not supported; set `JMSReplyTo` and receive the reply"));
+    }
+    let mut message = message::decode(parameters, content_type, &content, broker.provider.clock().now())?;
+    drop(content);
+    message.headers_mut().destination = Some(destination);
+    let id = caller.send(message).await?;
+    Ok(([("messageID", id.to_string())], "Message sent").into_response())
+}
+
+/// Receives a message, and waits if none is available.
+///
+/// Without `lease`, the broker removes the message before it responds. The DELETE method has the same effect.
+#[utoipa::path(
+    get, path = "/api/message/{name}", tag = "messages",
+    params(
+        ("name" = String, Path, description = "The name of the destination."),
+        ("type" = Option<String>, Query, description = "`queue` or `topic`. Default: `topic`."),
+        ("destination" = Option<String>, Query, description = "Overrides the path, as in `queue://orders`."),
+        ("readTimeout" = Option<u64>, Query, description = "Milliseconds to wait. Default: 20000."),
+        ("lease" = Option<u64>, Query, description = "Milliseconds within which the client must acknowledge."),
+        ("selector" = Option<String>, Query, description = "A JMS selector. It may also be sent as a header."),
+        ("clientId" = Option<String>, Query, description = "Keeps a topic subscription open between requests."),
+        ("oneShot" = Option<bool>, Query, description = "Closes the topic subscription after this request."),
+        ("json" = Option<bool>, Query, description = "Labels text without a media type as JSON."),
+        ("xml" = Option<bool>, Query, description = "Labels text without a media type as XML."),
+    ),
+    responses(
+        (status = 200, description = "The body of the message.", body = String, content_type = "*/*", headers(
+            ("id"), ("destination"), ("correlation-id"), ("reply-to"), ("type"), ("priority"), ("persistent"),
+            ("timestamp"), ("expires"), ("redelivered"), ("JMSXDeliveryCount"), ("amq-msg-type"),
+            ("properties", description = "The properties of the message, as a JSON object."),
+            ("lease-id", description = "The id of the lease, if one was requested."),
+        )),
+        (status = 204, description = "No message arrived in time."),
+        (status = "default", description = "The request failed.", body = String),
+    ),
+)]
+async fn receive(
+    caller: Caller,
+    name: OptionalName,
+    RawQuery(query): RawQuery,
+    headers: HeaderMap,
+) -> Result<Response> {
+    let mut parameters = Parameters::from_query(query.as_deref())?;
+    let destination = parameters.take_destination(name.as_ref().map(|it| it.as_str()), &headers)?;
+    let selector = parameters.take_or_header("selector", &headers).unwrap_or_default();
+    let selector = Selector::parse_converting(&selector).map_err(Error::bad_request)?;
+    let wait = parameters.take_duration("readTimeout")?.unwrap_or(DEFAULT_READ_TIMEOUT);
+    let (lease, is_one_shot) = (parameters.take_duration("lease")?, parameters.take_flag("oneShot")?);
+    let text_type = match (parameters.take_flag("json")?, parameters.take_flag("xml")?) {
+        (true, _) => "application/json",
+        (_, true) => "application/xml",
+        _ => "text/plain; charset=utf-8",
+    };
+    // A queue keeps its messages between requests, so only a topic needs a lasting consumer.
+    let client_id = parameters.take("clientId").filter(|_| destination.is_topic());
+    let key = client_id.map(|id| (caller.user.clone(), id, destination.clone()));
+    parameters.finish()?;
+
+    let registry = &caller.context.registry;
+    let permit = registry.reserve()?;
+    let open = Box::pin(caller.subscribe(destination, selector.clone()));
+    let consumer = match &key {
+        Some(key) => registry.subscriber(key, open).await?,
+        None => open.await?,
+    };
+    if consumer.selector != selector {
+        return Err(Error::new(
+            StatusCode::CONFLICT,
+            "the subscription has another selector; unsubscribe first",
+        ));
+    }
+    let received = consumer.receive(wait).await;
+    if let Some(key) = key.filter(|_| is_one_shot || received.is_err()) {
+        registry.unsubscribe(&key);
+    }
+    let Some(dispatch) = received? else { return Ok(StatusCode::NO_CONTENT.into_response()) };
+    let response = message::encode(&dispatch.message, dispatch.delivery_count, text_type);
+    let Some(duration) = lease else {
+        consumer.acknowledge(dispatch.number).await?;
+        return Ok(response);
+    };
+    let lease = Lease { consumer, number: dispatch.number, _permit: permit };
+    Ok(([("lease-id", registry.add_lease(caller.user.clone(), lease, duration))], response).into_response())
+}
+
+/// Acknowledges a leased message, which removes the message from its destination.
+#[utoipa::path(
+    post, path = "/api/lease/{id}/ack", tag = "leases",
+    responses((status = 204), (status = 404, description = "The lease has expired.", body = String)),
+)]
+async fn acknowledge(caller: Caller, Path(id): Path<String>) -> Result<StatusCode> {
+    let lease = caller.context.registry.take_lease(caller.user, &id)?;
+    lease.consumer.acknowledge(lease.number).await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Releases a leased message. The broker redelivers or dead-letters it according to the redelivery policy.
+#[utoipa::path(
+    post, path = "/api/lease/{id}/nack", tag = "leases",
+    responses((status = 204), (status = 404, description = "The lease has expired.", body = String)),
+)]
+async fn release(caller: Caller, Path(id): Path<String>) -> Result<StatusCode> {
+    let lease = caller.context.registry.take_lease(caller.user, &id)?;
+    lease.consumer.release(lease.number, "the HTTP client released the message").await?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+/// Changes the remaining time of a lease.
+#[utoipa::path(
+    post, path = "/api/lease/{id}/extend", tag = "leases",
+    params(("id" = String, Path), ("lease" = u64, Query, description = "The remaining time in milliseconds.")),
+    responses((status = 204), (status = 404, description = "The lease has expired.", body = String)),
+)]
+async fn extend(caller: Caller, Path(id): Path<String>, RawQuery(query): RawQuery) -> Result<StatusCode> {
+    let mut parameters = Parameters::from_query(query.as_deref())?;
+    let duration =
+        parameters.take_duration("lease")?.ok_or_else(|| Error::bad_request("`lease` is required"))?;
+    parameters.finish()?;
+    caller.context.registry.extend_lease(caller.user, &id, duration)?;
+    Ok(StatusCode::NO_CONTENT)
+}

@@ -1,0 +1,79 @@
+//! Implements CORS for the allowed origins, and protects the broker from all other web pages.
+
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use axum::extract::{Request, State};
+use axum::http::uri::Authority;
+use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, header};
+use axum::middleware::Next;
+use axum::response::{IntoResponse, Response};
+use corriere_net::mapping::excerpt;
+use corriere_net::web::AllowedOrigins;
+
+use crate::error::{Error, Result};
+
+/// The headers of every response. A message body is untrusted, so a browser must neither run nor cache it.
+const SECURITY_HEADERS: [(&str, &str); 3] = [
+    ("cache-control", "no-store"),
+    ("content-security-policy", "default-src 'none'; sandbox"),
+    ("x-content-type-options", "nosniff"),
+];
+
+const PREFLIGHT_HEADERS: [(&str, &str); 3] = [
+    ("access-control-allow-methods", "GET, POST, DELETE"),
+    ("access-control-allow-headers", "authorization, content-type, selector, destination"),
+    ("access-control-max-age", "600"),
+];
+
+/// Rejects a request from a page whose origin is not allowed. Omitting the CORS headers would not be enough,
+/// because sending and receiving take effect even if the page cannot read the response.
+pub(crate) async fn guard(
+    State(allowed): State<Arc<AllowedOrigins>>,
+    request: Request,
+    next: Next,
+) -> Result<Response> {
+    let origin = request.headers().get(header::ORIGIN).cloned();
+    if let Some(origin) = &origin {
+        allowed.check(origin.as_bytes()).map_err(|reason| Error::new(StatusCode::FORBIDDEN, reason))?;
+    } else if request
+        .headers()
+        .get("sec-fetch-site")
+        .is_some_and(|site| site != "same-origin" && site != "none")
+    {
+        // Links and images cause GET requests that have no `Origin` header.
+        return Err(Error::new(StatusCode::FORBIDDEN, "a cross-origin request must use CORS"));
+    }
+    let mut response = match *request.method() {
+        Method::OPTIONS => (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(),
+        // The router would handle HEAD as a GET, and discard the body of the received message.
+        Method::HEAD => StatusCode::METHOD_NOT_ALLOWED.into_response(),
+        _ => next.run(request).await,
+    };
+    if let Some(origin) = origin {
+        response.headers_mut().insert(header::ACCESS_CONTROL_ALLOW_ORIGIN, origin);
+        response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
+    }
+    Ok((SECURITY_HEADERS, response).into_response())
+}
+
+/// Blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's address.
+pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
+    let Some(host) = headers.get(header::HOST) else { return Ok(()) };
+    let host = host.to_str().unwrap_or_default();
+    let is_fixed = host.parse::<Authority>().is_ok_and(|authority| {
+        authority.host() == "localhost" || authority.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    });
+    if is_fixed
+        || ["http", "https"]
+            .iter()
+            .any(|scheme| allowed.check(format!("{scheme}://{host}").as_bytes()).is_ok())
+    {
+        return Ok(());
+    }
+    let host = excerpt(host);
+    let reason = format!(
+        "host `{host}` is not allowed without authentication; add `http://{host}` to `allowedOrigins`"
+    );
+    Err(Error::new(StatusCode::FORBIDDEN, reason))
+}

@@ -1,0 +1,104 @@
+//! Authenticates requests and opens their provider connections.
+
+use std::sync::Arc;
+
+use axum::extract::FromRequestParts;
+use axum::http::request::Parts;
+use axum::http::{StatusCode, header};
+use corriere_core::provider::{ConnectOptions, Password};
+use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector};
+use corriere_net::web::basic_credentials;
+use corriere_net::{BrokerContext, Client, Upstream, inbound_channel};
+use futures_util::FutureExt;
+use parking_lot::Mutex;
+
+use crate::browser;
+use crate::consumer::Consumer;
+use crate::error::{Error, Result};
+use crate::options::HttpOptions;
+use crate::registry::{Registry, User};
+
+/// The state that all connections of a listener share.
+#[derive(Debug)]
+pub(crate) struct Context {
+    pub(crate) broker: BrokerContext,
+    pub(crate) options: HttpOptions,
+    pub(crate) registry: Arc<Registry>,
+}
+
+/// The state of one HTTP connection.
+#[derive(Debug)]
+pub(crate) struct Peer {
+    client: Arc<Client>,
+    /// The provider connection of the previous send. A proxy may use one socket for several users.
+    producer: Mutex<Option<(User, Upstream)>>,
+}
+
+impl Peer {
+    pub(crate) fn new(client: Arc<Client>) -> Self {
+        Self { client, producer: Mutex::default() }
+    }
+}
+
+/// The authenticated sender of a request. It is extracted before the request body is read.
+#[derive(Debug)]
+pub(crate) struct Caller {
+    pub(crate) context: Arc<Context>,
+    pub(crate) user: User,
+    peer: Arc<Peer>,
+    credentials: ConnectOptions,
+}
+
+impl FromRequestParts<Arc<Context>> for Caller {
+    type Rejection = Error;
+
+    async fn from_request_parts(request: &mut Parts, context: &Arc<Context>) -> Result<Self> {
+        let peer =
+            request.extensions.remove::<Arc<Peer>>().expect("the server adds the peer to every request");
+        let mut credentials = ConnectOptions::new(ConnectionId::unique());
+        if let Some(value) = request.headers.get(header::AUTHORIZATION) {
+            let (user, password) = value.to_str().ok().and_then(basic_credentials).ok_or_else(|| {
+                Error::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected HTTP Basic")
+            })?;
+            (credentials.user, credentials.password) = (Some(user.into()), Some(Password(password.into())));
+        }
+        let user = peer.client.authenticate(&credentials).await;
+        let user = user.map_err(|error| Error::new(StatusCode::UNAUTHORIZED, error))?;
+        // A broker without users relies on being unreachable from other machines, which rebinding defeats.
+        if user.is_none() && peer.client.address().ip().is_loopback() {
+            browser::check_host(&context.options.allowed_origins, &request.headers)?;
+        }
+        Ok(Self { context: Arc::clone(context), user, peer, credentials })
+    }
+}
+
+impl Caller {
+    /// Sends a message and waits for the broker's confirmation. Cancelling the call discards a blocked send.
+    pub(crate) async fn send(self, mut message: Message) -> Result<MessageId> {
+        let Peer { client, producer } = &*self.peer;
+        let is_evicted = client.eviction().notified().now_or_never().is_some();
+        let cached = producer.lock().take().filter(|(user, _)| *user == self.user && !is_evicted);
+        let upstream = match cached {
+            Some((_, upstream)) => upstream,
+            None => {
+                Upstream::open(client, &*self.context.broker.provider, self.credentials, inbound_channel().0)
+                    .await?
+            }
+        };
+        let id = upstream.next_message_id();
+        message.headers_mut().message_id = Some(id.clone());
+        upstream.send(message, None, None).await?;
+        *producer.lock() = Some((self.user, upstream));
+        Ok(id)
+    }
+
+    /// Opens a consumer on its own provider connection, so that the consumer can outlive the socket.
+    pub(crate) async fn subscribe(
+        &self,
+        destination: Destination,
+        selector: Option<Selector>,
+    ) -> Result<Arc<Consumer>> {
+        let (client, provider) = (self.peer.client.fork(), &*self.context.broker.provider);
+        Consumer::open(client, provider, self.credentials.clone(), destination, selector).await.map(Arc::new)
+    }
+}

@@ -1,0 +1,46 @@
+//! The options of `http://` listen URLs.
+
+use corriere_core::url_option::UrlOption;
+use corriere_net::web::AllowedOrigins;
+use corriere_net::{ListenOptions, SMALL_FRAME_BYTES};
+
+/// The settings of an HTTP listener, which are parsed from its URL.
+#[derive(Clone, Debug)]
+pub struct HttpOptions {
+    pub(crate) max_body_bytes: usize,
+    /// The maximum number of waiting receives, leases and topic subscriptions together.
+    pub(crate) max_consumers: u16,
+    pub(crate) allowed_origins: AllowedOrigins,
+}
+
+impl Default for HttpOptions {
+    fn default() -> Self {
+        Self {
+            max_body_bytes: 100 * 1024 * 1024,
+            max_consumers: 10_000,
+            allowed_origins: AllowedOrigins::default(),
+        }
+    }
+}
+
+pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
+    UrlOption {
+        name: "allowedOrigins",
+        set: |options, value| value.parse().map(|origins| options.protocol.allowed_origins = origins),
+    },
+    UrlOption {
+        name: "wireFormat.maxFrameSize",
+        set: |options, value| {
+            let size = value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES);
+            options.protocol.max_body_bytes = size.ok_or("at least 65536 bytes")?;
+            Ok(())
+        },
+    },
+    UrlOption {
+        name: "maximumConsumers",
+        set: |options, value| {
+            options.protocol.max_consumers = value.parse().map_err(|_| "a number from 0 to 65535")?;
+            Ok(())
+        },
+    },
+];

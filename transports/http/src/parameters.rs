@@ -1,0 +1,106 @@
+//! The parameters of a request. As in a Java servlet, they come from the query string and from a form body.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use axum::http::HeaderMap;
+use corriere_core::{Destination, DestinationKind};
+use corriere_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_value};
+use percent_encoding::percent_decode;
+
+use crate::error::{Error, Result};
+
+/// The longest lease and the longest wait for a message.
+const MAX_MILLISECONDS: u64 = 12 * 60 * 60 * 1_000;
+
+/// The parameters that the handler has not used yet.
+#[derive(Debug, Default)]
+pub(crate) struct Parameters(BTreeMap<String, String>);
+
+impl Parameters {
+    pub(crate) fn from_query(query: Option<&str>) -> Result<Self> {
+        let mut parameters = Self::default();
+        parameters.add_form(query.unwrap_or_default().as_bytes())?;
+        Ok(parameters)
+    }
+
+    /// Adds URL-encoded parameters. Invalid UTF-8 is rejected, because replacing it would corrupt a message.
+    pub(crate) fn add_form(&mut self, form: &[u8]) -> Result {
+        let decode = |part: Option<&[u8]>| {
+            let spaced: Vec<_> =
+                part.unwrap_or_default().iter().map(|&it| if it == b'+' { b' ' } else { it }).collect();
+            String::from_utf8(percent_decode(&spaced).collect())
+                .map_err(|_| Error::bad_request("a parameter is not valid UTF-8"))
+        };
+        for pair in form.split(|byte| *byte == b'&').filter(|pair| !pair.is_empty()) {
+            let mut parts = pair.splitn(2, |byte| *byte == b'=');
+            let (name, value) = (decode(parts.next())?, decode(parts.next())?);
+            if self.0.contains_key(&name) {
+                return Err(Error::bad_request(format!("duplicate parameter `{}`", excerpt(&name))));
+            }
+            if self.0.len() == MAX_HEADERS {
+                return Err(Error::bad_request(format!("request has more than {MAX_HEADERS} parameters")));
+            }
+            self.0.insert(name, value);
+        }
+        Ok(())
+    }
+
+    pub(crate) fn has(&self, name: &str, value: &str) -> bool {
+        self.0.get(name).is_some_and(|it| it == value)
+    }
+
+    pub(crate) fn take(&mut self, name: &str) -> Option<String> {
+        self.0.remove(name)
+    }
+
+    /// Takes a parameter that ActiveMQ also accepts as a request header.
+    pub(crate) fn take_or_header(&mut self, name: &str, headers: &HeaderMap) -> Option<String> {
+        self.take(name).or_else(|| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned()))
+    }
+
+    pub(crate) fn take_flag(&mut self, name: &str) -> Result<bool> {
+        Ok(parse_value(name, self.take(name).as_deref().unwrap_or("false"), "`true` or `false`")?)
+    }
+
+    pub(crate) fn take_duration(&mut self, name: &str) -> Result<Option<Duration>> {
+        let Some(value) = self.take(name) else { return Ok(None) };
+        match value.parse() {
+            Ok(count @ 0..=MAX_MILLISECONDS) => Ok(Some(Duration::from_millis(count))),
+            _ => {
+                Err(MappingError::value(name, &value, &format!("0 to {MAX_MILLISECONDS} milliseconds"))
+                    .into())
+            }
+        }
+    }
+
+    /// Takes the destination from the `destination` parameter or from the path. As in ActiveMQ, slashes in the
+    /// path stand for dots, and the default type is a topic.
+    pub(crate) fn take_destination(
+        &mut self,
+        path: Option<&str>,
+        headers: &HeaderMap,
+    ) -> Result<Destination> {
+        let kind = match self.take("type").map(|kind| kind.to_ascii_lowercase()).as_deref() {
+            Some("queue") => DestinationKind::Queue,
+            Some("topic") | None => DestinationKind::Topic,
+            Some(other) => return Err(MappingError::value("type", other, "`queue` or `topic`").into()),
+        };
+        let name = self.take_or_header("destination", headers).or_else(|| Some(path?.replace('/', ".")));
+        Destination::parse(&name.unwrap_or_default(), kind).map_err(Error::bad_request)
+    }
+
+    pub(crate) fn into_remaining(self) -> BTreeMap<String, String> {
+        self.0
+    }
+
+    /// Rejects unused parameters. Ignoring a misspelt `lease` or `selector` could lose a message.
+    pub(crate) fn finish(mut self) -> Result {
+        // Ajax libraries add this parameter to bypass caches.
+        self.take("_");
+        self.0
+            .keys()
+            .next()
+            .map_or(Ok(()), |name| Err(Error::bad_request(format!("unknown parameter `{}`", excerpt(name)))))
+    }
+}

@@ -1,0 +1,133 @@
+//! The state that outlives a request: leases on messages, and topic subscriptions.
+
+use std::collections::HashMap;
+use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
+use std::time::Duration;
+
+use axum::http::StatusCode;
+use corriere_core::{Clock, Destination, Timestamp};
+use corriere_net::mapping::excerpt;
+use parking_lot::Mutex;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::consumer::Consumer;
+use crate::error::{Error, Result};
+
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The time after which a topic subscription without requests and leases is closed.
+const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
+
+/// A verified user name, or `None` for an anonymous client.
+pub(crate) type User = Option<Arc<str>>;
+/// The user, the `clientId` parameter and the topic of a subscription.
+pub(crate) type SubscriberKey = (User, String, Destination);
+
+#[derive(Debug)]
+pub(crate) struct Registry {
+    clock: Clock,
+    capacity: Arc<Semaphore>,
+    leases: Mutex<HashMap<(User, String), (Lease, Timestamp)>>,
+    subscribers: Mutex<HashMap<SubscriberKey, Subscriber>>,
+}
+
+/// A message that a client has received but not acknowledged.
+#[derive(Debug)]
+pub(crate) struct Lease {
+    pub(crate) consumer: Arc<Consumer>,
+    pub(crate) number: u64,
+    pub(crate) _permit: OwnedSemaphorePermit,
+}
+
+#[derive(Debug)]
+struct Subscriber {
+    consumer: Arc<Consumer>,
+    last_used: Timestamp,
+    _permit: OwnedSemaphorePermit,
+}
+
+impl Registry {
+    /// Creates a registry and a task that removes expired entries until the registry is dropped.
+    pub(crate) fn start(clock: Clock, capacity: u16) -> Arc<Self> {
+        let capacity = Arc::new(Semaphore::new(capacity.into()));
+        let registry =
+            Arc::new(Self { clock, capacity, leases: Mutex::default(), subscribers: Mutex::default() });
+        let weak = Arc::downgrade(&registry);
+        tokio::spawn(async move {
+            loop {
+                tokio::time::sleep(EXPIRY_INTERVAL).await;
+                let Some(registry) = weak.upgrade() else { break };
+                registry.remove_expired();
+            }
+        });
+        registry
+    }
+
+    /// Reserves capacity for a receive and the lease that may result from it, or for a topic subscription.
+    pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit> {
+        Arc::clone(&self.capacity).try_acquire_owned().map_err(|_| {
+            let reason = "the limit on receives, leases and subscriptions is reached (maximumConsumers)";
+            Error::new(StatusCode::SERVICE_UNAVAILABLE, reason)
+        })
+    }
+
+    /// Stores a lease and returns its id, which is a randomly keyed hash that other clients cannot guess.
+    pub(crate) fn add_lease(&self, user: User, lease: Lease, duration: Duration) -> String {
+        let random = RandomState::new();
+        let id = format!("{:016x}{:016x}", random.hash_one(0), random.hash_one(1));
+        self.leases.lock().insert((user, id.clone()), (lease, self.clock.now().saturating_add(duration)));
+        id
+    }
+
+    pub(crate) fn take_lease(&self, user: User, id: &str) -> Result<Lease> {
+        let (lease, _) =
+            self.leases.lock().remove(&(user, id.to_owned())).ok_or_else(|| unknown_lease(id))?;
+        Ok(lease)
+    }
+
+    pub(crate) fn extend_lease(&self, user: User, id: &str, duration: Duration) -> Result {
+        let mut leases = self.leases.lock();
+        let (_, expiry) = leases.get_mut(&(user, id.to_owned())).ok_or_else(|| unknown_lease(id))?;
+        *expiry = self.clock.now().saturating_add(duration);
+        Ok(())
+    }
+
+    /// Returns the consumer of a topic subscription. If the subscription is new, `open` creates the consumer.
+    pub(crate) async fn subscriber(
+        &self,
+        key: &SubscriberKey,
+        open: impl Future<Output = Result<Arc<Consumer>>>,
+    ) -> Result<Arc<Consumer>> {
+        if let Some(subscriber) = self.subscribers.lock().get_mut(key) {
+            subscriber.last_used = self.clock.now();
+            return Ok(Arc::clone(&subscriber.consumer));
+        }
+        let subscriber =
+            Subscriber { _permit: self.reserve()?, consumer: open.await?, last_used: self.clock.now() };
+        // A concurrent request may have created the subscription in the meantime.
+        Ok(Arc::clone(&self.subscribers.lock().entry(key.clone()).or_insert(subscriber).consumer))
+    }
+
+    pub(crate) fn unsubscribe(&self, key: &SubscriberKey) {
+        self.subscribers.lock().remove(key);
+    }
+
+    fn remove_expired(&self) {
+        let now = self.clock.now();
+        let expired: Vec<_> = self.leases.lock().extract_if(|_, (_, expiry)| *expiry <= now).collect();
+        for (_, (lease, _)) in expired {
+            drop(lease.consumer.release(lease.number, "the lease of the HTTP client expired"));
+        }
+        self.subscribers.lock().retain(|_, subscriber| {
+            let is_in_use = Arc::strong_count(&subscriber.consumer) > 1;
+            if is_in_use {
+                subscriber.last_used = now;
+            }
+            now.since(subscriber.last_used) < IDLE_TIMEOUT
+        });
+    }
+}
+
+fn unknown_lease(id: &str) -> Error {
+    Error::new(StatusCode::NOT_FOUND, format!("lease `{}` has expired or does not exist", excerpt(id)))
+}

@@ -1,0 +1,192 @@
+//! Selects the protocol for a listen URL.
+
+use std::fmt;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_core::nearest::nearest;
+use corriere_core::provider::Provider;
+use corriere_core::url_option::UrlOptionError;
+use corriere_core::user_info::redact_user_info;
+
+use crate::auto::{Auto, Handler};
+use crate::bind_error::BindError;
+use crate::listen_url::ListenUrl;
+use crate::listener::Listener;
+use crate::network::Network;
+use crate::protocol::Protocol;
+
+/// The time that a stopping listener gives its connections to close.
+const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The broker that a listener serves.
+#[derive(Clone, Debug)]
+pub struct BrokerContext {
+    /// The source of connections to the broker.
+    pub provider: Arc<dyn Provider>,
+    /// The broker name that is reported to clients.
+    pub name: Arc<str>,
+    /// The broker's limits, users and certificates.
+    pub network: Network,
+}
+
+/// The wire protocols that a broker offers. The scheme of a listen URL selects one of the protocols, and the
+/// scheme `auto` offers all of them on one port.
+#[derive(Default)]
+pub struct Protocols {
+    factories: Vec<Box<dyn Factory>>,
+    /// The schemes that are missing from this build, each with the Cargo feature that provides it.
+    disabled: Vec<(&'static str, &'static str)>,
+}
+
+impl Protocols {
+    /// Adds a protocol. `create` is called for each listener with the broker, the bound URL and the options
+    /// of that URL.
+    pub fn add<P: Protocol>(&mut self, create: fn(BrokerContext, &str, P::Options) -> P) {
+        self.factories.push(Box::new(TypedFactory(create)));
+    }
+
+    /// Records that `schemes` require a Cargo feature that is disabled, so that errors can name the feature.
+    pub fn add_disabled(&mut self, feature: &'static str, schemes: &[&'static str]) {
+        self.disabled.extend(schemes.iter().map(|scheme| (*scheme, feature)));
+    }
+
+    /// Returns all errors in `url` that can be found without resolving the host or binding.
+    #[must_use]
+    pub fn validate(&self, url: &str, network: &Network) -> Vec<BindError> {
+        match self.select(url) {
+            Ok(Selection::Single(factory)) => factory.validate(url, network),
+            Ok(Selection::Auto { url, .. }) => ListenUrl::<Auto>::validate(&url, network),
+            Err(error) => vec![error],
+        }
+    }
+
+    /// Starts listening on `url`. This method is cancel safe.
+    ///
+    /// # Errors
+    /// See [`Listener::bind`].
+    pub async fn bind(&self, url: &str, broker: &BrokerContext) -> Result<Listener, BindError> {
+        match self.select(url)? {
+            Selection::Single(factory) => factory.bind(url, broker).await,
+            Selection::Auto { url, constructors } => {
+                let listener =
+                    Listener::bind(&url, broker.network.clone(), SHUTDOWN_TIMEOUT, |url, options| {
+                        let handlers = constructors.into_iter().map(|create| create(broker.clone(), url));
+                        Auto { handlers: handlers.collect(), options }
+                    });
+                listener.await
+            }
+        }
+    }
+
+    fn select(&self, url: &str) -> Result<Selection<'_>, BindError> {
+        if let Some(url) = redact_user_info(url) {
+            return Err(BindError::UserInfo { url });
+        }
+        let (address, query) = url.split_once('?').unwrap_or((url, ""));
+        let url = address.to_owned();
+        let Some((scheme, _)) = address.split_once("://") else { return Err(BindError::Address { url }) };
+        if let Some(factory) = self.factories.iter().find(|factory| factory.schemes().contains(&scheme)) {
+            return Ok(Selection::Single(&**factory));
+        }
+        if schemes::<Auto>().contains(&scheme) {
+            return self.select_auto(address, query);
+        }
+        if let Some(&(_, feature)) = self.disabled.iter().find(|(it, _)| scheme.split('+').next() == Some(it))
+        {
+            return Err(BindError::Feature { url, feature });
+        }
+        let known = self.factories.iter().flat_map(|factory| factory.schemes()).chain(schemes::<Auto>());
+        Err(BindError::Scheme { url, scheme: scheme.to_owned(), nearest: nearest(scheme, known) })
+    }
+
+    /// Passes each URL option to every protocol that supports it. The listener gets the remaining options.
+    fn select_auto(&self, address: &str, query: &str) -> Result<Selection<'_>, BindError> {
+        let own = filter_query(query, |name| !self.factories.iter().any(|factory| factory.has_option(name)));
+        let mut enabled: Vec<_> = self.factories.iter().collect();
+        if let Some(names) = ListenUrl::<Auto>::parse_options(address, &own)?.protocol.protocols {
+            enabled.retain(|factory| names.iter().any(|name| name.eq_ignore_ascii_case(factory.name())));
+            if enabled.len() != names.len() {
+                return Err(BindError::Options(UrlOptionError::Value {
+                    url: address.to_owned(),
+                    option: "auto.protocols",
+                    value: names.join(","),
+                    expected: "distinct protocols of this build, such as `openwire,stomp,websocket,amqp,http`",
+                }));
+            }
+        }
+        let constructors = enabled
+            .into_iter()
+            .map(|factory| factory.configure(address, &filter_query(query, |name| factory.has_option(name))));
+        Ok(Selection::Auto {
+            url: format!("{address}?{own}"),
+            constructors: constructors.collect::<Result<_, _>>()?,
+        })
+    }
+}
+
+impl fmt::Debug for Protocols {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_list().entries(self.factories.iter().map(|factory| factory.name())).finish()
+    }
+}
+
+enum Selection<'a> {
+    Single(&'a dyn Factory),
+    Auto { url: String, constructors: Vec<Constructor> },
+}
+
+/// Creates a configured protocol from the broker and the bound URL.
+type Constructor = Box<dyn FnOnce(BrokerContext, &str) -> Arc<dyn Handler> + Send>;
+
+/// Erases the type of a protocol and of its options.
+#[async_trait]
+trait Factory: Send + Sync {
+    fn name(&self) -> &'static str;
+    fn schemes(&self) -> Vec<&'static str>;
+    fn has_option(&self, name: &str) -> bool;
+    fn validate(&self, url: &str, network: &Network) -> Vec<BindError>;
+    fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError>;
+    async fn bind(&self, url: &str, broker: &BrokerContext) -> Result<Listener, BindError>;
+}
+
+struct TypedFactory<P: Protocol>(fn(BrokerContext, &str, P::Options) -> P);
+
+#[async_trait]
+impl<P: Protocol> Factory for TypedFactory<P> {
+    fn name(&self) -> &'static str {
+        P::NAME
+    }
+
+    fn schemes(&self) -> Vec<&'static str> {
+        schemes::<P>()
+    }
+
+    fn has_option(&self, name: &str) -> bool {
+        P::URL_OPTIONS.iter().any(|option| option.name == name)
+    }
+
+    fn validate(&self, url: &str, network: &Network) -> Vec<BindError> {
+        ListenUrl::<P>::validate(url, network)
+    }
+
+    fn configure(&self, address: &str, query: &str) -> Result<Constructor, BindError> {
+        let (create, options) = (self.0, ListenUrl::<P>::parse_options(address, query)?.protocol);
+        Ok(Box::new(move |broker, url| Arc::new(create(broker, url, options))))
+    }
+
+    async fn bind(&self, url: &str, broker: &BrokerContext) -> Result<Listener, BindError> {
+        let create = |url: &str, options| self.0(broker.clone(), url, options);
+        Listener::bind(url, broker.network.clone(), SHUTDOWN_TIMEOUT, create).await
+    }
+}
+
+fn schemes<P: Protocol>() -> Vec<&'static str> {
+    [P::SCHEMES, P::TLS_SCHEMES].concat()
+}
+
+fn filter_query(query: &str, keep: impl Fn(&str) -> bool) -> String {
+    let pairs = query.split('&').filter(|pair| keep(pair.split_once('=').map_or(pair, |(name, _)| name)));
+    pairs.collect::<Vec<_>>().join("&")
+}

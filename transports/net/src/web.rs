@@ -1,0 +1,57 @@
+//! Helpers for the protocols that are based on HTTP and can therefore be reached from a browser.
+
+use std::str::FromStr;
+
+use base64::prelude::{BASE64_STANDARD, Engine};
+
+use crate::mapping::excerpt;
+
+/// The web origins whose pages may use a listener, as set by the URL option `allowedOrigins`. By default no
+/// origin is allowed, because any site that a user visits could otherwise reach a broker on the user's
+/// network.
+#[derive(Clone, Debug, Default)]
+pub struct AllowedOrigins(Vec<String>);
+
+impl AllowedOrigins {
+    /// Checks the value of a request's `Origin` header.
+    ///
+    /// # Errors
+    /// Returns a message for the client if the origin is not allowed.
+    pub fn check(&self, origin: &[u8]) -> Result<(), String> {
+        if self.0.iter().any(|allowed| allowed == "*" || allowed.as_bytes().eq_ignore_ascii_case(origin)) {
+            return Ok(());
+        }
+        let origin = excerpt(&String::from_utf8_lossy(origin));
+        Err(format!("origin `{origin}` is not allowed; add it to `allowedOrigins` in the listen URL"))
+    }
+}
+
+impl FromStr for AllowedOrigins {
+    type Err = &'static str;
+
+    fn from_str(list: &str) -> Result<Self, Self::Err> {
+        let is_origin = |text: &str| {
+            text.split_once("://").is_some_and(|(_, host)| !host.is_empty() && !host.contains(['/', '*']))
+        };
+        if list == "*" || list.split(',').map(str::trim).all(is_origin) {
+            return Ok(Self(list.split(',').map(|origin| origin.trim().to_owned()).collect()));
+        }
+        Err("`*`, or comma-separated origins without a path, such as `https://shop.example.com`")
+    }
+}
+
+/// Extracts the user name and the password from the value of an `Authorization` header. Returns `None` if the
+/// value is not valid for HTTP Basic authentication.
+#[must_use]
+pub fn basic_credentials(value: &str) -> Option<(String, String)> {
+    let (_, encoded) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+    let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
+    decoded.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
+}
+
+/// Formats an HTTP response that rejects a connection. `status` consists of the code and the reason phrase.
+#[must_use]
+pub fn rejection(status: &str, reason: &str) -> Vec<u8> {
+    let headers = "content-type: text/plain; charset=utf-8\r\nconnection: close";
+    format!("HTTP/1.1 {status}\r\n{headers}\r\ncontent-length: {}\r\n\r\n{reason}", reason.len()).into_bytes()
+}

@@ -1,0 +1,43 @@
+use super::{Encoder, FrameDecoder, Framing, RawFrame, Version};
+
+fn decode(input: &[u8]) -> RawFrame {
+    let mut decoder = FrameDecoder::new(1_024);
+    decoder.buffer.extend_from_slice(input);
+    decoder.next_frame().unwrap().unwrap()
+}
+
+#[test]
+fn header_is_unescaped_according_to_the_version() {
+    for (version, written, expected) in [
+        (Version::V1_0, r" a\c\t ", Some(r"a\c\t")),
+        (Version::V1_1, r" a\c\n\\:", Some(" a:\n\\:")),
+        (Version::V1_1, r"\r", None),
+        (Version::V1_2, r"\r", Some("\r")),
+        (Version::V1_2, r"\t", None),
+        (Version::V1_2, r"a\", None),
+    ] {
+        let raw = decode(format!("\r\n\nSEND\r\nh:{written}\r\nh:second\r\n\r\n\0").as_bytes());
+        assert_eq!(raw.parse(version).ok().as_ref().and_then(|frame| frame.get("h")), expected, "{written}");
+    }
+}
+
+#[test]
+fn header_cannot_inject_lines_or_frames_in_any_version() {
+    for (version, expected) in [
+        (Version::V1_0, "a\\cb::\\\\n\r\u{fffd}"),
+        (Version::V1_1, "a\\cb:\\c\\\\\\n\r\u{fffd}"),
+        (Version::V1_2, "a\\cb:\\c\\\\\\n\\r\u{fffd}"),
+    ] {
+        let mut encoder = Encoder::new(Framing::Plain);
+        encoder.version = version;
+        encoder.frame("MESSAGE").header("a:b", ":\\\n\r\0").finish(b"");
+        assert_eq!(String::from_utf8(encoder.buffer).unwrap(), format!("MESSAGE\n{expected}\n\n\0"));
+    }
+}
+
+#[test]
+fn body_ends_at_the_first_nul_unless_it_has_a_length() {
+    assert_eq!(decode(b"SEND\n\na\0b\0").parse(Version::V1_2).unwrap().body, b"a");
+    let raw = decode(b"SEND\ncontent-length:3\ncontent-length:1\n\na\0b\0");
+    assert_eq!(raw.parse(Version::V1_2).unwrap().body, b"a\0b");
+}

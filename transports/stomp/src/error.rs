@@ -1,0 +1,49 @@
+//! The errors that the broker reports in an `ERROR` frame.
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{DestinationError, SelectorError};
+use corriere_net::mapping::MappingError;
+
+pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
+
+/// An error that closes the connection, which STOMP requires after every `ERROR` frame.
+#[derive(Debug, thiserror::Error, PartialEq, Eq)]
+#[error("{message}")]
+pub(crate) struct Error {
+    pub(crate) message: String,
+    /// The `receipt` header of the frame that caused the error.
+    pub(crate) receipt: Option<String>,
+}
+
+impl Error {
+    pub(crate) fn new(message: impl Into<String>) -> Self {
+        Self { message: message.into(), receipt: None }
+    }
+
+    pub(crate) fn with_receipt(self, receipt: Option<&str>) -> Self {
+        Self { receipt: receipt.map(str::to_owned), ..self }
+    }
+}
+
+impl From<ProviderError> for Error {
+    fn from(error: ProviderError) -> Self {
+        match error {
+            ProviderError::NoClientId { .. } => {
+                Self::new("a durable subscription requires the `client-id` header in CONNECT")
+            }
+            error => Self::new(error.to_string()),
+        }
+    }
+}
+
+macro_rules! error_from {
+    ($($source:ty),*) => {$(
+        impl From<$source> for Error {
+            fn from(error: $source) -> Self {
+                Self::new(error.to_string())
+            }
+        }
+    )*};
+}
+
+error_from!(DestinationError, MappingError, SelectorError);

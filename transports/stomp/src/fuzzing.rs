@@ -1,0 +1,62 @@
+//! The entry points of the fuzz targets. The first input byte selects the version and the read size.
+
+use bytes::BytesMut;
+
+use crate::codec::websocket::PayloadDecoder;
+use crate::codec::{Encoder, FrameDecoder, Framing, RawFrame, Version};
+use crate::message;
+
+/// Decodes STOMP frames and converts them to messages.
+///
+/// # Panics
+/// Panics if the frames depend on how the input is divided into reads, or if a message does not survive
+/// encoding and decoding.
+pub fn fuzz(data: &[u8]) {
+    let Some((&choice, input)) = data.split_first() else { return };
+    let frames = split(input, usize::MAX);
+    assert_eq!(frames, split(input, usize::from(choice / 3) + 1));
+    for raw in frames {
+        let version = Version::ALL[usize::from(choice % 3)];
+        let Ok(message) = raw.parse(version).and_then(|frame| message::decode(&frame)) else { continue };
+        let mut encoder = Encoder::new(Framing::Plain);
+        encoder.version = Version::V1_2;
+        message::encode(encoder.frame("MESSAGE"), &message, 1);
+        // The added headers and escapes can push a large frame over the limits.
+        if raw.size() < 2_000 {
+            let [raw] = &split(&encoder.buffer, usize::MAX)[..] else { panic!("expected exactly one frame") };
+            let again = raw.parse(Version::V1_2).and_then(|frame| message::decode(&frame));
+            let again = again.expect("an encoded message should decode");
+            assert_eq!((again.headers(), again.properties()), (message.headers(), message.properties()));
+            assert_eq!(again.body().kind(), message.body().kind());
+        }
+    }
+}
+
+fn split(input: &[u8], read_bytes: usize) -> Vec<RawFrame> {
+    let (mut decoder, mut frames) = (FrameDecoder::new(1 << 20), Vec::new());
+    for chunk in input.chunks(read_bytes) {
+        decoder.buffer.extend_from_slice(chunk);
+        while let Some(result) = decoder.next_frame().transpose() {
+            let Ok(frame) = result else { return frames };
+            frames.push(frame);
+        }
+    }
+    frames
+}
+
+/// Extracts the payload of WebSocket frames.
+///
+/// # Panics
+/// Panics if the result depends on how the input is divided into reads.
+pub fn fuzz_websocket(data: &[u8]) {
+    let Some((&choice, input)) = data.split_first() else { return };
+    let decode = |read_bytes| {
+        let (mut decoder, mut payload) = (PayloadDecoder::default(), BytesMut::new());
+        let result = input.chunks(read_bytes).try_for_each(|chunk| {
+            decoder.buffer.extend_from_slice(chunk);
+            decoder.decode(&mut payload)
+        });
+        (result, payload, decoder.ping, decoder.is_closed)
+    };
+    assert_eq!(decode(usize::MAX), decode(usize::from(choice) + 1));
+}

@@ -1,0 +1,90 @@
+//! Converts between JMS messages and the headers and bodies of frames. The session converts destinations,
+//! because the names of temporary destinations depend on the connection.
+
+use corriere_core::{DeliveryMode, Headers, Message};
+use corriere_net::mapping::{self, BodyType};
+
+use crate::codec::{Frame, FrameBuilder};
+use crate::error::{Error, Result};
+
+/// Returns whether a header describes a frame or a delivery. Such a header never becomes a property, so a
+/// client can forward a message with the headers that it received.
+fn is_frame_header(name: &str) -> bool {
+    matches!(
+        name,
+        "destination"
+            | "reply-to"
+            | "content-length"
+            | "receipt"
+            | "transaction"
+            | "message-id"
+            | "subscription"
+            | "ack"
+            | "timestamp"
+            | "redelivered"
+            | "original-destination"
+            | "JMSXDeliveryCount"
+            | BodyType::HEADER
+    )
+}
+
+/// Returns whether a property named `name` would conflict with a JMS header of the message.
+fn is_jms_header(name: &str, headers: &Headers) -> bool {
+    match name {
+        "correlation-id" => headers.correlation_id.is_some(),
+        "type" => headers.message_type.is_some(),
+        _ => matches!(name, "priority" | "expires" | "persistent"),
+    }
+}
+
+/// Rejects ActiveMQ's message transformations, which depend on Java serialisation.
+pub(crate) fn check_transformation(frame: &Frame<'_>) -> Result {
+    match frame.get("transformation") {
+        None | Some("jms-byte") => Ok(()),
+        Some(_) => {
+            Err(Error::new("the `transformation` header is not supported; use `amq-msg-type:map` for maps"))
+        }
+    }
+}
+
+/// Converts a `SEND` frame.
+pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
+    check_transformation(frame)?;
+    let body_type = match frame.get(BodyType::HEADER) {
+        Some(name) => name.parse()?,
+        None if frame.get("content-length").is_some() => BodyType::Bytes,
+        None => BodyType::Text,
+    };
+    let mut message = Message::new(mapping::decode_body(body_type, frame.body)?);
+    message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+    // In reverse order, the first value of a repeated header overwrites the other values.
+    for (name, value) in frame.headers().rev().filter(|(name, _)| !is_frame_header(name)) {
+        mapping::set_header(&mut message, name, value)?;
+    }
+    Ok(message)
+}
+
+/// Completes a `MESSAGE` frame.
+pub(crate) fn encode(frame: FrameBuilder<'_>, message: &Message, delivery_count: u32) {
+    let (headers, is_redelivered) = (message.headers(), delivery_count > 1);
+    let (body_type, body) = mapping::encode_body(message.body());
+    // Text has no `content-length`, so a client that forwards the frame preserves the body type.
+    let has_length = body_type != BodyType::Text || memchr::memchr(0, &body).is_some();
+    let frame = frame
+        .optional("message-id", headers.message_id.as_ref())
+        .header("timestamp", headers.timestamp.0)
+        .header("expires", headers.expiration.map_or(0, |time| time.0))
+        .header("priority", headers.priority.level())
+        .optional("persistent", headers.is_persistent().then_some(true))
+        .optional("redelivered", is_redelivered.then_some(true))
+        .optional("JMSXDeliveryCount", is_redelivered.then_some(delivery_count))
+        .optional("correlation-id", headers.correlation_id.as_ref())
+        .optional("type", headers.message_type.as_ref())
+        .optional("content-type", mapping::content_type(message))
+        .optional("content-length", has_length.then_some(body.len()))
+        .optional(BodyType::HEADER, (has_length && body_type != BodyType::Bytes).then(|| body_type.as_str()));
+    mapping::visible_properties(message)
+        .filter(|(name, _)| !is_frame_header(name) && !is_jms_header(name, headers))
+        .fold(frame, |frame, (name, value)| frame.header(name, mapping::property_text(value)))
+        .finish(&body);
+}

@@ -1,0 +1,73 @@
+//! Converts between destinations and ActiveMQ's STOMP names, such as `/queue/orders`.
+
+use std::collections::HashMap;
+use std::fmt::{self, Display};
+
+use corriere_core::Destination;
+use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic, Topic};
+use corriere_net::Upstream;
+
+use super::limit;
+use crate::error::Result;
+
+/// The prefixes with which a client gives its own names to its temporary destinations.
+const ALIAS_PREFIXES: [(&str, DestinationKind); 2] =
+    [("/temp-queue/", TemporaryQueue), ("/temp-topic/", TemporaryTopic)];
+
+#[derive(Debug, Default)]
+pub(super) struct Destinations {
+    temporaries: HashMap<String, Destination>,
+    aliases: HashMap<Destination, String>,
+    /// The most recently parsed name. Most producers use the same name for every message.
+    recent: Option<(String, Destination)>,
+}
+
+impl Destinations {
+    /// Resolves a name. A temporary destination is created when its alias is first used.
+    pub(super) async fn resolve(&mut self, name: &str, upstream: &Upstream) -> Result<Destination> {
+        if let Some((_, destination)) = self.recent.as_ref().filter(|(recent, _)| recent == name) {
+            return Ok(destination.clone());
+        }
+        let Some((_, kind)) = ALIAS_PREFIXES.into_iter().find(|(prefix, _)| name.starts_with(prefix)) else {
+            return parse(name)
+                .inspect(|destination| self.recent = Some((name.to_owned(), destination.clone())));
+        };
+        if let Some(destination) = self.temporaries.get(name) {
+            return Ok(destination.clone());
+        }
+        limit::check("temporary destination", self.temporaries.len(), name)?;
+        let destination = Box::pin(upstream.create_temporary(kind)).await?;
+        self.temporaries.insert(name.to_owned(), destination.clone());
+        self.aliases.insert(destination.clone(), name.to_owned());
+        Ok(destination)
+    }
+
+    /// Returns the name under which this connection knows `destination`.
+    pub(super) fn name(&self, destination: &Destination) -> impl Display {
+        fmt::from_fn(move |f| match self.aliases.get(destination) {
+            Some(alias) => f.write_str(alias),
+            None => write!(f, "{}{}", prefix(destination.kind()), destination.name()),
+        })
+    }
+}
+
+fn prefix(kind: DestinationKind) -> &'static str {
+    match kind {
+        Queue => "/queue/",
+        Topic => "/topic/",
+        TemporaryQueue => "/remote-temp-queue/",
+        TemporaryTopic => "/remote-temp-topic/",
+    }
+}
+
+/// Parses a name, or a comma-separated list of names. As in ActiveMQ, a name without a prefix denotes a queue.
+fn parse(names: &str) -> Result<Destination> {
+    let with_scheme = |name: &str| {
+        [Queue, Topic, TemporaryQueue, TemporaryTopic]
+            .into_iter()
+            .find_map(|kind| Some(format!("{}://{}", kind.scheme(), name.strip_prefix(prefix(kind))?)))
+            .unwrap_or_else(|| name.to_owned())
+    };
+    let members: Vec<_> = names.split(',').map(str::trim).map(with_scheme).collect();
+    Ok(Destination::parse(&members.join(","), Queue)?)
+}

@@ -1,0 +1,206 @@
+//! Translates the frames of a connected client to the provider SPI.
+
+mod destinations;
+mod limit;
+mod subscribe;
+mod subscription;
+mod subscriptions;
+
+use std::collections::HashMap;
+
+use corriere_core::provider::{AckKind, Cause, Command, Receipt, SendMessage};
+use corriere_core::{SubscriptionId, TransactionId};
+use corriere_net::mapping::excerpt;
+use corriere_net::{Inbound, Upstream};
+
+use self::destinations::Destinations;
+use self::subscription::{Delivery, Mode};
+use self::subscriptions::Subscriptions;
+use crate::codec::{Encoder, Frame};
+use crate::error::{Error, Result};
+use crate::message;
+
+#[derive(Debug)]
+pub(crate) struct Session {
+    upstream: Upstream,
+    destinations: Destinations,
+    subscriptions: Subscriptions,
+    transactions: HashMap<String, Transaction>,
+    last_transaction: u64,
+}
+
+#[derive(Debug)]
+struct Transaction {
+    id: TransactionId,
+    settlements: Vec<Settlement>,
+}
+
+/// An `ACK` or `NACK` in an open transaction.
+#[derive(Debug)]
+struct Settlement {
+    subscription: SubscriptionId,
+    deliveries: Vec<Delivery>,
+    /// The effect of a `NACK`. It is deferred until the commit, because the broker cannot roll it back.
+    nack: Option<AckKind>,
+}
+
+impl Session {
+    pub(crate) fn new(upstream: Upstream) -> Self {
+        Self {
+            upstream,
+            destinations: Destinations::default(),
+            subscriptions: Subscriptions::default(),
+            transactions: HashMap::new(),
+            last_transaction: 0,
+        }
+    }
+
+    /// Submits the commands for a frame. Returns the receipt that confirms the frame, or `None` if there is
+    /// no outcome to wait for.
+    pub(crate) async fn handle(&mut self, frame: &Frame<'_>) -> Result<Option<Receipt>> {
+        match frame.command {
+            "SEND" => self.send(frame).await.map(Some),
+            "ACK" => self.acknowledge(frame, None),
+            "NACK" => {
+                let cause = Cause::failure("the STOMP client sent NACK");
+                let requeue = frame.flag("requeue")?;
+                let kind = if requeue {
+                    AckKind::Redelivered { delay: None, cause }
+                } else {
+                    AckKind::Poison { cause }
+                };
+                self.acknowledge(frame, Some(kind))
+            }
+            "SUBSCRIBE" => {
+                let destination =
+                    self.destinations.resolve(frame.require("destination")?, &self.upstream).await?;
+                self.subscriptions.subscribe(frame, destination, &self.upstream).await.map(|()| None)
+            }
+            "UNSUBSCRIBE" => self.subscriptions.unsubscribe(frame, &self.upstream).map(Some),
+            "BEGIN" => self.begin(frame.require("transaction")?).map(Some),
+            "COMMIT" | "ABORT" => {
+                self.end(frame.require("transaction")?, frame.command == "COMMIT").map(Some)
+            }
+            "CONNECT" | "STOMP" => Err(Error::new("the client is already connected")),
+            other => Err(Error::new(format!("unknown command `{other}`"))),
+        }
+    }
+
+    async fn send(&mut self, frame: &Frame<'_>) -> Result<Receipt> {
+        let transaction = find_transaction(&mut self.transactions, frame)?.map(|it| it.id.clone());
+        let mut message = message::decode(frame)?;
+        let headers = message.headers_mut();
+        headers.destination =
+            Some(self.destinations.resolve(frame.require("destination")?, &self.upstream).await?);
+        if let Some(name) = frame.get("reply-to") {
+            headers.reply_to = Some(self.destinations.resolve(name, &self.upstream).await?);
+        }
+        // A timeout would lose the message, unless the client waits for a receipt or a commit.
+        let timeout =
+            (frame.get("receipt").is_none() && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        Ok(self.upstream.send(message, transaction, timeout))
+    }
+
+    fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
+        let transaction = find_transaction(&mut self.transactions, frame)?;
+        let (subscription, deliveries) = self.subscriptions.take(frame)?;
+        let ack = match subscription.mode {
+            Mode::Browse => return Ok(None),
+            Mode::ClientIndividual => AckKind::Individual,
+            Mode::Auto | Mode::Client => AckKind::Standard,
+        };
+        let commands = match (&transaction, &nack) {
+            (None, _) => subscription.settle(&deliveries, nack.as_ref().unwrap_or(&ack), None),
+            (Some(transaction), None) => subscription.settle(&deliveries, &ack, Some(&transaction.id)),
+            (Some(_), Some(_)) => Vec::new(),
+        };
+        let mut outcome = None;
+        for command in commands {
+            match frame.get("receipt") {
+                Some(_) => outcome = Some(self.upstream.submit(command)),
+                None => self.upstream.submit_oneway(command),
+            }
+        }
+        if let Some(transaction) = transaction {
+            subscription.update_transacted(&self.upstream, |count| count + deliveries.len());
+            transaction.settlements.push(Settlement { subscription: subscription.id, deliveries, nack });
+        }
+        Ok(outcome)
+    }
+
+    fn begin(&mut self, name: &str) -> Result<Receipt> {
+        limit::check("transaction", self.transactions.len(), name)?;
+        if self.transactions.contains_key(name) {
+            return Err(Error::new(format!("transaction `{}` has already begun", excerpt(name))));
+        }
+        self.last_transaction += 1;
+        let id = TransactionId::Local(self.last_transaction);
+        self.transactions.insert(name.to_owned(), Transaction { id: id.clone(), settlements: Vec::new() });
+        Ok(self.upstream.submit(Command::Begin { transaction: id }))
+    }
+
+    /// Commits or aborts a transaction. As in ActiveMQ, an abort does not redeliver messages: the client
+    /// keeps them and can acknowledge them again.
+    fn end(&mut self, name: &str, is_commit: bool) -> Result<Receipt> {
+        let Transaction { id, settlements } =
+            self.transactions.remove(name).ok_or_else(|| unknown_transaction(name))?;
+        let mut nacks = Vec::new();
+        for Settlement { subscription, deliveries, nack } in settlements {
+            let Some(subscription) = self.subscriptions.get_mut(subscription) else { continue };
+            // The window must shrink before the commit frees it.
+            subscription.update_transacted(&self.upstream, |count| count - deliveries.len());
+            if !is_commit {
+                subscription.restore(deliveries);
+            } else if let Some(kind) = nack {
+                nacks.extend(subscription.settle(&deliveries, &kind, None));
+            }
+        }
+        nacks.into_iter().for_each(|command| self.upstream.submit_oneway(command));
+        Ok(self.upstream.submit(if is_commit {
+            Command::Commit { transaction: id, one_phase: true }
+        } else {
+            Command::Rollback { transaction: id, cause: None }
+        }))
+    }
+
+    /// Accepts deliveries and events from the broker.
+    pub(crate) fn receive(&mut self, inbound: Inbound) -> Result {
+        self.subscriptions.receive(inbound)
+    }
+
+    /// Encodes a batch of deliveries. The caller must call `report_written` after writing the batch.
+    pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder) {
+        self.subscriptions.encode(encoder, &self.destinations, &self.upstream);
+    }
+
+    pub(crate) fn report_written(&mut self) {
+        self.subscriptions.report_written(&self.upstream);
+    }
+
+    pub(crate) fn has_unacked(&self) -> bool {
+        self.subscriptions.has_unacked()
+    }
+
+    pub(crate) fn close_subscriptions(&mut self) {
+        self.subscriptions.close_all(&self.upstream);
+    }
+
+    /// Closes the provider connection, which rolls back the open transactions.
+    pub(crate) fn close(&self) -> Receipt {
+        self.upstream.submit(Command::Close)
+    }
+}
+
+fn find_transaction<'a>(
+    transactions: &'a mut HashMap<String, Transaction>,
+    frame: &Frame<'_>,
+) -> Result<Option<&'a mut Transaction>> {
+    frame
+        .get("transaction")
+        .map(|name| transactions.get_mut(name).ok_or_else(|| unknown_transaction(name)))
+        .transpose()
+}
+
+fn unknown_transaction(name: &str) -> Error {
+    Error::new(format!("transaction `{}` not found; send BEGIN first", excerpt(name)))
+}

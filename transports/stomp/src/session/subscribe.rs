@@ -1,0 +1,92 @@
+//! Translates the headers of a `SUBSCRIBE` frame.
+
+use corriere_core::destination::MAXIMUM_PREFETCH;
+use corriere_core::nearest::{did_you_mean, nearest};
+use corriere_core::provider::{Command, Credit, Subscribe};
+use corriere_core::{Destination, Selector, SubscriptionId};
+use corriere_net::Upstream;
+use corriere_net::mapping::{MappingError, excerpt};
+
+use super::subscription::{Mode, Subscription};
+use crate::codec::Frame;
+use crate::error::{Error, Result};
+use crate::message::check_transformation;
+
+const DEFAULT_PREFETCH: u32 = 1_000;
+/// The number of unwritten messages per browser. It is small because their total size is not limited.
+const BROWSER_PREFETCH: u32 = 8;
+const PREFETCH_RANGE: &str = "a number from 1 to 32767";
+
+const PREFETCH: &str = "activemq.prefetchSize";
+const EXCLUSIVE: &str = "activemq.exclusive";
+const PRIORITY: &str = "activemq.priority";
+const NO_LOCAL: &str = "activemq.noLocal";
+const DURABLE_NAME: &str = "activemq.subscriptionName";
+/// The misspelling that early versions of ActiveMQ required, and that client libraries still send.
+const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
+/// A header that selects a thread inside ActiveMQ. Its value makes no difference to the client.
+const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
+const EXTENSIONS: &[&str] =
+    &[PREFETCH, EXCLUSIVE, PRIORITY, NO_LOCAL, DURABLE_NAME, LEGACY_DURABLE_NAME, DISPATCH_ASYNC];
+
+/// Returns the client's id for a subscription. STOMP 1.0 identifies a subscription by its destination instead.
+pub(super) fn name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
+    frame.get("id").or_else(|| frame.get("destination"))
+}
+
+pub(super) fn durable_name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
+    frame.get(DURABLE_NAME).or_else(|| frame.get(LEGACY_DURABLE_NAME))
+}
+
+/// Returns the state of a new subscription called `name`, and the command that opens it.
+pub(super) fn translate(
+    frame: &Frame<'_>,
+    name: &str,
+    subscription: SubscriptionId,
+    destination: Destination,
+) -> Result<(Subscription, Command)> {
+    check_transformation(frame)?;
+    if let Some((name, _)) =
+        frame.headers().find(|(it, _)| it.starts_with("activemq.") && !EXTENSIONS.contains(it))
+    {
+        let hint = did_you_mean(nearest(&excerpt(name), EXTENSIONS.iter().copied()));
+        return Err(Error::new(format!("the `{}` header is not supported{hint}", excerpt(name))));
+    }
+    let mode = match frame.get("ack").unwrap_or("auto") {
+        "auto" => Mode::Auto,
+        "client" => Mode::Client,
+        "client-individual" => Mode::ClientIndividual,
+        other => {
+            return Err(MappingError::value("ack", other, "`auto`, `client` or `client-individual`").into());
+        }
+    };
+    let (session, selector) =
+        (Upstream::SESSION, Selector::parse_converting(frame.get("selector").unwrap_or_default())?);
+    if frame.flag("browser")? {
+        let state =
+            Subscription::new(subscription, name, destination.clone(), Mode::Browse, BROWSER_PREFETCH);
+        return Ok((state, Command::Browse { subscription, session, destination, selector }));
+    }
+    let requested = frame.parsed(PREFETCH, PREFETCH_RANGE)?.or(destination.consumer_prefetch());
+    let prefetch = requested.unwrap_or(DEFAULT_PREFETCH);
+    if !(1..=MAXIMUM_PREFETCH).contains(&prefetch) {
+        return Err(MappingError::value(PREFETCH, &prefetch.to_string(), PREFETCH_RANGE).into());
+    }
+    let state = Subscription::new(subscription, name, destination.clone(), mode, prefetch);
+    let subscribe = Subscribe {
+        subscription,
+        session,
+        credit: Credit::Window { prefetch, extension: Some(0) },
+        is_default_credit: requested.is_none(),
+        selector,
+        is_exclusive: frame.flag(EXCLUSIVE)? || destination.consumer_exclusive(),
+        priority: frame
+            .parsed(PRIORITY, "a number from -128 to 127")?
+            .unwrap_or(destination.consumer_priority()),
+        no_local: frame.flag(NO_LOCAL)?,
+        durable_name: durable_name(frame).map(Into::into),
+        redelivery: None,
+        destination,
+    };
+    Ok((state, Command::OpenSubscription(Box::new(subscribe))))
+}
