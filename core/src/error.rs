@@ -119,6 +119,14 @@ pub enum UrlError {
         /// A description of the conflict.
         reason: &'static str,
     },
+    /// A `failover:` URL has an invalid broker list or conflicting options.
+    #[error("`{url}`: {reason}")]
+    Failover {
+        /// The URL, without its options.
+        url: String,
+        /// A description of the error.
+        reason: &'static str,
+    },
     /// An option is unknown, duplicated or invalid.
     #[error(transparent)]
     Options(#[from] UrlOptionError),

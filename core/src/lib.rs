@@ -8,6 +8,7 @@ pub mod client;
 pub mod destination;
 mod destination_pattern;
 pub mod error;
+mod failover;
 pub mod id;
 pub mod message;
 pub mod provider;

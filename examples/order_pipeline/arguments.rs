@@ -24,6 +24,12 @@ pub(crate) struct Arguments {
     /// directory.
     #[arg(long, value_name = "DIR")]
     pub data: Option<PathBuf>,
+    /// Use this broker instead of an embedded one, for example `tcp://localhost:61616` or `failover:(URL,URL)`.
+    #[arg(long, value_name = "URL", conflicts_with = "data")]
+    pub url: Option<String>,
+    /// The part of the pipeline that this process runs.
+    #[arg(long, value_enum, default_value = "all", requires = "url")]
+    pub role: Role,
     /// Directory for the e-mail files. Default: `target/order_pipeline/outbox`.
     #[arg(long, value_name = "DIR")]
     pub outbox: Option<PathBuf>,
@@ -43,6 +49,17 @@ pub(crate) struct Arguments {
     /// Print the summary as JSON.
     #[arg(long)]
     pub json: bool,
+}
+
+/// The part of the pipeline that a process runs on a remote broker.
+#[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
+pub(crate) enum Role {
+    /// Publish the orders and process them.
+    All,
+    /// Publish the orders and wait until the workers have processed them.
+    Publisher,
+    /// Process orders until Ctrl-C or SIGTERM.
+    Worker,
 }
 
 impl Arguments {

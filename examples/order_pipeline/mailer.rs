@@ -29,6 +29,9 @@ pub(crate) enum Mailer {
 pub(crate) struct MailerConfig {
     sink: Sink,
     outbox: PathBuf,
+    /// Whether other workers write to the same outbox.
+    #[serde(default)]
+    shared_outbox: bool,
     /// The SMTP server URL, which may contain a password.
     url: String,
     /// The SMTP timeout per e-mail, in seconds.
@@ -93,7 +96,7 @@ impl SendError {
 impl Mailer {
     fn new(config: MailerConfig) -> Result<Self, MailerError> {
         Ok(match config.sink {
-            Sink::Files => Self::Outbox(Outbox::open(config.outbox)?),
+            Sink::Files => Self::Outbox(Outbox::open(config.outbox)?.shared(config.shared_outbox)),
             Sink::Smtp => {
                 Self::Smtp(SmtpClient::new(SmtpUrl::parse(&config.url)?, Duration::from_secs(config.timeout)))
             }

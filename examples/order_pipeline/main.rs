@@ -12,6 +12,7 @@ mod listeners;
 mod mailer;
 mod order;
 mod reader;
+mod remote;
 mod render;
 mod rows;
 mod run;
@@ -24,13 +25,16 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use clap::Parser;
+use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_examples::shutdown_signal;
 
-use crate::arguments::Arguments;
+use crate::arguments::{Arguments, Role};
 use crate::data::DataDir;
+use crate::mailer::Mailer;
 use crate::reader::Input;
 use crate::run::RunError;
+use crate::summary::Summary;
 
 #[corriere::main]
 async fn main() -> ExitCode {
@@ -45,7 +49,7 @@ async fn main() -> ExitCode {
 
 /// Runs the pipeline and prints the summary, even if the run is interrupted.
 async fn run(arguments: &Arguments) -> Result<(), RunError> {
-    if arguments.uses_sample() && !arguments.json {
+    if arguments.uses_sample() && !arguments.json && arguments.role != Role::Worker {
         eprintln!(
             "Processing the 320 sample orders. 20 of them are invalid on purpose: expect a warning for each as it \
              moves to the dead-letter queue."
@@ -54,8 +58,12 @@ async fn run(arguments: &Arguments) -> Result<(), RunError> {
     let entries = input::read(&arguments.orders, &arguments.lines)?;
     let input = Input::new(&arguments.orders, entries, arguments.repeat);
     let signal = shutdown_signal().map_err(RunError::Signals)?;
+    if let Some(url) = &arguments.url {
+        return Box::pin(run_remote(arguments, url, &input, signal)).await;
+    }
     let data = DataDir::open(arguments.data.as_deref()).map_err(RunError::Temporary)?;
-    let app = start(arguments, &data).await?;
+    let app = application(arguments, "config.toml")?;
+    let app = app.set("broker.data_directory", path_value("data directory", data.path())?).start().await?;
     let started_at = Instant::now();
     let result = tokio::select! {
         result = run::run(&app, input, arguments.stall_timeout()) => result,
@@ -73,11 +81,41 @@ async fn run(arguments: &Arguments) -> Result<(), RunError> {
     summary.is_balanced().then_some(()).ok_or(RunError::Unbalanced)
 }
 
-/// Starts the application. Command-line options override the configuration file.
-async fn start(arguments: &Arguments, data: &DataDir) -> Result<Application, RunError> {
-    let mut app =
-        Application::from_config(concat!(env!("CARGO_MANIFEST_DIR"), "/order_pipeline/config.toml"))?
-            .set("broker.data_directory", path_value("data directory", data.path())?);
+/// Runs this process's part of the pipeline on the broker at `url`.
+async fn run_remote(
+    arguments: &Arguments,
+    url: &str,
+    input: &Input,
+    signal: impl Future<Output = &'static str>,
+) -> Result<(), RunError> {
+    let app = application(arguments, "remote.toml")?.url(escape_placeholders(url));
+    let app = match arguments.role {
+        Role::Publisher => app.listeners([]).set("beans.mailer.sink", "count"),
+        Role::All | Role::Worker => app.middleware(remote::ReportOutcome),
+    };
+    let app = app.start().await?;
+    let mailer: Bean<Mailer> = app.bean("mailer")?;
+    let is_worker = arguments.role == Role::Worker;
+    if is_worker {
+        eprintln!("Processing orders until Ctrl-C or SIGTERM.");
+    }
+    let mut summary = Summary { outbox: mailer.outbox_path(), ..Summary::default() };
+    let result = tokio::select! {
+        result = remote::run(&app, input, arguments.stall_timeout(), &mut summary), if !is_worker => result,
+        error = mailer.failed() => Err(RunError::Outbox(error)),
+        signal = signal => if is_worker { Ok(()) } else { Err(RunError::Interrupted(signal)) },
+    };
+    mailer.shut_down();
+    app.stop().await;
+    if !is_worker {
+        summary.print(arguments.json, &"kept by the remote broker").map_err(RunError::Print)?;
+    }
+    result
+}
+
+/// Loads the configuration file `name`. Command-line options override the file.
+fn application(arguments: &Arguments, name: &str) -> Result<ApplicationBuilder, RunError> {
+    let mut app = Application::from_config(format!("{}/order_pipeline/{name}", env!("CARGO_MANIFEST_DIR")))?;
     if let Some(sink) = arguments.sink() {
         app = app.set("beans.mailer.sink", sink.name());
     }
@@ -87,7 +125,7 @@ async fn start(arguments: &Arguments, data: &DataDir) -> Result<Application, Run
     if let Some(url) = &arguments.smtp {
         app = app.set("beans.mailer.url", escape_placeholders(url));
     }
-    Ok(app.start().await?)
+    Ok(app)
 }
 
 fn path_value(label: &'static str, path: &Path) -> Result<String, RunError> {

@@ -67,7 +67,7 @@ impl Input {
     }
 
     /// Returns the order at zero-based position `sent` in the repeated input.
-    fn order(&self, sent: u64) -> RawOrder {
+    pub(crate) fn order(&self, sent: u64) -> RawOrder {
         let round = u32::try_from(sent / self.id.entries).unwrap_or(u32::MAX).saturating_add(1);
         let index = usize::try_from(sent % self.id.entries).unwrap_or(usize::MAX);
         self.entries[index].in_round(round)

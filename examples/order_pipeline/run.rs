@@ -61,6 +61,8 @@ pub(crate) enum RunError {
     Interrupted(&'static str),
     #[error("the number of orders does not match the number of e-mails plus dead letters")]
     Unbalanced,
+    #[error("no progress for {stall_timeout:?}: check that the broker and a worker are running")]
+    NoOutcomes { stall_timeout: Duration },
     #[error("cannot print the summary: {0}")]
     Print(io::Error),
     #[error(

@@ -7,11 +7,9 @@ use std::path::PathBuf;
 
 use serde::{Serialize, Serializer};
 
-use crate::data::DataDir;
-
 /// Pipeline statistics. Orders, e-mails and dead letters are counted independently, so they can be
 /// cross-checked.
-#[derive(Debug, PartialEq, Serialize)]
+#[derive(Debug, Default, PartialEq, Serialize)]
 pub(crate) struct Summary {
     /// Number of messages sent to the `orders` queue, summed over all runs that used this data directory.
     pub orders: u64,
@@ -40,8 +38,8 @@ impl Summary {
         self.orders == self.emails + self.dead_letters.count()
     }
 
-    /// Prints the summary to stdout as a table or as JSON.
-    pub(crate) fn print(&self, json: bool, data: &DataDir) -> io::Result<()> {
+    /// Prints the summary to stdout as a table or as JSON. `data` describes where the messages are stored.
+    pub(crate) fn print(&self, json: bool, data: &dyn fmt::Display) -> io::Result<()> {
         let mut out = io::stdout().lock();
         if json {
             serde_json::to_writer(&mut out, self)?;

@@ -1,6 +1,7 @@
 //! A stand-in for a mail server that writes each e-mail to a file.
 
 use std::fs::{self, File};
+use std::hash::{BuildHasher, RandomState};
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,6 +15,7 @@ use tokio::sync::watch;
 #[derive(Clone, Debug)]
 pub struct Outbox {
     directory: PathBuf,
+    is_shared: bool,
     failure: watch::Sender<Option<Arc<OutboxError>>>,
 }
 
@@ -52,9 +54,16 @@ impl Outbox {
         let result =
             fs::create_dir_all(&directory).and_then(|()| write_or_remove(&probe, b"probe", remove_if_exists));
         match result {
-            Ok(()) => Ok(Self { directory, failure: watch::Sender::new(None) }),
+            Ok(()) => Ok(Self { directory, is_shared: false, failure: watch::Sender::new(None) }),
             Err(source) => Err(OutboxError::Write { path: directory, source }),
         }
+    }
+
+    /// Sets whether several writers may store the same e-mail at once. Each write then uses its own temporary
+    /// file, which a crash leaves behind.
+    #[must_use]
+    pub fn shared(self, is_shared: bool) -> Self {
+        Self { is_shared, ..self }
     }
 
     /// Stores an e-mail under `name`, replacing any existing file.
@@ -65,7 +74,9 @@ impl Outbox {
     /// Fails on any I/O error, after removing the temporary file.
     pub fn put(&self, name: &str, mail: &[u8]) -> Result<(), Arc<OutboxError>> {
         let path = self.directory.join(name);
-        let temp = self.directory.join(format!(".{name}.part"));
+        let writer =
+            if self.is_shared { format!(".{:x}", RandomState::new().hash_one(name)) } else { String::new() };
+        let temp = self.directory.join(format!(".{name}{writer}.part"));
         let commit = |temp: &Path| fs::rename(temp, &path).and_then(|()| sync_directory(&self.directory));
         write_or_remove(&temp, mail, commit).map_err(|source| {
             let error = Arc::new(OutboxError::Write { path, source });

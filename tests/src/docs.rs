@@ -45,6 +45,9 @@ mod testing {}
 #[doc = include_str!("../../docs/guide/flow-control.md")]
 mod flow_control {}
 
+#[doc = include_str!("../../docs/guide/high-availability.md")]
+mod high_availability {}
+
 #[doc = include_str!("../../docs/guide/security.md")]
 mod security {}
 

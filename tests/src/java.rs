@@ -23,8 +23,10 @@ const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java
 const JARS: &[&str] = &[
     "activemq-broker",
     "activemq-client",
+    "activemq-kahadb-store",
     "activemq-openwire-legacy",
     "activemq-stomp",
+    "activemq-protobuf",
     "hawtbuf",
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",

@@ -41,7 +41,7 @@ import org.springframework.jms.listener.SessionAwareMessageListener;
  */
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
-            "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections");
+            "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval");
     /** Maximum number of deliveries in flight. */
     private static final int WINDOW = 10_000;
     private static final int TIMESTAMP_DIGITS = 20;
@@ -110,6 +110,7 @@ public final class Bench {
             KahaDBPersistenceAdapter store = new KahaDBPersistenceAdapter();
             store.setDirectory(new File(options.get("data"), "kahadb"));
             store.setJournalDiskSyncStrategy("always");
+            store.getLocker().setLockAcquireSleepInterval((long) number("lock-interval", 10_000));
             broker.setPersistenceAdapter(store);
         }
         broker.start();

@@ -9,6 +9,7 @@ mod programs;
 mod server;
 mod start;
 mod stomp;
+mod takeover;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -61,6 +62,8 @@ pub(crate) enum Workload {
     },
     /// Measure the startup time and the idle memory of a broker process.
     Idle { server: ServerKind },
+    /// Measure how long a standby broker takes to replace a killed master.
+    Takeover { server: ServerKind },
     /// Measure the server's memory use with idle connections.
     Connections { count: u32 },
     /// Measure the memory that the server retains after a burst of large messages.
@@ -97,6 +100,7 @@ impl Workload {
             Self::Start => start::measure().await,
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
             Self::Idle { server } => server::idle(server, directory).await,
+            Self::Takeover { server } => takeover::measure(server, directory).await,
             Self::Connections { count } => server::connections(count, directory).await,
             Self::Burst => server::burst(directory).await,
             Self::Console => server::console(directory).await,

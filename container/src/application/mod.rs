@@ -9,6 +9,7 @@ mod embedded;
 mod error;
 mod lifecycle;
 mod plan;
+mod standby;
 
 #[cfg(feature = "testing")]
 pub(crate) use embedded::{journal_options, settings as broker_settings};

@@ -1,6 +1,6 @@
 //! Manages the container's connection and reconnects with backoff.
 
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
 use corriere_core::{Connection, Error};
@@ -22,6 +22,8 @@ pub(super) struct Connector {
     /// The connection that all workers share. A worker holds the lock while it connects, so the other workers
     /// wait.
     connection: AsyncMutex<Option<Arc<Connection>>>,
+    /// The same connection, for status checks, which must not wait for the lock.
+    observed: Mutex<Weak<Connection>>,
     failure: watch::Sender<Option<String>>,
 }
 
@@ -32,6 +34,7 @@ impl Connector {
             source: ConnectionSource::new(listener, settings),
             backoff: Backoff::new(settings.recovery_interval, settings.maximum_recovery_interval),
             connection: AsyncMutex::new(None),
+            observed: Mutex::default(),
             failure: watch::Sender::new(None),
         }
     }
@@ -56,6 +59,7 @@ impl Connector {
                             "listener reconnected to the broker"
                         );
                     }
+                    *self.observed.lock() = Arc::downgrade(&opened);
                     return Connection::clone(connection.insert(opened));
                 }
                 Err(error) => {
@@ -97,6 +101,9 @@ impl Connector {
 
     /// Returns the error that currently prevents the container from receiving messages, if any.
     pub(super) fn failure(&self) -> Option<String> {
+        if self.observed.lock().upgrade().is_some_and(|connection| connection.is_interrupted()) {
+            return Some("the connection to the broker was interrupted; reconnecting".to_owned());
+        }
         self.failure.borrow().clone()
     }
 

@@ -32,6 +32,9 @@ pub struct Health {
 pub(super) enum Phase {
     #[default]
     Starting,
+    /// The embedded broker is waiting for the store. The field describes the holder of the lock.
+    #[cfg(feature = "embedded")]
+    Standby(String),
     Running(Arc<Components>),
     Stopping,
     Stopped,
@@ -58,6 +61,11 @@ impl Health {
 
     pub(super) fn set_phase(&self, phase: Phase) {
         *self.phase.lock() = phase;
+    }
+
+    #[cfg(feature = "embedded")]
+    pub(crate) fn set_standby(&self, reason: &str) {
+        self.set_phase(Phase::Standby(reason.to_owned()));
     }
 
     /// Checks whether the application can continue without a restart. This method does no I/O.
@@ -96,6 +104,8 @@ impl Health {
 fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, ComponentHealth> {
     let application = match phase {
         Phase::Starting => ComponentHealth::new(unavailable, "starting"),
+        #[cfg(feature = "embedded")]
+        Phase::Standby(reason) => ComponentHealth::new(unavailable, format!("standby: {reason}")),
         Phase::Running(_) => ComponentHealth::UP,
         Phase::Stopping => ComponentHealth::new(unavailable, "stopping"),
         Phase::Stopped => ComponentHealth::new(HealthStatus::Down, "stopped"),

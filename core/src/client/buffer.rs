@@ -22,6 +22,7 @@ use crate::provider::{DeliverySink, Dispatch, Event, ProviderError};
 #[derive(Debug, Default)]
 pub(super) struct Sink {
     started: AtomicBool,
+    interrupted: AtomicBool,
     failure: OnceLock<ProviderError>,
     buffers: RwLock<BTreeMap<SubscriptionId, Arc<Buffer>>>,
     slow_consumers: SlowConsumerNotifier,
@@ -35,6 +36,10 @@ impl Sink {
 
     pub(super) fn is_started(&self) -> bool {
         self.started.load(Ordering::Acquire)
+    }
+
+    pub(super) fn is_interrupted(&self) -> bool {
+        self.interrupted.load(Ordering::Acquire)
     }
 
     pub(super) fn set_started(&self, started: bool) {
@@ -91,6 +96,12 @@ impl DeliverySink for Sink {
                 let error = self.failure.get_or_init(|| error);
                 self.for_each_buffer(|buffer| buffer.close(CloseReason::Failed(error.clone())));
             }
+            Event::Interrupted { requeued } => {
+                let buffers = self.buffers.read();
+                requeued.iter().filter_map(|id| buffers.get(id)).for_each(|buffer| buffer.clear());
+                self.interrupted.store(true, Ordering::Release);
+            }
+            Event::Resumed => self.interrupted.store(false, Ordering::Release),
             Event::CommandFailed { error } => self.exception_listener.report(&error.into()),
             Event::SubscriptionEnded { subscription, error } => {
                 let buffers = self.buffers.read();
@@ -229,6 +240,12 @@ impl Buffer {
 
     pub(super) fn len(&self) -> usize {
         self.len.load(Ordering::Acquire)
+    }
+
+    fn clear(&self) {
+        let mut state = self.state.lock();
+        state.queue.clear();
+        self.len.store(0, Ordering::Release);
     }
 
     /// Clears the buffer when the provider takes back the prefetched messages. Also increments the buffer's

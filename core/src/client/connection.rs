@@ -106,6 +106,12 @@ impl Connection {
         self.inner.check_open("").is_ok()
     }
 
+    /// Returns `true` while a `failover:` connection has lost its broker and is reconnecting.
+    #[must_use]
+    pub fn is_interrupted(&self) -> bool {
+        self.is_open() && self.inner.sink.is_interrupted()
+    }
+
     /// Starts or resumes message delivery. Returns immediately.
     ///
     /// # Errors

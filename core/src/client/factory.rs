@@ -8,8 +8,9 @@ use super::url::FactoryUrl;
 use super::{Connection, validate_name};
 use crate::destination::Destination;
 use crate::error::Error;
+use crate::failover::FailoverProvider;
 use crate::id::ConnectionId;
-use crate::provider::{ConnectOptions, Password, Provider, provider_for};
+use crate::provider::{ConnectOptions, Password, Provider, ProviderError, provider_for};
 use crate::redelivery::RedeliveryOverrides;
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -139,6 +140,13 @@ impl ConnectionFactory {
         &self.url.address
     }
 
+    /// Returns the brokers that a `failover:` URL lists. For any other URL, the only element is
+    /// [`url`](Self::url).
+    #[must_use]
+    pub fn broker_urls(&self) -> &[String] {
+        self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
+    }
+
     /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
     /// [`ConnectionFactory::durable_prefetch`].
     #[must_use]
@@ -182,6 +190,9 @@ impl ConnectionFactory {
 
     /// Opens a connection in the stopped state. Dropping the future does not leak a connection.
     ///
+    /// With a `failover:` URL, this method waits until one of the brokers is available. The URL options
+    /// `timeout` and `startupMaxReconnectAttempts` limit the wait.
+    ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
     /// character, or [`Error::Provider`] if the broker is unreachable or rejects the connection.
@@ -190,8 +201,26 @@ impl ConnectionFactory {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(Error::IllegalState { operation: "create_connection", reason });
         }
-        let provider: Arc<dyn Provider> = provider_for(&self.url.scheme, &self.url.target)?;
-        let options = ConnectOptions {
+        let provider = self.provider()?;
+        let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
+        Connection::connect(self.clone(), &*provider, self.connect_options(), clock).await
+    }
+
+    /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).
+    ///
+    /// # Errors
+    /// See [`provider_for`].
+    pub fn provider(&self) -> Result<Arc<dyn Provider>, ProviderError> {
+        match &self.url.failover {
+            Some(url) => Ok(Arc::new(FailoverProvider(url.clone()))),
+            None => provider_for(&self.url.scheme, &self.url.target),
+        }
+    }
+
+    /// Returns the factory's options for [`Provider::connect`], with a new connection id.
+    #[must_use]
+    pub fn connect_options(&self) -> ConnectOptions {
+        ConnectOptions {
             connection: ConnectionId::unique(),
             client_id: self.client_id().map(Into::into),
             user: self.url.options.user.clone(),
@@ -199,9 +228,7 @@ impl ConnectionFactory {
             tls: self.url.options.tls.clone(),
             close_timeout: self.url.options.close_timeout,
             peer: None,
-        };
-        let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
-        Connection::connect(self.clone(), &*provider, options, clock).await
+        }
     }
 
     /// Returns `true` if automatic acknowledgements are batched (`jms.optimizeAcknowledge`).

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
+use crate::failover::{self, FailoverUrl};
 use crate::provider::{Password, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
@@ -19,6 +20,8 @@ pub(super) struct FactoryUrl {
     pub(super) scheme: String,
     /// The host or broker name, taken from the text between the scheme and the query string.
     pub(super) target: String,
+    /// The brokers and reconnection options, if this is a `failover:` URL.
+    pub(super) failover: Option<FailoverUrl>,
     pub(super) options: Options,
 }
 
@@ -263,10 +266,16 @@ impl FactoryUrl {
         if target.trim_matches('/').is_empty() {
             return Err(UrlError::NoTarget { url: address.to_owned() });
         }
+        let is_failover = scheme.eq_ignore_ascii_case(failover::SCHEME);
+        let (failover, rest) = is_failover.then(|| FailoverUrl::parse(address, query)).transpose()?.unzip();
         let mut options = Options::default();
-        read_options(address, query, OPTIONS, &[PASSWORD], &mut options)?;
+        read_options(address, rest.as_deref().unwrap_or(query), OPTIONS, &[PASSWORD], &mut options)?;
         let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
-        if options.tls != TlsFiles::default() && !scheme.to_ascii_lowercase().ends_with("ssl") {
+        let uses_tls = match &failover {
+            Some(failover) => failover.brokers.iter().all(|broker| broker.contains("ssl://")),
+            None => scheme.to_ascii_lowercase().ends_with("ssl"),
+        };
+        if options.tls != TlsFiles::default() && !uses_tls {
             return Err(tls_error("TLS settings require an `ssl://` URL"));
         }
         if options.tls.private_key.is_some() && options.tls.certificate.is_none() {
@@ -279,6 +288,7 @@ impl FactoryUrl {
             address: address.to_owned(),
             scheme: scheme.to_ascii_lowercase(),
             target: target.trim_start_matches("//").to_owned(),
+            failover,
             options,
         })
     }

@@ -19,7 +19,7 @@ pub const MAX_PREFETCH_BYTES: u64 = 2 * 1024 * 1024;
 pub const PREFETCH_REPORT_BYTES: u64 = MAX_PREFETCH_BYTES / 4;
 
 /// A request on a connection. Each variant documents when its [`Receipt`](super::Receipt) completes.
-#[derive(Debug)]
+#[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum Command {
     /// Opens a session. Completes when the provider has registered the session.

@@ -29,6 +29,22 @@ pub enum ProviderError {
     /// The connection was closed or the peer disconnected.
     #[error("connection to the broker lost")]
     ConnectionLost,
+    /// An operation could not continue after a `failover:` connection lost its broker. The connection remains
+    /// usable.
+    #[error("the connection to the broker was interrupted: {consequence}")]
+    Interrupted {
+        /// The effect on the operation.
+        consequence: &'static str,
+    },
+    /// A `failover:` connection lost its broker during a commit. The transaction was either committed or rolled
+    /// back as a whole. The connection remains usable.
+    #[error(
+        "transaction {transaction} is in doubt: the connection was interrupted before the broker confirmed the commit"
+    )]
+    CommitInDoubt {
+        /// The transaction id.
+        transaction: String,
+    },
     /// The broker has stopped.
     #[error("broker `{broker}` has stopped: {reason}")]
     Stopped {

@@ -13,6 +13,7 @@ pub struct Dispatch {
     /// The subscription that the message is dispatched to.
     pub subscription: SubscriptionId,
     /// The delivery's sequence number within its subscription, starting at 1. A redelivery gets a new number.
+    /// A `failover:` connection skips numbers after it has reconnected.
     pub number: u64,
     /// A generation counter for detecting stale dispatches. The provider and the consumer each increment
     /// their epoch whenever the subscription's prefetched messages are requeued. If this value differs from
@@ -35,6 +36,15 @@ pub enum Event {
         /// The cause of the failure.
         error: ProviderError,
     },
+    /// A `failover:` connection lost its broker and is reconnecting. The deliveries so far can no longer be
+    /// acknowledged.
+    Interrupted {
+        /// The subscriptions that must discard their prefetched messages, because the broker dispatches them
+        /// again. Their epochs do not change.
+        requeued: Vec<SubscriptionId>,
+    },
+    /// A `failover:` connection has reconnected after [`Event::Interrupted`].
+    Resumed,
     /// A remote broker rejected a command that no caller is waiting for, such as an asynchronous send or a
     /// one-way acknowledgement.
     ///

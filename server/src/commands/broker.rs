@@ -29,6 +29,9 @@ pub(crate) struct Options {
     /// Keep all messages in memory. The messages are lost when the broker stops.
     #[arg(long, conflicts_with = "data")]
     in_memory: bool,
+    /// Wait as a standby if another broker uses the data directory, and take over when that broker stops.
+    #[arg(long, conflicts_with = "in_memory")]
+    standby: bool,
     /// Address of the admin API and web console. Default: `127.0.0.1:8161`.
     #[arg(long, value_name = "ADDR|off")]
     admin: Option<String>,
@@ -48,7 +51,7 @@ impl Options {
             log.with_ansi(io::stderr().is_terminal()).boxed()
         };
         tracing_subscriber::registry().with(log).with(corriere::observability::log_filter()).init();
-        let app = self.application()?.start().await?;
+        let Some(app) = self.application()?.start_unless_stopped().await? else { return Ok(()) };
         tokio::spawn(memory::release_periodically());
         let (listen, admin) = (app.listen_urls(), app.admin_url());
         let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
@@ -87,6 +90,9 @@ impl Options {
         }
         if self.admin.is_some() || !document.contains(&["broker", "admin"]) {
             document.set("broker.admin", self.admin.as_deref().unwrap_or("127.0.0.1:8161"));
+        }
+        if self.standby {
+            document.set("broker.standby", true);
         }
         let has_alias = document.contains(&["broker", "store", "directory"]);
         let has_directory = has_alias || document.contains(&["broker", "data_directory"]);

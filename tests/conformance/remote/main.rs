@@ -50,6 +50,7 @@ mod consumer_crash;
 mod dead_letters;
 mod durable;
 mod durable_reconnect;
+mod failover;
 mod histories;
 mod network_failure;
 mod peer;

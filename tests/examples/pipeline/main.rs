@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod dead_letters;
+mod distributed;
 mod expected;
 mod mail_server;
 mod program;
@@ -14,5 +15,6 @@ mod resume;
 mod small_examples;
 mod smtp;
 mod spring_samples;
+mod standby;
 mod summary;
 mod web_shop;

@@ -119,10 +119,15 @@ impl Program {
         } else {
             EXAMPLES_DIR.join(name)
         };
-        let child = Command::new(path)
-            .args(arguments)
-            .env_remove("RUST_LOG")
-            .envs(environment.iter().copied())
+        Self::spawn(
+            directory,
+            Command::new(path).args(arguments).env_remove("RUST_LOG").envs(environment.iter().copied()),
+        )
+    }
+
+    /// Starts any program in `directory`.
+    pub(crate) fn spawn(directory: TempDir, command: &mut Command) -> Self {
+        let child = command
             .current_dir(directory.path())
             .stdin(Stdio::piped())
             .stdout(File::create(directory.path().join("stdout")).unwrap())

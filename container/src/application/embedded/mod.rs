@@ -18,7 +18,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use corriere_broker::fs::Disk;
-use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::journal::{JournalOptions, JournalStore, OpenError};
 use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{
     Broker, BrokerConfig, DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy,
@@ -28,6 +28,7 @@ use corriere_core::provider::ProviderError;
 
 use self::acceptors::Acceptors;
 use super::Error;
+use super::standby::Standby;
 use crate::config::{
     ConfigErrors, DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, PolicyConfig, Preset, StoreConfig,
 };
@@ -60,6 +61,13 @@ impl EmbeddedBroker {
     /// Reports the configuration errors that can be detected before startup.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         table.network.check_features(problems);
+        if table.standby && table.store.data_directory.is_none() {
+            problems.push(crate::config::ConfigError::Value {
+                location: crate::config::Location::in_code("broker.standby"),
+                found: "true, but the broker keeps its messages in memory".to_owned(),
+                expected: "a store that is shared with the master (`broker.data_directory`)".to_owned(),
+            });
+        }
         #[cfg(not(feature = "admin"))]
         if let Some(setting) = &table.admin {
             let reason = "requires the `admin` feature, which is not enabled in this build".to_owned();
@@ -68,9 +76,13 @@ impl EmbeddedBroker {
         Acceptors::check(table, problems);
     }
 
-    pub(super) async fn start(table: &EmbeddedBrokerConfig, clock: Clock) -> Result<Self, Error> {
+    pub(super) async fn start(
+        table: &EmbeddedBrokerConfig,
+        clock: Clock,
+        standby: &Standby,
+    ) -> Result<Self, Error> {
         let name = &table.name;
-        let (store, store_directory) = open_store(table).await?;
+        let (store, store_directory) = open_store(table, standby).await?;
         let temp_directory = store_directory.as_ref().map(|directory| directory.join("tmp-storage"));
         let broker = Broker::start(name, BrokerConfig { temp_directory, ..settings(table) }, store, clock)?;
         match store_directory {
@@ -130,8 +142,11 @@ impl Drop for EmbeddedBroker {
 }
 
 /// Opens the configured message store and returns it with its directory. The directory is `None` for an
-/// in-memory store.
-async fn open_store(table: &EmbeddedBrokerConfig) -> Result<(Arc<dyn MessageStore>, Option<PathBuf>), Error> {
+/// in-memory store. A standby broker waits here until the master releases the store.
+async fn open_store(
+    table: &EmbeddedBrokerConfig,
+    standby: &Standby,
+) -> Result<(Arc<dyn MessageStore>, Option<PathBuf>), Error> {
     let Some(data_directory) = &table.store.data_directory else {
         if table.store.is_present {
             tracing::warn!("`broker.store` has no effect without `broker.data_directory`");
@@ -141,17 +156,21 @@ async fn open_store(table: &EmbeddedBrokerConfig) -> Result<(Arc<dyn MessageStor
     // Use an absolute path so that logs and errors show the actual directory.
     let absolute = std::path::absolute(&data_directory.value);
     let directory = absolute.unwrap_or_else(|_| data_directory.value.clone()).join(&table.name);
-    let options = journal_options(&table.store, &directory);
-    // Journal recovery blocks.
-    let opened = tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await;
-    match opened {
-        Ok(Ok(store)) => Ok((Arc::new(store), Some(directory))),
-        Ok(Err(source)) => {
-            let location = data_directory.location.clone();
-            Err(Error::Store { location, source: Box::new(source) })
+    loop {
+        let options = journal_options(&table.store, &directory);
+        // Journal recovery blocks.
+        match tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await {
+            Ok(Ok(store)) => return Ok((Arc::new(store), Some(directory))),
+            Ok(Err(locked @ OpenError::Locked { .. })) if table.standby => {
+                standby.wait(&locked.to_string(), table.lock_acquire_interval).await;
+            }
+            Ok(Err(source)) => {
+                let location = data_directory.location.clone();
+                return Err(Error::Store { location, source: Box::new(source) });
+            }
+            // The task is never cancelled, so the error must be a panic.
+            Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
-        // The task is never cancelled, so the error must be a panic.
-        Err(error) => std::panic::resume_unwind(error.into_panic()),
     }
 }
 

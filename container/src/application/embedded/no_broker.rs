@@ -6,6 +6,7 @@ use std::future::pending;
 use corriere_core::Clock;
 
 use crate::application::Error;
+use crate::application::standby::Standby;
 use crate::config::{ConfigErrors, EmbeddedBrokerConfig};
 
 /// A placeholder for the embedded broker. It cannot be constructed, so `start` always fails.
@@ -16,7 +17,11 @@ impl EmbeddedBroker {
     pub(super) fn check(_table: &EmbeddedBrokerConfig, _problems: &mut ConfigErrors) {}
 
     #[expect(clippy::unused_async, reason = "matches the real implementation")]
-    pub(super) async fn start(_table: &EmbeddedBrokerConfig, _clock: Clock) -> Result<Self, Error> {
+    pub(super) async fn start(
+        _table: &EmbeddedBrokerConfig,
+        _clock: Clock,
+        _standby: &Standby,
+    ) -> Result<Self, Error> {
         Err(Error::NotEmbedded)
     }
 

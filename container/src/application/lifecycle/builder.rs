@@ -7,13 +7,16 @@ use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
+use tokio_util::sync::CancellationToken;
 
 use super::registrar::Launcher;
+use super::signals::Signals;
 use super::{Application, longest_shutdown_timeout};
 use crate::application::plan::beans::ProvidedBean;
 use crate::application::plan::factories::NamedFactory;
 use crate::application::plan::{Plan, PlanInputs};
 use crate::application::plan::{check, defaults, factories};
+use crate::application::standby::Standby;
 use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
@@ -239,13 +242,44 @@ impl ApplicationBuilder {
     /// the beans created so far are closed and dropped in reverse order, and the broker stops. If the
     /// returned future is cancelled, the beans are dropped without being closed, and the broker stops.
     ///
+    /// With `broker.standby`, this method waits until the broker has become the master.
+    ///
     /// If the environment sets `CORRIERE_CHECK=1`, nothing is started. This method then prints the result of
     /// [`ApplicationBuilder::check`] to standard output and returns [`Error::CheckOnly`].
     ///
     /// # Errors
     /// Fails if the configuration is invalid, the broker cannot start, a bean constructor fails, or the
     /// embedded broker rejects a listener. If several constructors fail, the error lists every failure.
-    pub async fn start(mut self) -> Result<Application, Error> {
+    pub async fn start(self) -> Result<Application, Error> {
+        self.launch(CancellationToken::new()).await
+    }
+
+    /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
+    /// the broker is a standby (`broker.standby`). Follow this call with [`Application::run_until_shutdown`] or
+    /// [`Application::run_with`], because the signals no longer kill a process that has been a standby.
+    ///
+    /// # Errors
+    /// Returns [`Error::Signals`] if the signal handlers cannot be installed. See also
+    /// [`ApplicationBuilder::start`].
+    pub async fn start_unless_stopped(self) -> Result<Option<Application>, Error> {
+        let (standby_entered, mut signals) = (CancellationToken::new(), None);
+        let signal = async {
+            standby_entered.cancelled().await;
+            signals.insert(Signals::listen()?).next().await
+        };
+        let app = tokio::select! {
+            biased;
+            signal = signal => {
+                let signal = signal?;
+                tracing::info!("received {signal}; stopping the standby");
+                return Ok(None);
+            }
+            started = Box::pin(self.launch(standby_entered.clone())) => started?,
+        };
+        Ok(Some(Application { signals, ..app }))
+    }
+
+    async fn launch(mut self, standby_entered: CancellationToken) -> Result<Application, Error> {
         logging::finish_bootstrap();
         if self.document.is_check_requested()? {
             let report = self.check();
@@ -270,7 +304,8 @@ impl ApplicationBuilder {
             plan.factories.iter().map(|named| (named.name.clone(), named.factory.clone())).collect();
         let broker = match &configuration.broker {
             Some(table) if self.url.is_none() => {
-                Some(embedded::EmbeddedBroker::start(table, self.clock.clone()).await?)
+                let standby = Standby { health: monitor.health(), entered: standby_entered };
+                Some(embedded::EmbeddedBroker::start(table, self.clock.clone(), &standby).await?)
             }
             _ => None,
         };
@@ -306,6 +341,7 @@ impl ApplicationBuilder {
             destinations: configuration.destinations,
             broker,
             monitor,
+            signals: None,
         };
         app.monitor.set_running(Components {
             listeners: app.listener_registry(),
@@ -330,9 +366,10 @@ impl ApplicationBuilder {
     /// # Errors
     /// See [`ApplicationBuilder::start`] and [`Application::run_until_shutdown`].
     pub async fn run(self) -> Result<(), Error> {
-        match self.start().await {
-            Err(Error::CheckOnly) => Ok(()),
-            started => started?.run_until_shutdown().await,
+        match self.start_unless_stopped().await {
+            Ok(Some(app)) => app.run_until_shutdown().await,
+            Ok(None) | Err(Error::CheckOnly) => Ok(()),
+            Err(error) => Err(error),
         }
     }
 

@@ -40,6 +40,8 @@ pub struct Application {
     destinations: Destinations,
     broker: Option<EmbeddedBroker>,
     monitor: Monitor,
+    /// The signal handlers of a former standby. They are kept so that a signal during the takeover is not lost.
+    signals: Option<signals::Signals>,
 }
 
 impl Application {
@@ -279,7 +281,7 @@ impl Application {
                 ),
             }
         }
-        let Self { containers, launcher, listeners, beans, destinations: _, broker, monitor } = self;
+        let Self { containers, launcher, listeners, beans, broker, monitor, .. } = self;
         drop((containers, launcher, listeners, beans));
         if let Some(broker) = broker {
             broker.stop().await;
@@ -329,6 +331,7 @@ mod tests {
             destinations: Destinations::default(),
             broker: Some(EmbeddedBroker::new(broker)),
             monitor: Monitor::default(),
+            signals: None,
         };
         (app, JmsTemplate::builder(factory).build().expect("valid template"), files)
     }

@@ -64,12 +64,12 @@ impl Application {
     ///
     /// # Errors
     /// Returns [`Error::Service`] if the service fails. See also [`Application::run_until_shutdown`].
-    pub async fn run_with<S, E>(self, service: impl FnOnce(ShutdownSignal) -> S) -> Result<(), Error>
+    pub async fn run_with<S, E>(mut self, service: impl FnOnce(ShutdownSignal) -> S) -> Result<(), Error>
     where
         S: IntoFuture<Output = Result<(), E>>,
         E: Into<Box<dyn StdError + Send + Sync>>,
     {
-        let mut signals = Signals::listen()?;
+        let mut signals = self.signals.take().map_or_else(Signals::listen, Ok)?;
         // Scripts can wait for this log line: until the handlers are installed, a signal kills the process.
         tracing::info!("application is running until it receives Ctrl-C or SIGTERM");
         let mut failure = FailureWatch::new(self.broker.as_ref());

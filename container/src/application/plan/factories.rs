@@ -97,7 +97,8 @@ pub(crate) fn factories(
         };
         match result {
             Ok(factory) => {
-                let checked = if inputs.url.is_some() { Ok(()) } else { check_address(&factory, table) };
+                let brokers = if inputs.url.is_some() { &[] } else { factory.broker_urls() };
+                let checked = brokers.iter().try_for_each(|url| check_address(url, table));
                 match checked {
                     Ok(()) => factories.push(NamedFactory {
                         name: name.to_owned(),
@@ -163,10 +164,10 @@ fn without_option(url: &str, name: &str) -> Option<String> {
     (others.len() < all.len()).then(|| format!("{address}?{}", others.join("&")))
 }
 
-/// Checks that a factory's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
+/// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
 /// because the broker may not have started yet.
-fn check_address(factory: &ConnectionFactory, table: &ConnectionFactoryConfig) -> Result<(), ConfigError> {
-    let Some((scheme, target)) = factory.url().split_once(':') else { return Ok(()) };
+fn check_address(url: &str, table: &ConnectionFactoryConfig) -> Result<(), ConfigError> {
+    let Some((scheme, target)) = url.split_once(':') else { return Ok(()) };
     let scheme = scheme.to_lowercase();
     let mut schemes: Vec<_> =
         inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();

@@ -130,6 +130,21 @@ static SCHEMA: TableSchema = TableSchema {
              only in memory.",
         )
         .equivalent("`dataDirectory`, `persistent`"),
+        KeySchema::new(
+            "standby",
+            Kind::Boolean,
+            "Whether the broker waits and takes over later if another broker has locked the store. If \
+             `false`, a locked store fails startup.",
+        )
+        .default("false")
+        .equivalent("the opposite of a locker's `failIfLocked`"),
+        KeySchema::new(
+            "lock_acquire_interval",
+            Kind::Duration { may_be_zero: false },
+            "How often a standby broker tries to lock the store.",
+        )
+        .default("\"1s\"")
+        .equivalent("`lockAcquireSleepInterval`"),
         store::SYNC_ON_WRITE.default("true").equivalent("`enableJournalDiskSyncs`"),
         KeySchema::new(
             "store",
@@ -155,6 +170,8 @@ pub(super) const DEAD_LETTER_NON_PERSISTENT: KeySchema = KeySchema::new(
      and counted.",
 )
 .equivalent("`processNonPersistent`");
+
+const DEFAULT_LOCK_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// `[broker]`: the embedded broker.
 #[derive(Clone, Debug, PartialEq)]
@@ -190,6 +207,10 @@ pub struct EmbeddedBrokerConfig {
     pub redelivery: RedeliveryPolicy,
     /// The destination policies, from the `[broker.policies.NAME]` tables.
     pub policies: Vec<PolicyConfig>,
+    /// Whether the broker waits for a store that another broker has locked.
+    pub standby: bool,
+    /// How often a standby broker tries to lock the store.
+    pub lock_acquire_interval: Duration,
     /// Message store settings.
     pub store: StoreConfig,
 }
@@ -224,6 +245,8 @@ impl Default for EmbeddedBrokerConfig {
             dead_letter_non_persistent: None,
             redelivery: RedeliveryPolicy::default(),
             policies: Vec::new(),
+            standby: false,
+            lock_acquire_interval: DEFAULT_LOCK_ACQUIRE_INTERVAL,
             store: StoreConfig::default(),
         }
     }
@@ -253,6 +276,10 @@ impl EmbeddedBrokerConfig {
             dead_letter_non_persistent: table.value("dead_letter_non_persistent", value::boolean),
             redelivery: redelivery::read(&table).apply_to(&RedeliveryPolicy::default()),
             policies: policies::read(&table),
+            standby: table.value("standby", value::boolean).unwrap_or(false),
+            lock_acquire_interval: table
+                .value("lock_acquire_interval", |value| value::duration(value).filter(|it| !it.is_zero()))
+                .unwrap_or(DEFAULT_LOCK_ACQUIRE_INTERVAL),
             store: StoreConfig::read(&table),
         })
     }

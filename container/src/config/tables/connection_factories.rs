@@ -30,8 +30,8 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "url",
             Kind::Text("a broker URL such as \"vm://local\""),
-            "The broker URL, with optional query parameters: `vm://NAME` for an in-process broker or \
-             `tcp://HOST:PORT` for a remote one.",
+            "The broker URL, with optional query parameters: `vm://NAME` for an in-process broker, \
+             `tcp://HOST:PORT` for a remote one, or `failover:(URL,URL)` for one of several.",
         )
         .equivalent("`spring.activemq.broker-url`")
         .required(),

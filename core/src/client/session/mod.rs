@@ -249,7 +249,8 @@ impl Session {
     ///
     /// The commit is always atomic. However, the caller cannot tell whether the commit succeeded if the
     /// future is dropped or the [connection is lost](crate::provider::ProviderError::ends_connection) before
-    /// the broker responds.
+    /// the broker responds. A `failover:` connection reports the latter case as
+    /// [`CommitInDoubt`](crate::provider::ProviderError::CommitInDoubt).
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed or not transacted, or

@@ -1,0 +1,114 @@
+//! Chooses a broker and retries with backoff.
+
+use std::future::pending;
+use std::hash::{BuildHasher, RandomState};
+use std::time::Duration;
+
+use tokio::time::{sleep, timeout};
+
+use super::link::{self, Inbox, Link};
+use super::url::FailoverUrl;
+use crate::provider::{ConnectOptions, ProviderError};
+
+/// How often a connection to a backup broker checks whether a priority broker is available.
+const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Debug)]
+pub(super) struct Connector {
+    url: FailoverUrl,
+    options: ConnectOptions,
+}
+
+impl Connector {
+    /// Validates the address of every broker, so that an invalid backup is noticed before it is needed.
+    pub(super) fn new(url: FailoverUrl, options: ConnectOptions) -> Result<Self, ProviderError> {
+        // An embedded broker has no provider until it has started.
+        for broker in url.brokers.iter().filter(|broker| !broker.starts_with("vm:")) {
+            link::provider(broker)?;
+        }
+        Ok(Self { url, options })
+    }
+
+    /// Opens the first link.
+    pub(super) async fn connect(&self) -> Result<(Link, Inbox), ProviderError> {
+        let attempts = self.url.startup_attempts.or(self.url.maximum_attempts);
+        let limit = self.url.timeout.unwrap_or(Duration::MAX);
+        let connected = timeout(limit, self.retry(attempts, None)).await;
+        connected
+            .map_err(|_| self.unreachable(format!("no broker was available within {limit:?} (`timeout`)")))?
+    }
+
+    /// Replaces the link to the broker `failed`. `failures` is the number of earlier links that failed without
+    /// making progress.
+    pub(super) async fn reconnect(
+        &self,
+        failed: &str,
+        failures: u32,
+    ) -> Result<(Link, Inbox), ProviderError> {
+        if self.url.maximum_attempts == Some(0) {
+            return Err(self.unreachable("reconnection is disabled (`maxReconnectAttempts`)".to_owned()));
+        }
+        sleep(self.url.delay(failures)).await;
+        self.retry(self.url.maximum_attempts, Some(failed)).await
+    }
+
+    /// Waits until a priority broker accepts a connection. Never completes if `current` is a priority broker
+    /// or if there is none.
+    pub(super) async fn connect_to_priority_broker(&self, current: String) -> (Link, Inbox) {
+        let brokers = &self.url.priority_brokers;
+        if brokers.is_empty() || brokers.contains(&current) {
+            return pending().await;
+        }
+        loop {
+            sleep(PRIORITY_CHECK_INTERVAL).await;
+            for broker in brokers {
+                if let Ok(opened) = Link::open(broker, self.options.clone()).await {
+                    return opened;
+                }
+            }
+        }
+    }
+
+    async fn retry(&self, limit: Option<u32>, failed: Option<&str>) -> Result<(Link, Inbox), ProviderError> {
+        let mut attempts = 0_u32;
+        loop {
+            let mut errors = Vec::new();
+            for broker in self.candidates(failed) {
+                match Link::open(broker, self.options.clone()).await {
+                    Ok(opened) => return Ok(opened),
+                    Err(error @ ProviderError::Security { .. }) => return Err(error),
+                    // During a reconnect, the holder of the client id is usually the failed link.
+                    Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
+                        return Err(error);
+                    }
+                    Err(error) => errors.push(error.to_string()),
+                }
+            }
+            attempts = attempts.saturating_add(1);
+            let errors = errors.join("; ");
+            if limit.is_some_and(|limit| attempts >= limit) {
+                return Err(self.unreachable(format!("gave up after attempt {attempts}: {errors}")));
+            }
+            if attempts.is_multiple_of(self.url.warning_attempts) {
+                tracing::warn!(url = self.url.address, attempts, errors, "no broker is available; retrying");
+            }
+            sleep(self.url.delay(attempts - 1)).await;
+        }
+    }
+
+    /// Returns the brokers in the order to try them. The failed broker comes last, because connecting to a
+    /// host that is down takes until the connection times out.
+    fn candidates(&self, failed: Option<&str>) -> Vec<&String> {
+        let random = RandomState::new();
+        let mut brokers: Vec<_> = self.url.brokers.iter().collect();
+        brokers.sort_by_key(|broker| {
+            let is_backup = !self.url.priority_brokers.contains(broker);
+            (failed == Some(broker.as_str()), is_backup, self.url.randomize.then(|| random.hash_one(broker)))
+        });
+        brokers
+    }
+
+    fn unreachable(&self, reason: String) -> ProviderError {
+        ProviderError::Unreachable { url: self.url.address.clone(), reason }
+    }
+}

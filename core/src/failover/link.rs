@@ -1,0 +1,72 @@
+//! A connection to one of the brokers of a `failover:` URL.
+
+use std::sync::Arc;
+
+use tokio::runtime::Handle;
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
+
+use crate::provider::{
+    Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError,
+    Receipt, provider_for,
+};
+
+pub(super) type Outcome = Result<Confirmation, ProviderError>;
+
+/// The sending half of a connection to one broker.
+#[derive(Debug)]
+pub(super) struct Link {
+    pub(super) connection: Arc<dyn ProviderConnection>,
+    inputs: UnboundedSender<Input>,
+    /// The runtime that awaits the receipts. Commands can also be submitted from threads outside of it.
+    runtime: Handle,
+}
+
+/// The receiving half of a connection to one broker. Outcomes share the channel with deliveries, so that a
+/// delivery still precedes the receipt that promises it.
+#[derive(Debug)]
+pub(super) struct Inbox {
+    pub(super) broker: String,
+    pub(super) inputs: UnboundedReceiver<Input>,
+}
+
+#[derive(Debug)]
+pub(super) enum Input {
+    Deliveries(Vec<Dispatch>),
+    Event(Event),
+    /// The outcome of the command with this key in the command log.
+    Outcome(u64, Outcome),
+}
+
+pub(super) fn provider(broker: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    let (scheme, target) = broker.split_once("://").unwrap_or_default();
+    provider_for(scheme, target)
+}
+
+impl Link {
+    pub(super) async fn open(broker: &str, options: ConnectOptions) -> Result<(Self, Inbox), ProviderError> {
+        let (sender, inputs) = unbounded_channel();
+        let connection = provider(broker)?.connect(options, Arc::new(Sink(sender.clone()))).await?;
+        let link = Self { connection, inputs: sender, runtime: Handle::current() };
+        Ok((link, Inbox { broker: broker.to_owned(), inputs }))
+    }
+
+    /// Posts the outcome of `receipt` to the inbox when it is known.
+    pub(super) fn watch(&self, key: u64, receipt: Receipt) {
+        let inputs = self.inputs.clone();
+        self.runtime.spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });
+    }
+}
+
+/// The sink of a link. Its inputs are discarded once the link has been replaced.
+#[derive(Debug)]
+struct Sink(UnboundedSender<Input>);
+
+impl DeliverySink for Sink {
+    fn deliver(&self, batch: Vec<Dispatch>) {
+        _ = self.0.send(Input::Deliveries(batch));
+    }
+
+    fn notify(&self, event: Event) {
+        _ = self.0.send(Input::Event(event));
+    }
+}

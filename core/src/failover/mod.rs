@@ -1,0 +1,77 @@
+//! The provider for `failover:` URLs. It wraps the providers of the listed brokers, whatever their scheme.
+//!
+//! A failover connection uses one *link*, a connection of a wrapped provider, at a time. When the link fails, a
+//! background task opens another link with the same connection id, and replays the commands that are still
+//! relevant. [`state`] describes how each kind of command is treated.
+
+mod command_log;
+mod connector;
+mod link;
+mod state;
+mod subscriptions;
+mod supervisor;
+mod url;
+
+use std::sync::Arc;
+
+use async_trait::async_trait;
+use parking_lot::Mutex;
+use tokio::task::AbortHandle;
+
+use self::connector::Connector;
+use self::state::State;
+use self::supervisor::Supervisor;
+pub(crate) use self::url::{FailoverUrl, SCHEME};
+use crate::provider::{
+    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, Receipt,
+};
+
+/// A provider that connects to one of several brokers and reconnects after a failure.
+#[derive(Debug)]
+pub(crate) struct FailoverProvider(pub(crate) FailoverUrl);
+
+#[async_trait]
+impl Provider for FailoverProvider {
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let connector = Connector::new(self.0.clone(), options)?;
+        let (link, inbox) = connector.connect().await?;
+        let capabilities = link.connection.capabilities();
+        let state = Arc::new(Mutex::new(State::new(link, &self.0)));
+        let supervisor = Supervisor { connector, state: Arc::clone(&state), sink };
+        let task = tokio::spawn(supervisor.run(inbox)).abort_handle();
+        Ok(Arc::new(FailoverConnection { capabilities, state, task }))
+    }
+}
+
+#[derive(Debug)]
+struct FailoverConnection {
+    /// The capabilities of the first broker. All brokers of a URL are expected to be of the same kind.
+    capabilities: Capabilities,
+    state: Arc<Mutex<State>>,
+    task: AbortHandle,
+}
+
+impl ProviderConnection for FailoverConnection {
+    fn capabilities(&self) -> Capabilities {
+        self.capabilities
+    }
+
+    fn submit(&self, command: Command) -> Receipt {
+        self.state.lock().submit(command, true)
+    }
+
+    fn submit_oneway(&self, command: Command) {
+        drop(self.state.lock().submit(command, false));
+    }
+}
+
+impl Drop for FailoverConnection {
+    fn drop(&mut self) {
+        self.task.abort();
+        self.state.lock().terminate();
+    }
+}

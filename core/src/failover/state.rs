@@ -1,0 +1,314 @@
+//! Decides what happens to each command when the link fails.
+//!
+//! | Command | In progress when the link fails | Submitted during the outage |
+//! | --- | --- | --- |
+//! | open a resource | repeated | waits |
+//! | close a resource, grant credit, drain | succeeds | succeeds |
+//! | send | repeated with the same message id | waits |
+//! | send in a transaction that the failure interrupted | succeeds, but the commit fails | the same |
+//! | acknowledge | fails with `Interrupted` | the same |
+//! | commit | fails with `CommitInDoubt` | fails with `RolledBack` |
+
+use std::collections::HashSet;
+use std::pin::Pin;
+use std::task::{Context, Poll, Waker};
+use std::time::Duration;
+
+use tokio::time::Instant;
+
+use super::command_log::{CommandLog, Entry, Role, closes, opened_subscription, role, transaction};
+use super::link::{Link, Outcome};
+use super::subscriptions::Subscriptions;
+use super::url::FailoverUrl;
+use crate::id::TransactionId;
+use crate::provider::{
+    AckKind, Capability, Command, Confirmation, Dispatch, Event, ProviderError, Receipt, SendMessage,
+};
+
+/// The number of links that may fail before a request is abandoned. The request itself may cause the failures.
+const MAX_INTERRUPTIONS: u32 = 12;
+/// The length of the command log at which sends are rejected during an outage. Cancelling a send does not
+/// withdraw it, so callers with their own timeouts could otherwise exhaust the memory.
+const MAX_WAITING_COMMANDS: usize = 65_536;
+
+const DONE: Outcome = Ok(Confirmation::Done);
+const ACK_LOST: Outcome = Err(ProviderError::Interrupted {
+    consequence: "the broker may redeliver the messages that were received before the interruption",
+});
+
+#[derive(Debug)]
+pub(super) struct State {
+    /// The current link, or `None` during an outage.
+    link: Option<Link>,
+    is_closed: bool,
+    log: CommandLog,
+    subscriptions: Subscriptions,
+    /// The open transactions that can still commit. Any other transaction has lost a part of its work.
+    intact_transactions: HashSet<TransactionId>,
+    address: String,
+    timeout: Option<Duration>,
+}
+
+impl State {
+    pub(super) fn new(link: Link, url: &FailoverUrl) -> Self {
+        Self {
+            link: Some(link),
+            is_closed: false,
+            log: CommandLog::default(),
+            subscriptions: Subscriptions::default(),
+            intact_transactions: HashSet::new(),
+            address: url.address.clone(),
+            timeout: url.timeout,
+        }
+    }
+
+    pub(super) fn submit(&mut self, mut command: Command, is_awaited: bool) -> Receipt {
+        if self.is_closed {
+            return Receipt::ready(Err(ProviderError::ConnectionLost));
+        }
+        self.subscriptions.on_command(&mut command);
+        let mut fixed_outcome = None;
+        match &mut command {
+            Command::Close => return self.close(),
+            Command::MarkDelivered { number: 0, .. } => return Receipt::ready(DONE),
+            Command::Acknowledge(ack) => {
+                let translation = self.subscriptions.translate(ack);
+                if translation.is_incomplete {
+                    match &ack.transaction {
+                        Some(id) => _ = self.intact_transactions.remove(id),
+                        None => fixed_outcome = Some(ACK_LOST),
+                    }
+                }
+                if !translation.is_relevant {
+                    return Receipt::ready(fixed_outcome.unwrap_or(DONE));
+                }
+            }
+            // An XA branch outlives its connection, so only its transaction manager can recover it.
+            Command::Begin { transaction: TransactionId::Xa(_) }
+            | Command::Commit { transaction: TransactionId::Xa(_), .. }
+            | Command::Rollback { transaction: TransactionId::Xa(_), .. }
+            | Command::Send(SendMessage { transaction: Some(TransactionId::Xa(_)), .. }) => {
+                return Receipt::ready(Err(ProviderError::Unsupported(Capability::DistributedTransactions)));
+            }
+            Command::Begin { transaction } => _ = self.intact_transactions.insert(transaction.clone()),
+            Command::Commit { transaction, .. } => {
+                if !self.end_transaction(transaction) {
+                    let reason = "the connection to the broker was interrupted".to_owned();
+                    fixed_outcome =
+                        Some(Err(ProviderError::RolledBack { transaction: transaction.to_string(), reason }));
+                    command = Command::Rollback { transaction: transaction.clone(), cause: None };
+                }
+            }
+            // The current broker may not know an interrupted transaction.
+            Command::Rollback { transaction, .. } => {
+                fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE)
+            }
+            Command::Send(_) if self.link.is_none() && self.log.entries.len() >= MAX_WAITING_COMMANDS => {
+                self.forget(&command);
+                let reason = format!("{MAX_WAITING_COMMANDS} operations are already waiting for a broker");
+                return Receipt::ready(Err(ProviderError::Unreachable { url: self.address.clone(), reason }));
+            }
+            Command::DeleteTemporary { .. } if self.link.is_none() => {
+                self.close_resources(&command);
+                return Receipt::ready(DONE);
+            }
+            _ => {}
+        }
+        if transaction(&command).is_some_and(|id| !self.intact_transactions.contains(id)) {
+            return Receipt::ready(DONE);
+        }
+        self.forward(command, fixed_outcome, is_awaited)
+    }
+
+    /// Submits a command to the link, or holds it back until there is a link.
+    fn forward(&mut self, command: Command, fixed_outcome: Option<Outcome>, is_awaited: bool) -> Receipt {
+        let role = role(&command);
+        if role == Role::Close {
+            self.close_resources(&command);
+        }
+        let is_repeatable = matches!(role, Role::Open | Role::Request);
+        let Some(link) = &self.link else {
+            return if is_repeatable {
+                self.log.push(command, fixed_outcome).1
+            } else {
+                Receipt::ready(fixed_outcome.unwrap_or(DONE))
+            };
+        };
+        if !is_awaited && !is_repeatable {
+            link.connection.submit_oneway(command);
+            return Receipt::ready(DONE);
+        }
+        let mut receipt = link.connection.submit(command.clone());
+        // Asynchronous sends and the work of a transaction usually complete at once, and need no log entry.
+        if matches!(command, Command::Send(_)) || transaction(&command).is_some() {
+            match Pin::new(&mut receipt).poll(&mut Context::from_waker(Waker::noop())) {
+                Poll::Ready(Ok(confirmation)) => return Receipt::ready(Ok(confirmation)),
+                Poll::Ready(Err(error)) => receipt = Receipt::ready(Err(error)),
+                Poll::Pending => {}
+            }
+        }
+        let (key, logged) = self.log.push(command, fixed_outcome);
+        link.watch(key, receipt);
+        logged
+    }
+
+    /// Returns whether the broker has received all of the transaction's work.
+    fn end_transaction(&mut self, id: &TransactionId) -> bool {
+        if self.link.is_none() {
+            self.resolve(|entry| (transaction(&entry.command) == Some(id)).then_some(DONE));
+        }
+        self.intact_transactions.remove(id) && self.link.is_some()
+    }
+
+    fn close_resources(&mut self, close: &Command) {
+        self.resolve(|entry| closes(close, &entry.command).then_some(DONE));
+    }
+
+    fn resolve(&mut self, decide: impl FnMut(&mut Entry) -> Option<Outcome>) {
+        self.log.resolve(decide).iter().for_each(|command| self.forget(command));
+    }
+
+    /// Discards the state that depends on a command that will not reach a broker again.
+    fn forget(&mut self, command: &Command) {
+        if let Some(subscription) = opened_subscription(command) {
+            self.subscriptions.remove(subscription);
+        }
+        if let Some(id) = transaction(command) {
+            self.intact_transactions.remove(id);
+        }
+    }
+
+    fn close(&mut self) -> Receipt {
+        self.is_closed = true;
+        self.link.as_ref().map_or(Receipt::ready(DONE), |link| link.connection.submit(Command::Close))
+    }
+
+    /// Ends the connection. All outstanding receipts fail with [`ProviderError::ConnectionLost`].
+    pub(super) fn terminate(&mut self) {
+        self.is_closed = true;
+        self.link = None;
+        self.log.entries.clear();
+    }
+
+    pub(super) fn is_closed(&self) -> bool {
+        self.is_closed
+    }
+
+    pub(super) fn is_idle(&self) -> bool {
+        self.intact_transactions.is_empty() && !self.log.entries.values().any(Entry::is_pending)
+    }
+
+    /// Returns how many links before the last one failed while the same command had no response.
+    pub(super) fn failures_without_progress(&self) -> u32 {
+        self.log.entries.values().map(|entry| entry.interruptions.saturating_sub(1)).max().unwrap_or(0)
+    }
+
+    pub(super) fn on_deliveries(&mut self, batch: &mut [Dispatch]) {
+        batch.iter_mut().for_each(|dispatch| self.subscriptions.on_delivery(dispatch));
+    }
+
+    pub(super) fn on_event(&mut self, event: &Event) {
+        if let Event::SubscriptionEnded { subscription, error } = event {
+            self.resolve(|entry| {
+                (opened_subscription(&entry.command) == Some(*subscription)).then(|| Err(error.clone()))
+            });
+        }
+    }
+
+    /// Completes a command. Returns an event for the application if a resource could not be restored.
+    pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
+        let mut entry = self.log.entries.remove(&key)?;
+        let (was_restored, error) = (!entry.is_pending(), outcome.as_ref().err().cloned());
+        entry.complete(outcome);
+        match (role(&entry.command), error) {
+            (Role::Open, None) => _ = self.log.entries.insert(key, entry),
+            (Role::Open, Some(error)) => {
+                self.forget(&entry.command);
+                return was_restored.then(|| match opened_subscription(&entry.command) {
+                    Some(subscription) => Event::SubscriptionEnded { subscription, error },
+                    None => Event::CommandFailed { error },
+                });
+            }
+            (_, None) if matches!(entry.command, Command::DeleteTemporary { .. }) => {
+                self.close_resources(&entry.command)
+            }
+            _ => {}
+        }
+        None
+    }
+
+    /// Abandons the link and completes the commands that cannot be repeated. Returns the events for the
+    /// application. `is_planned` is set if the link still works.
+    pub(super) fn interrupt(&mut self, is_planned: bool) -> Vec<Event> {
+        if let Some(link) = self.link.take().filter(|_| is_planned) {
+            drop(link.connection.submit(Command::Close));
+        }
+        self.intact_transactions.clear();
+        let mut events = vec![Event::Interrupted { requeued: self.subscriptions.interrupt() }];
+        self.resolve(|entry| {
+            entry.interruptions = entry.interruptions.saturating_add(1);
+            match &entry.command {
+                Command::Commit { transaction, .. } => {
+                    Some(Err(ProviderError::CommitInDoubt { transaction: transaction.to_string() }))
+                }
+                command if transaction(command).is_some() => Some(DONE),
+                Command::Acknowledge(ack) if !matches!(ack.kind, AckKind::Redelivered { .. }) => {
+                    Some(ACK_LOST)
+                }
+                Command::Browse { subscription, .. } if !entry.is_pending() => {
+                    let error =
+                        ProviderError::Interrupted { consequence: "the queue browser lost its position" };
+                    events.push(Event::SubscriptionEnded { subscription: *subscription, error });
+                    Some(DONE)
+                }
+                command if matches!(role(command), Role::Close | Role::LinkState) => Some(DONE),
+                _ => (entry.is_pending() && entry.interruptions >= MAX_INTERRUPTIONS).then_some(Err(
+                    ProviderError::Interrupted {
+                        consequence: "no broker responded to the request after several reconnects",
+                    },
+                )),
+            }
+        });
+        events
+    }
+
+    /// Fails the commands that have waited too long for a link.
+    pub(super) fn expire_commands(&mut self) {
+        let (now, timeout, url) = (Instant::now(), self.timeout, self.address.clone());
+        self.resolve(|entry| {
+            let limit = match &entry.command {
+                Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
+                // A transaction expires through its sends, which report the timeout to the application.
+                Command::Begin { .. } => return None,
+                _ => timeout?,
+            };
+            (entry.is_pending() && now - *entry.waiting_since.get_or_insert(now) >= limit).then(|| {
+                let reason =
+                    format!("no broker was available within {limit:?} (`timeout`, `jms.sendTimeout`)");
+                Err(ProviderError::Unreachable { url: url.clone(), reason })
+            })
+        });
+    }
+
+    /// Replays the command log on a new link. Returns `false` if the connection has been closed.
+    pub(super) fn resume(&mut self, link: Link) -> bool {
+        if self.is_closed {
+            self.terminate();
+            return false;
+        }
+        for (key, entry) in &mut self.log.entries {
+            entry.waiting_since = None;
+            let (mut command, mut grant) = (entry.command.clone(), None);
+            match &mut command {
+                Command::OpenSubscription(subscribe) => grant = self.subscriptions.restore(subscribe),
+                // The destination may be temporary and belong to a client that has not reconnected yet.
+                Command::OpenProducer { destination, .. } if !entry.is_pending() => *destination = None,
+                _ => {}
+            }
+            link.watch(*key, link.connection.submit(command));
+            grant.into_iter().for_each(|grant| link.connection.submit_oneway(grant));
+        }
+        self.link = Some(link);
+        true
+    }
+}

@@ -1,0 +1,122 @@
+//! Translates delivery numbers, epochs and credit between the application and the current link.
+//!
+//! Each link numbers its deliveries from 1. The application sees these numbers plus an offset, which is the
+//! highest number of any earlier link. A number up to the offset therefore identifies a *stale* delivery,
+//! which can no longer be acknowledged.
+
+use std::collections::HashMap;
+
+use crate::id::SubscriptionId;
+use crate::provider::{Ack, AckKind, Command, Credit, Dispatch, Subscribe};
+
+#[derive(Debug, Default)]
+pub(super) struct Subscriptions {
+    open: HashMap<SubscriptionId, Subscription>,
+    offset: u64,
+    highest_number: u64,
+}
+
+#[derive(Debug)]
+struct Subscription {
+    /// The flow control settings, including changes since the subscription was opened.
+    flow: Credit,
+    /// The explicit credit that the broker has not used yet.
+    credit: u32,
+    /// Whether the broker keeps the subscription's messages when the link fails.
+    survives_link: bool,
+    /// The application's [epoch](Dispatch::epoch).
+    epoch: u32,
+    /// The application's epoch that corresponds to epoch 0 of the current link.
+    epoch_offset: u32,
+}
+
+/// The result of translating an acknowledgement.
+pub(super) struct AckTranslation {
+    /// Whether the current link needs the acknowledgement.
+    pub(super) is_relevant: bool,
+    /// Whether the acknowledgement covers stale deliveries that the broker delivers again.
+    pub(super) is_incomplete: bool,
+}
+
+impl Subscriptions {
+    /// Records the effect of a command, and converts its delivery number to that of the current link.
+    pub(super) fn on_command(&mut self, command: &mut Command) {
+        match command {
+            Command::OpenSubscription(subscribe) => {
+                let Subscribe { subscription, destination, credit: flow, .. } = &**subscribe;
+                let survives_link = subscribe.durable_name.is_some()
+                    || !(destination.is_topic() || destination.is_temporary());
+                let new = Subscription { flow: *flow, credit: 0, survives_link, epoch: 0, epoch_offset: 0 };
+                self.open.insert(*subscription, new);
+            }
+            Command::CloseSubscription { last_delivered: number, .. }
+            | Command::MarkDelivered { number, .. } => {
+                *number = number.saturating_sub(self.offset);
+            }
+            Command::GrantCredit { subscription, credit } => {
+                self.open
+                    .entry(*subscription)
+                    .and_modify(|open| open.credit = open.credit.saturating_add(*credit));
+            }
+            Command::Drain { subscription } => {
+                self.open.entry(*subscription).and_modify(|open| open.credit = 0);
+            }
+            Command::SetPrefetch { subscription, prefetch, extension } => {
+                if let Some(open) =
+                    self.open.get_mut(subscription).filter(|open| open.flow != Credit::Explicit)
+                {
+                    open.flow = Credit::Window { prefetch: *prefetch, extension: *extension };
+                }
+            }
+            _ => {}
+        }
+    }
+
+    /// Restricts an acknowledgement to the deliveries of the current link.
+    pub(super) fn translate(&mut self, ack: &mut Ack) -> AckTranslation {
+        let open = self.open.get_mut(&ack.subscription);
+        let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
+        let is_incomplete =
+            ack.first <= self.offset && !is_release && open.as_ref().is_none_or(|open| open.survives_link);
+        (ack.first, ack.last) = (ack.first.saturating_sub(self.offset), ack.last.saturating_sub(self.offset));
+        // A consumer discards its prefetched messages with every release, even that of a stale delivery. The
+        // broker must then dispatch those messages again.
+        if let Some(open) = open.filter(|_| is_release) {
+            open.epoch = open.epoch.wrapping_add(1);
+            return AckTranslation { is_relevant: true, is_incomplete };
+        }
+        AckTranslation { is_relevant: ack.last > 0, is_incomplete }
+    }
+
+    pub(super) fn on_delivery(&mut self, dispatch: &mut Dispatch) {
+        dispatch.number += self.offset;
+        self.highest_number = self.highest_number.max(dispatch.number);
+        if let Some(open) = self.open.get_mut(&dispatch.subscription) {
+            dispatch.epoch = dispatch.epoch.wrapping_add(open.epoch_offset);
+            open.credit = open.credit.saturating_sub((dispatch.epoch == open.epoch).into());
+        }
+    }
+
+    pub(super) fn remove(&mut self, subscription: SubscriptionId) {
+        self.open.remove(&subscription);
+    }
+
+    /// Marks all deliveries as stale, and returns the subscriptions that must discard their prefetched
+    /// messages. A pull consumer keeps its message, because a `receive` call has spent its credit on it.
+    pub(super) fn interrupt(&mut self) -> Vec<SubscriptionId> {
+        self.offset = self.highest_number;
+        let requeued =
+            self.open.iter().filter(|(_, open)| open.survives_link && open.flow != Credit::Explicit);
+        requeued.map(|(id, _)| *id).collect()
+    }
+
+    /// Updates `subscribe` for a new link. Returns the command that restores its unused credit, if it has any.
+    pub(super) fn restore(&mut self, subscribe: &mut Subscribe) -> Option<Command> {
+        let open = self.open.get_mut(&subscribe.subscription)?;
+        open.epoch_offset = open.epoch;
+        subscribe.is_default_credit &= subscribe.credit == open.flow;
+        subscribe.credit = open.flow;
+        (open.credit > 0)
+            .then_some(Command::GrantCredit { subscription: subscribe.subscription, credit: open.credit })
+    }
+}

@@ -1,0 +1,205 @@
+//! Parses the broker list and the options of a `failover:` URL. Names and defaults are those of ActiveMQ.
+
+use std::time::Duration;
+
+use crate::error::UrlError;
+use crate::url_option::{UrlOption, flag, milliseconds, read_options};
+
+pub(crate) const SCHEME: &str = "failover";
+
+/// A parsed `failover:` URL.
+#[derive(Clone, Debug)]
+pub(crate) struct FailoverUrl {
+    /// The URL without its options.
+    pub(super) address: String,
+    /// The URLs of the brokers, each with a lower-case scheme.
+    pub(crate) brokers: Vec<String>,
+    initial_delay: Duration,
+    maximum_delay: Duration,
+    uses_backoff: bool,
+    backoff_multiplier: f64,
+    /// The number of passes over the brokers after a connection is lost, or `None` for no limit.
+    pub(super) maximum_attempts: Option<u32>,
+    /// The number of passes for the first connection. If `None`, `maximum_attempts` applies.
+    pub(super) startup_attempts: Option<u32>,
+    /// The number of failed passes between warnings, or 0 for no warnings.
+    pub(super) warning_attempts: u32,
+    pub(super) randomize: bool,
+    priority_backup: bool,
+    /// The brokers that a connection returns to when they become available.
+    pub(super) priority_brokers: Vec<String>,
+    /// How long an operation waits for a broker, or `None` for no limit.
+    pub(super) timeout: Option<Duration>,
+}
+
+const OPTIONS: &[UrlOption<FailoverUrl>] = &[
+    UrlOption {
+        name: "initialReconnectDelay",
+        set: |url, value| milliseconds(value).map(|delay| url.initial_delay = delay),
+    },
+    UrlOption {
+        name: "maxReconnectDelay",
+        set: |url, value| milliseconds(value).map(|delay| url.maximum_delay = delay),
+    },
+    UrlOption {
+        name: "useExponentialBackOff",
+        set: |url, value| flag(value).map(|flag| url.uses_backoff = flag),
+    },
+    UrlOption {
+        name: "reconnectDelayExponent",
+        set: |url, value| {
+            let factor = value.parse().ok().filter(|factor| (1.0..f64::INFINITY).contains(factor));
+            url.backoff_multiplier = factor.ok_or("a number of at least 1")?;
+            Ok(())
+        },
+    },
+    UrlOption {
+        name: "maxReconnectAttempts",
+        set: |url, value| limit(value).map(|attempts| url.maximum_attempts = attempts),
+    },
+    UrlOption {
+        name: "startupMaxReconnectAttempts",
+        set: |url, value| limit(value).map(|attempts| url.startup_attempts = attempts),
+    },
+    UrlOption {
+        name: "warnAfterReconnectAttempts",
+        set: |url, value| limit(value).map(|attempts| url.warning_attempts = attempts.unwrap_or(0)),
+    },
+    UrlOption { name: "randomize", set: |url, value| flag(value).map(|flag| url.randomize = flag) },
+    UrlOption {
+        name: "priorityBackup",
+        set: |url, value| flag(value).map(|flag| url.priority_backup = flag),
+    },
+    UrlOption {
+        name: "priorityURIs",
+        set: |url, value| {
+            let listed =
+                parse_brokers(value).filter(|listed| listed.iter().all(|it| url.brokers.contains(it)));
+            url.priority_brokers = listed.ok_or("a comma-separated subset of the failover URL's brokers")?;
+            Ok(())
+        },
+    },
+    UrlOption {
+        name: "timeout",
+        set: |url, value| {
+            // As in ActiveMQ, zero also waits indefinitely.
+            url.timeout =
+                limit(value)?.filter(|time| *time > 0).map(|time| Duration::from_millis(time.into()));
+            Ok(())
+        },
+    },
+];
+
+fn limit(value: &str) -> Result<Option<u32>, &'static str> {
+    (value != "-1").then(|| value.parse().map_err(|_| "a number, -1 for no limit")).transpose()
+}
+
+fn parse_brokers(list: &str) -> Option<Vec<String>> {
+    let parse = |broker: &str| {
+        let (scheme, target) = broker.trim().split_once("://")?;
+        let is_valid = !scheme.is_empty()
+            && scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+')
+            && !target.is_empty()
+            && !target.contains(['(', ')']);
+        is_valid.then(|| format!("{}://{target}", scheme.to_ascii_lowercase()))
+    };
+    list.split(',').map(parse).collect()
+}
+
+impl FailoverUrl {
+    /// Parses a URL that has been split into `address` and `query`. Also returns the part of the query that
+    /// configures the connection, such as `jms.userName`.
+    pub(crate) fn parse(address: &str, query: &str) -> Result<(Self, String), UrlError> {
+        let invalid = |reason| UrlError::Failover { url: address.to_owned(), reason };
+        let list = address.split_once(':').unwrap_or_default().1.trim_start_matches("//");
+        let list = list.strip_prefix('(').and_then(|list| list.strip_suffix(')')).unwrap_or(list);
+        let brokers = parse_brokers(list).ok_or_else(|| {
+            invalid("expected `failover:(URL,URL)?OPTIONS`, with all options after the parentheses")
+        })?;
+        let mut url = Self {
+            address: address.to_owned(),
+            brokers,
+            initial_delay: Duration::from_millis(10),
+            maximum_delay: Duration::from_secs(30),
+            uses_backoff: true,
+            backoff_multiplier: 2.0,
+            maximum_attempts: None,
+            startup_attempts: None,
+            warning_attempts: 10,
+            randomize: true,
+            priority_backup: false,
+            priority_brokers: Vec::new(),
+            timeout: None,
+        };
+        let has_prefix = |option: &&str| option.split('=').next().is_some_and(|name| name.contains('.'));
+        let (others, own): (Vec<_>, Vec<_>) = query.split('&').partition(has_prefix);
+        read_options(address, &own.join("&"), OPTIONS, &[], &mut url)?;
+        match (url.priority_backup, url.priority_brokers.is_empty()) {
+            (true, true) => url.priority_brokers.extend(url.brokers.first().cloned()),
+            (false, false) => return Err(invalid("option `priorityURIs` requires `priorityBackup=true`")),
+            _ => {}
+        }
+        Ok((url, others.join("&")))
+    }
+
+    /// Returns the delay before the next connection attempt, given the number of consecutive failures so far.
+    pub(super) fn delay(&self, failures: u32) -> Duration {
+        let factor = if self.uses_backoff { self.backoff_multiplier.powf(failures.into()) } else { 1.0 };
+        let delay = Duration::try_from_secs_f64(self.initial_delay.as_secs_f64() * factor);
+        delay.unwrap_or(Duration::MAX).min(self.maximum_delay)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::ConnectionFactory;
+
+    #[test]
+    fn broker_list_is_parsed_in_each_of_activemqs_notations() {
+        for list in [
+            "(tcp://a:1,tcp://b:2)",
+            "//(TCP://a:1, tcp://b:2)",
+            "tcp://a:1,tcp://b:2",
+            "//tcp://a:1,tcp://b:2",
+        ] {
+            let factory =
+                ConnectionFactory::from_url(&format!("failover:{list}?timeout=5&jms.clientID=c")).unwrap();
+            assert_eq!(factory.broker_urls(), ["tcp://a:1", "tcp://b:2"]);
+            assert_eq!(factory.client_id(), Some("c"));
+        }
+    }
+
+    #[test]
+    fn invalid_url_is_rejected_with_the_reason() {
+        for (rest, reason) in [
+            ("()", "expected `failover:(URL,URL)?OPTIONS`"),
+            ("(tcp://a:1?jms.password=x)", "with all options after the parentheses"),
+            ("(tcp://a:1)?randomise=false", "did you mean `randomize`?"),
+            ("(tcp://a:1)?priorityURIs=tcp://a:1", "requires `priorityBackup=true`"),
+            (
+                "(tcp://a:1)?priorityBackup=true&priorityURIs=tcp://b:1",
+                "subset of the failover URL's brokers",
+            ),
+            ("(ssl://a:1,tcp://b:1)?tls.ca=ca.pem", "TLS settings require"),
+        ] {
+            let error = ConnectionFactory::from_url(&format!("failover:{rest}")).unwrap_err().to_string();
+            assert!(error.contains(reason), "{error}");
+        }
+    }
+
+    #[test]
+    fn reconnect_delay_follows_the_backoff_options() {
+        for (query, expected) in [
+            ("", [10, 20, 40, 30_000]),
+            (
+                "initialReconnectDelay=250&reconnectDelayExponent=3&maxReconnectDelay=2000",
+                [250, 750, 2_000, 2_000],
+            ),
+            ("useExponentialBackOff=false", [10; 4]),
+        ] {
+            let (url, _) = FailoverUrl::parse("failover:(tcp://a:1)", query).unwrap();
+            assert_eq!([0, 1, 2, u32::MAX].map(|failures| url.delay(failures).as_millis()), expected);
+        }
+    }
+}
