@@ -115,8 +115,11 @@ impl Caller {
             )));
         }
         let exists = |destination: &Destination| self.broker().counts(destination).is_some();
-        let temporary = Destination::temporary(kind, name)?;
-        if self.principal.is_admin() && !exists(&regular) && exists(&temporary) {
+        if let Ok(temporary) = Destination::temporary(kind, name)
+            && self.principal.is_admin()
+            && !exists(&regular)
+            && exists(&temporary)
+        {
             return Ok(temporary);
         }
         permissions.iter().try_for_each(|permission| self.principal.check(*permission, &regular))?;

@@ -116,7 +116,8 @@ impl Broker {
         Ok(self.0.run_admin_request(AdminRequest::CloseConnection(ConnectionKey(number))).await?.done > 0)
     }
 
-    /// Returns the statistics of a destination, or `None` if it does not exist.
+    /// Returns the statistics of a destination, or `None` if it does not exist. For a wildcard or composite
+    /// queue, returns the sum over the matching queues.
     #[must_use]
     pub fn counts(&self, destination: &Destination) -> Option<DestinationStats> {
         self.0.query(|machine| machine.stats(destination))
@@ -176,7 +177,7 @@ impl Broker {
     /// existing queue name.
     pub fn queue(&self, name: &str) -> Result<QueueHandle, QueueError> {
         let candidates = [Destination::queue(name), Destination::temporary(DestinationKind::Queue, name)];
-        let exists = |queue: &Destination| self.counts(queue).is_some();
+        let exists = |queue: &Destination| queue.is_physical() && self.counts(queue).is_some();
         if let Some(found) = candidates.into_iter().flatten().find(exists) {
             return Ok(QueueHandle::new(Arc::clone(&self.0), found.clone().into(), found));
         }
@@ -210,10 +211,11 @@ impl Broker {
     }
 
     /// Creates a queue or topic if it does not exist. If the destination remains unused, it is removed when
-    /// the broker restarts or when [`BrokerConfig::idle_destination_timeout`] elapses.
+    /// the broker restarts or when [`BrokerConfig::idle_destination_timeout`] elapses. The consumer queue of
+    /// a virtual topic remains until it is deleted.
     ///
     /// # Errors
-    /// Fails if the destination is temporary or needs an unsupported feature, or if the broker has stopped.
+    /// Fails if the destination is temporary, a wildcard or a composite, or if the broker has stopped.
     pub async fn create_destination(&self, destination: &Destination) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
     }

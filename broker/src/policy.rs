@@ -41,6 +41,8 @@ pub struct DestinationLimits {
     pub pending_limit: Option<u64>,
     /// Whether to close a subscriber that exceeds `pending_limit`, instead of dropping its oldest messages.
     pub disconnect_slow_subscribers: bool,
+    /// The number of recent messages that a topic keeps in memory for retroactive consumers. Default: 0.
+    pub retained_messages: u32,
 }
 
 /// The action that the broker takes for a send to a full destination.

@@ -97,8 +97,8 @@ pub struct ConsumerStatus {
     pub id: u64,
     /// The queue or topic that the consumer receives from.
     pub destination: Destination,
-    /// The name of the consumer's durable subscription.
-    pub durable_name: Option<Arc<str>>,
+    /// The name of the consumer's durable or shared subscription.
+    pub subscription_name: Option<Arc<str>>,
     /// The message selector.
     pub selector: Option<Selector>,
     /// The size of the prefetch window in messages, or `None` if the consumer pulls messages.

@@ -11,7 +11,7 @@ use crate::store::LifetimeStats;
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DurableSubscription {
-    /// The client id of the subscription's owner.
+    /// The client id of the subscription's owner, or `@shared` for a shared subscription.
     pub client_id: Arc<str>,
     /// The subscription name.
     pub name: Arc<str>,
@@ -23,6 +23,8 @@ pub struct DurableSubscription {
     pub selector: Option<Selector>,
     /// Whether a consumer is currently attached.
     pub is_active: bool,
+    /// The number of open consumers. Only a shared subscription can have more than one.
+    pub consumers: usize,
     /// The subscription's message counters since broker startup.
     pub counts: DestinationStats,
     /// Counts of persistent messages since the subscription was created.

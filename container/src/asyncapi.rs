@@ -55,8 +55,10 @@ impl Builder {
         if let Some(selector) = &settings.selector {
             operation["x-selector"] = json!(selector.to_string());
         }
-        if let Some(subscription) = settings.subscription.as_deref() {
-            operation["x-durable-subscription"] = json!(subscription);
+        if let Some(subscription) =
+            settings.subscription.name().filter(|_| settings.subscription.is_durable())
+        {
+            operation["x-durable-subscription"] = json!(&**subscription);
         }
         if listener.replies {
             let dynamic = || (format!("reply.{}", key(listener.id)), json!({ "address": null }));

@@ -1,8 +1,10 @@
 //! Queues and topics, identified by their physical names.
 
 mod options;
+mod routing;
 
 pub use options::MAXIMUM_PREFETCH;
+pub(crate) use routing::covers;
 
 use std::cmp::Ordering;
 use std::fmt;
@@ -13,6 +15,7 @@ use std::sync::Arc;
 use thiserror::Error;
 
 use self::options::Options;
+use self::routing::Form;
 use crate::nearest::did_you_mean;
 use crate::text::sanitize;
 
@@ -63,9 +66,15 @@ impl DestinationKind {
 /// The string form is `queue://orders` or `topic://prices`. A bare name denotes a queue. Equality compares
 /// the kind and the name, byte by byte, and ignores options.
 ///
-/// Names are never normalised. A name is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`], has
-/// leading or trailing whitespace, or contains a control character or `://`. Composite destinations (`a,b`)
-/// and wildcard segments (`*`, `>`) are not supported yet and are also rejected.
+/// Physical names are never normalised. A name is rejected if it exceeds [`Destination::MAXIMUM_NAME_BYTES`],
+/// has leading or trailing whitespace, or contains a control character or `://`.
+///
+/// A destination can also refer to several queues or topics:
+///
+/// - A *composite* destination lists its [members](Destination::members), as in `a,b,topic://c`. It has the
+///   kind of its first member. Repeated members and whitespace around the commas are removed.
+/// - A *wildcard* destination is for consumers only. `*` matches one dot-separated segment, and a trailing `>`
+///   matches zero or more segments.
 ///
 /// ```
 /// # use corriere_core::{Destination, DestinationKind};
@@ -81,6 +90,7 @@ impl DestinationKind {
 #[derive(Clone)]
 pub struct Destination {
     kind: DestinationKind,
+    form: Form,
     name: Arc<str>,
     options: Options,
 }
@@ -132,9 +142,17 @@ impl Destination {
     fn new(kind: DestinationKind, text: &str) -> Result<Self, DestinationError> {
         let (name, options) =
             text.split_once('?').map_or((text, None), |(name, options)| (name, Some(options)));
-        check_name(name)?;
+        let destination = if name.contains(',') {
+            Self::parse_composite(kind, name)?
+        } else {
+            check_name(name)?;
+            Self::single(kind, name)
+        };
+        if kind.is_temporary() && destination.is_wildcard() {
+            return Err(invalid_name(name, "a temporary destination cannot have a wildcard"));
+        }
         let options = options.map_or(Ok(Options::default()), |options| Options::parse(name, options))?;
-        Ok(Self { kind, name: name.into(), options })
+        Ok(Self { options, ..destination })
     }
 
     /// Returns the kind of this destination.
@@ -179,6 +197,13 @@ impl Destination {
     #[must_use]
     pub fn consumer_priority(&self) -> i8 {
         self.options.consumer_priority.unwrap_or(0)
+    }
+
+    /// Returns the `consumer.retroactive` option. A new subscription of a retroactive consumer starts with the
+    /// messages that the topic has retained. Default: `false`.
+    #[must_use]
+    pub fn consumer_retroactive(&self) -> bool {
+        self.options.consumer_retroactive.unwrap_or(false)
     }
 }
 
@@ -283,7 +308,11 @@ fn check_name(name: &str) -> Result<(), DestinationError> {
     if name.is_empty() {
         return Err(DestinationError::Empty);
     }
-    validate_name(name).map_or(Ok(()), |reason| Err(DestinationError::Name { name: sanitize(name), reason }))
+    validate_name(name).map_or(Ok(()), |reason| Err(invalid_name(name, reason)))
+}
+
+fn invalid_name(name: &str, reason: &'static str) -> DestinationError {
+    DestinationError::Name { name: sanitize(name), reason }
 }
 
 fn validate_name(name: &str) -> Option<&'static str> {
@@ -297,10 +326,8 @@ fn validate_name(name: &str) -> Option<&'static str> {
         Some("it has leading or trailing whitespace")
     } else if name.contains("://") {
         Some("`://` is only allowed after queue, topic, temp-queue or temp-topic")
-    } else if name.contains(',') {
-        Some("it contains a comma; composite destinations are not supported yet")
-    } else if name.split('.').any(|element| element == "*" || element == ">") {
-        Some("it contains a wildcard; wildcards are not supported yet")
+    } else if name.rsplit('.').skip(1).any(|segment| segment == ">") {
+        Some("the wildcard `>` must be the last segment")
     } else {
         None
     }
@@ -346,11 +373,10 @@ mod tests {
         assert_eq!("topic://".parse::<Destination>(), Err(DestinationError::Empty));
         assert_eq!(Destination::queue("?consumer.prefetchSize=1"), Err(DestinationError::Empty));
         for name in [
-            "a,b",
-            "a.*",
-            "a.>",
-            ">",
-            "*.a",
+            "a,,b",
+            "a,temp-queue://b",
+            "a,http://b",
+            "a.>.b",
             "topic://x",
             "queue://x",
             "http://x",
@@ -406,7 +432,7 @@ mod tests {
         #[test]
         fn every_valid_destination_round_trips_through_its_string_form(text in prop::collection::vec(any::<char>(), 0..40).prop_map(String::from_iter)) {
             if let Ok(destination) = Destination::queue(&text) {
-                prop_assert_eq!(destination.name(), text.split('?').next().unwrap());
+                prop_assert!(text.contains(',') || text.split('?').next() == Some(destination.name()));
                 prop_assert_eq!(destination.to_string().parse(), Ok(destination));
             }
         }

@@ -4,24 +4,14 @@ use std::fmt;
 
 use thiserror::Error;
 
-use crate::destination::{Destination, DestinationError, DestinationKind};
+use crate::destination::{Destination, DestinationError, DestinationKind, covers};
 
 /// A queue or topic name with ActiveMQ-style wildcards.
 ///
 /// `*` matches exactly one dot-separated segment. A trailing `>` matches zero or more segments, so `orders.>`
 /// also matches `orders`.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct DestinationPattern {
-    kind: DestinationKind,
-    segments: Vec<Segment>,
-}
-
-#[derive(Clone, Debug, PartialEq, Eq)]
-enum Segment {
-    Name(String),
-    One,
-    Rest,
-}
+pub struct DestinationPattern(Destination);
 
 impl DestinationPattern {
     /// Parses a pattern that matches queues.
@@ -45,66 +35,52 @@ impl DestinationPattern {
         if let Some((_, name)) = DestinationKind::split(pattern) {
             return Err(PatternError::Kind { pattern: pattern.to_owned(), name: name.to_owned() });
         }
-        let parts: Vec<_> = pattern.split('.').collect();
-        let mut segments = Vec::with_capacity(parts.len());
-        for (position, part) in (1..).zip(&parts) {
-            segments.push(match *part {
-                "*" => Segment::One,
-                ">" if position < parts.len() => {
-                    return Err(PatternError::RestNotLast { pattern: pattern.to_owned() });
-                }
-                ">" => Segment::Rest,
-                name if name.contains(['*', '>']) => {
-                    return Err(PatternError::PartialWildcard {
-                        pattern: pattern.to_owned(),
-                        segment: name.to_owned(),
-                    });
-                }
-                name => Segment::Name(name.to_owned()),
+        if pattern.contains(',') {
+            return Err(PatternError::Composite { pattern: pattern.to_owned() });
+        }
+        if pattern.contains('?') {
+            return Err(PatternError::Options { pattern: pattern.to_owned() });
+        }
+        if pattern.rsplit('.').skip(1).any(|segment| segment == ">") {
+            return Err(PatternError::RestNotLast { pattern: pattern.to_owned() });
+        }
+        if let Some(segment) = pattern.split('.').find(|it| it.len() > 1 && it.contains(['*', '>'])) {
+            return Err(PatternError::PartialWildcard {
+                pattern: pattern.to_owned(),
+                segment: segment.to_owned(),
             });
         }
-        // Substitute the wildcards to reuse the validation of destination names.
-        let name: Vec<_> =
-            parts.iter().map(|part| if matches!(*part, "*" | ">") { "x" } else { part }).collect();
-        match Destination::parse(&name.join("."), kind) {
-            Ok(destination) if destination.consumer_prefetch().is_none() => Ok(Self { kind, segments }),
-            Ok(_) => Err(PatternError::Options { pattern: pattern.to_owned() }),
-            Err(source) => Err(PatternError::Name(source)),
-        }
+        Destination::parse(pattern, kind).map(Self).map_err(PatternError::Name)
     }
 
-    /// Returns `true` if the pattern matches `destination`. Temporary destinations never match.
+    /// Returns `true` if the pattern matches `destination`. For a wildcard or composite destination, the
+    /// pattern must match every queue or topic that it can include. Temporary destinations never match.
     #[must_use]
     pub fn matches(&self, destination: &Destination) -> bool {
-        if destination.kind() != self.kind {
-            return false;
+        if destination.is_composite() {
+            return destination.members().all(|member| self.matches(&member));
         }
-        let mut names = destination.name().split('.');
-        for segment in &self.segments {
-            match segment {
-                Segment::Rest => return true,
-                Segment::One if names.next().is_some() => {}
-                Segment::Name(name) if names.next() == Some(name) => {}
-                Segment::One | Segment::Name(_) => return false,
-            }
-        }
-        names.next().is_none()
+        destination.kind() == self.0.kind() && covers(self.0.name(), destination.name())
+    }
+
+    /// Returns `true` if the pattern matches at least one queue or topic that `destination` can include.
+    #[must_use]
+    pub fn overlaps(&self, destination: &Destination) -> bool {
+        self.0.overlaps(destination)
     }
 
     /// Returns `true` if this pattern is more specific than `other`. Segments are compared from left to
     /// right. From most to least specific, the order is: literal, end of pattern, `*`, `>`.
     #[must_use]
     pub fn is_more_specific_than(&self, other: &Self) -> bool {
-        let rank = |segment: Option<&Segment>| match segment {
-            Some(Segment::Name(_)) => 0,
+        let rank = |segment: Option<&str>| match segment {
+            Some(">") => 3,
+            Some("*") => 2,
             None => 1,
-            Some(Segment::One) => 2,
-            Some(Segment::Rest) => 3,
+            Some(_) => 0,
         };
         let ranks = |pattern: &Self| -> Vec<u8> {
-            // The range includes one index past the last segment, so that the end of the pattern is ranked
-            // too.
-            (0..=pattern.segments.len()).map(|position| rank(pattern.segments.get(position))).collect()
+            pattern.0.name().split('.').map(Some).chain([None]).map(rank).collect()
         };
         ranks(self) < ranks(other)
     }
@@ -112,18 +88,7 @@ impl DestinationPattern {
 
 impl fmt::Display for DestinationPattern {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://", self.kind.scheme())?;
-        for (position, segment) in self.segments.iter().enumerate() {
-            if position > 0 {
-                f.write_str(".")?;
-            }
-            f.write_str(match segment {
-                Segment::Name(name) => name,
-                Segment::One => "*",
-                Segment::Rest => ">",
-            })?;
-        }
-        Ok(())
+        self.0.fmt(f)
     }
 }
 
@@ -155,6 +120,12 @@ pub enum PatternError {
         pattern: String,
         /// The pattern without its scheme.
         name: String,
+    },
+    /// The pattern lists several names.
+    #[error("invalid pattern `{pattern}`: a comma is not allowed; use one pattern per name")]
+    Composite {
+        /// The pattern.
+        pattern: String,
     },
     /// The pattern includes destination options, which are not allowed in a pattern.
     #[error("invalid pattern `{pattern}`: destination options are not allowed")]
@@ -217,6 +188,7 @@ mod tests {
         for (text, expected) in [
             ("orders*", "invalid segment `orders*` in pattern `orders*`: a wildcard must be a whole segment"),
             ("a.>b", "invalid segment `>b` in pattern `a.>b`"),
+            ("a,b", "invalid pattern `a,b`: a comma is not allowed"),
             (">.a", "invalid pattern `>.a`: `>` must be the last segment"),
             ("topic://a.>", "invalid pattern `topic://a.>`: a scheme is not allowed; use `a.>`"),
             ("temp-queue://a", "invalid pattern `temp-queue://a`: a scheme is not allowed"),

@@ -31,6 +31,7 @@ use proc_macro::TokenStream;
 /// | `concurrency` | Minimum and maximum number of workers, such as `"2-8"`. A single number is the maximum. |
 /// | `selector` | A message selector, such as `"region = 'eu'"`. It is validated at startup. |
 /// | `durable`, `subscription`, `client_id` | A durable topic subscription, its name and its client id. `subscription` implies `durable`. Default name: the listener id. |
+/// | `shared` | Lets several workers and application instances divide the messages of `subscription`. Needs no client id. |
 /// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
 /// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
 /// | `send_to` | The reply destination for requests without `JMSReplyTo`. |

@@ -30,7 +30,7 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("POST queues/work/purge", r#"{"selektor": "n = 7"}"#, 422, "unknown field `selektor`"),
     ("POST queues/work/purge", r#"{"selector": "n = "}"#, 400, "selector"),
     ("POST queues/work/move", "{}", 422, "missing field `to`"),
-    ("POST queues/work/move", r#"{"to": "Consumer.a.VirtualTopic.b"}"#, 400, "virtual topics"),
+    ("POST queues/work/move", r#"{"to": "orders.*"}"#, 400, "only consumers can use wildcards"),
     ("POST queues/work/receive", r#"{"lease_ms": 18446744073709551615}"#, 400, "`lease_ms`"),
     (SEND, r#"{"messages": [{}, {"priority": 10}]}"#, 400, "`priority`"),
     (SEND, r#"{"messages": [{"id": "ID:a:1"}]}"#, 400, "assigned by the broker"),

@@ -32,6 +32,7 @@ pub(crate) const DESCRIPTIONS: &[(&str, &str)] = &[
     ("C-35", "An abandoned request leaks no temporary queue and does not block the responder."),
     ("C-36", "Each reply reaches its own caller, even through a shared reply queue."),
     ("C-41", "Shutdown neither hangs nor requeues a message that was already handled."),
+    ("C-43", "Unusual destination names work unchanged or are rejected, and only consumers use wildcards."),
     ("C-46", "A full or failing store rejects sends without hanging, and loses no confirmed message."),
     ("C-52", "STOMP escapes headers, identifies acknowledgements and reports errors as each version specifies."),
     ("C-53", "Credentials and permissions are enforced, and dead-lettering needs no permission."),
@@ -334,6 +335,10 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     skipped("C-41", "(e) accepting while it stops", ByDesign("a stopping container accepts no new messages")),
     covered("C-41", "(f) SIGTERM", &["application::shutdown::sigterm_triggers_graceful_shutdown"]),
+    covered("C-43", "", &[
+        "client::names::queues_with_unusual_names_support_send_receive_and_dead_lettering",
+        "remote::routing::unsupported_uses_of_wildcards_and_composites_are_rejected",
+    ]),
     covered("C-46", "", &[
         "durability::full_store::transacted_sender_can_close_cleanly_when_the_store_is_full",
         "durability::full_store::blocked_send_resumes_when_space_is_freed",
@@ -355,6 +360,7 @@ pub(crate) const CASES: &[Case] = &[
         "admin::security::each_operation_requires_its_permissions",
         "admin::security::every_operation_except_health_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
+        "openwire::security::routing::routing_requires_permission_on_every_destination_that_it_can_reach",
         "openwire::security::permissions::most_specific_permission_rule_takes_precedence_for_each_operation",
         "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",
         "openwire::security::permissions::durable_subscription_is_unreachable_for_other_users_with_the_same_client_id",

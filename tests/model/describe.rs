@@ -69,7 +69,7 @@ pub(crate) fn input(input: &Input) -> String {
                     subscribe.subscription,
                     subscribe.session,
                     subscribe.destination,
-                    subscribe.durable_name,
+                    subscribe.kind.durable_name(),
                     subscribe.credit,
                     subscribe.no_local,
                     subscribe.redelivery

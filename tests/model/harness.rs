@@ -17,7 +17,7 @@ use corriere_broker::store::{Attempt, AttemptSlot, DispatchMark, Recovered, Stor
 use corriere_broker::{BrokerConfig, DestinationStats};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Confirmation, Credit, Dispatch, ProviderError,
-    SendMessage, Subscribe,
+    SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
@@ -293,7 +293,8 @@ impl Harness {
             priority: 0,
             no_local,
             is_default_credit: default_prefetch,
-            durable_name,
+            kind: durable_name.map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable),
+            is_retroactive: false,
             redelivery: policy.map(Into::into),
         };
         self.command(session.connection, Command::OpenSubscription(Box::new(subscribe)))?;

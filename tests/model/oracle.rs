@@ -108,7 +108,7 @@ impl Oracle {
             Command::OpenSubscription(subscribe) => {
                 let key = (connection, subscribe.subscription);
                 let client_id = self.client_id(connection);
-                let name = subscribe.durable_name.as_ref().map(|name| format!("{name} of {client_id:?}"));
+                let name = subscribe.kind.durable_name().map(|name| format!("{name} of {client_id:?}"));
                 let name = name.or_else(|| subscribe.destination.is_topic().then(|| format!("{key:?}")));
                 self.subscriptions.push((key, (subscribe.destination.clone(), name)));
             }

@@ -24,6 +24,9 @@ mod converters {}
 #[doc = include_str!("../../docs/guide/selectors.md")]
 mod selectors {}
 
+#[doc = include_str!("../../docs/guide/routing.md")]
+mod routing {}
+
 #[doc = include_str!("../../docs/guide/ordering.md")]
 mod ordering {}
 

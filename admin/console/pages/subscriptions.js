@@ -14,6 +14,7 @@ const COLUMNS = [
   column("Topic", (it) => it.topic, (it) => link(it.topic, "topics", it.topic)),
   column("State", state, (it) => badge(state(it), it.active ? "success" : "warning")),
   column("Selector", (it) => it.selector, (it) => code(it.selector)),
+  numberColumn("Consumers", (it) => it.consumers),
   numberColumn("Pending", (it) => it.counts.pending),
   numberColumn("In flight", (it) => it.counts.in_flight),
   numberColumn("Acknowledged", (it) => it.counts.acknowledged),
@@ -23,7 +24,7 @@ export const subscriptionTable = (title) => liveTable(title, COLUMNS, "No durabl
 
 export function subscriptionListPage() {
   const list = subscriptionTable("All durable subscriptions");
-  const subtitle = "A durable subscription retains a topic's messages while its subscriber is offline.";
+  const subtitle = "A durable subscription retains a topic's messages while its subscriber is offline. Shared subscriptions have the client ID @shared.";
   return {
     content: [heading("Subscriptions", subtitle), list.element],
     refresh: async () => list.update(await get("subscriptions")),

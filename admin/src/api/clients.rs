@@ -59,13 +59,14 @@ pub(super) async fn list_consumers(
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
     let mut consumers = caller.broker().consumers();
     consumers.retain(|it| {
-        only.as_ref().is_none_or(|only| *only == it.destination) && caller.may_see(&it.destination)
+        only.as_ref().is_none_or(|only| *only == it.destination || it.destination.includes(only))
+            && caller.may_see(&it.destination)
     });
     let consumers = consumers.into_iter().map(|it| ConsumerInfo {
         connection: it.connection,
         id: it.id,
         destination: it.destination.to_string(),
-        subscription: it.durable_name.as_deref().map(str::to_owned),
+        subscription: it.subscription_name.as_deref().map(str::to_owned),
         selector: it.selector.map(|selector| selector.as_str().to_owned()),
         prefetch: it.prefetch,
         credit: it.credit,

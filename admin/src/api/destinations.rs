@@ -79,6 +79,7 @@ pub(super) async fn list_subscriptions(caller: Caller) -> Json<Vec<SubscriptionI
         selector: it.selector.map(|selector| selector.as_str().to_owned()),
         no_local: it.no_local,
         active: it.is_active,
+        consumers: it.consumers,
         counts: counts(&it.counts),
     });
     Json(subscriptions.collect())

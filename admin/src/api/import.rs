@@ -3,6 +3,7 @@
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;
 use corriere_broker::QueueHandle;
+use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{AcknowledgeMode, ConsumerOptions, Destination, Message};
 use futures_util::StreamExt;
 
@@ -162,6 +163,10 @@ async fn create_subscription(caller: &Caller, wanted: &SubscriptionDefinition) -
     let connection =
         caller.context.connection_factory()?.with_client_id(client_id).create_connection().await?;
     let session = connection.create_session(AcknowledgeMode::Client).await?;
-    session.create_durable_consumer_with(&topic, name, &options).await?;
+    if client_id == SHARED_CLIENT_ID {
+        session.create_shared_durable_consumer_with(&topic, name, &options).await?;
+    } else {
+        session.create_durable_consumer_with(&topic, name, &options).await?;
+    }
     Ok(connection.close().await?)
 }

@@ -179,6 +179,8 @@ pub struct SubscriptionInfo {
     pub no_local: bool,
     /// Whether a consumer is attached.
     pub active: bool,
+    /// The number of consumers. Only a shared subscription, whose client id is `@shared`, can have several.
+    pub consumers: usize,
     /// The message counters.
     pub counts: Counts,
 }

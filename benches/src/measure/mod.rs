@@ -10,6 +10,7 @@ mod server;
 mod start;
 mod stomp;
 mod takeover;
+mod wildcards;
 
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -46,6 +47,12 @@ pub(crate) enum Workload {
     Backlog { messages: u32 },
     /// Measure a consumer whose selector matches none of the messages in a backlog.
     Selective { backlog: u32 },
+    /// Measure publishing to a broker with many wildcard subscriptions, of which one matches.
+    Wildcards {
+        bindings: u32,
+        #[command(flatten)]
+        shape: Shape,
+    },
     /// Measure the throughput of one queue on an otherwise empty broker.
     QueueAlone,
     /// Measure the throughput of one queue while another queue is full.
@@ -94,6 +101,7 @@ impl Workload {
             }
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Selective { backlog } => backlog::selective(directory, backlog).await,
+            Self::Wildcards { bindings, shape } => wildcards::measure(&shape, directory, bindings).await,
             Self::QueueAlone => backlog::isolation(directory, false).await,
             Self::QueueBesideFull => backlog::isolation(directory, true).await,
             Self::QueueDuringCompaction => backlog::compaction(directory).await,

@@ -107,7 +107,10 @@ impl QueueHandle {
     /// [`QueueHandle::purge`].
     pub async fn import(&self, messages: Vec<Message>) -> Result<usize, QueueError> {
         let prepare = |mut message: Message| {
-            message.headers_mut().destination = Some(self.destination.clone());
+            // The messages of a wildcard subscription keep the topic to which they were published.
+            if !message.headers().destination.as_ref().is_some_and(|it| self.destination.includes(it)) {
+                message.headers_mut().destination = Some(self.destination.clone());
+            }
             message.headers_mut().delivery_count = 0;
             message.headers().message_id.is_some().then(|| Arc::new(message)).ok_or(QueueError::NoMessageId)
         };

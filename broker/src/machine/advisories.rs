@@ -37,23 +37,7 @@ const SUPPORTED: &[&str] = &[
 
 /// Returns the advisory topics that a new consumer subscribes to.
 pub(crate) fn subscribed_topics(subscribe: &Subscribe) -> impl Iterator<Item = Destination> {
-    members(&subscribe.destination).filter(is_advisory_topic)
-}
-
-fn members(destination: &Destination) -> impl Iterator<Item = Destination> {
-    std::iter::once(destination.clone())
-}
-
-/// Returns whether two topics, which may both contain wildcards, have a name in common.
-fn overlaps(one: &Destination, other: &Destination) -> bool {
-    let (mut one, mut other) = (one.name().split('.'), other.name().split('.'));
-    loop {
-        match (one.next(), other.next()) {
-            (Some(">"), _) | (_, Some(">")) | (None, None) => return true,
-            (Some(left), Some(right)) if left == right || left == "*" || right == "*" => {}
-            _ => return false,
-        }
-    }
+    subscribe.destination.members().filter(is_advisory_topic)
 }
 
 /// Fails if a new consumer subscribes to advisories that the broker would never deliver to it.
@@ -64,7 +48,7 @@ pub(crate) fn check_subscription(subscribe: &Subscribe) -> Result<(), ProviderEr
             let reason = format!("the broker publishes only these advisories: {}", SUPPORTED.join(", "));
             return Err(invalid_destination(&topic, reason));
         }
-        if subscribe.durable_name.is_some() {
+        if subscribe.kind.name().is_some() {
             return Err(invalid_destination(
                 &topic,
                 "a subscription to advisories cannot be durable or shared",
@@ -106,6 +90,7 @@ impl Notice {
     pub(crate) fn destination(subject: &Destination, exists: bool) -> Option<Self> {
         let event = if exists { Advisory::DestinationCreated } else { Advisory::DestinationDeleted };
         Self::new(AdvisoryTopic::Destination, subject, event(subject.clone()))
+            .filter(|_| subject.is_physical())
     }
 
     /// Returns whether a subscriber that misses this notice has a wrong view of the broker from then on.
@@ -223,7 +208,7 @@ impl Advisories {
     }
 
     pub(crate) fn open(&mut self, key: EndpointKey, endpoint: Endpoint) {
-        for member in members(&endpoint.destination) {
+        for member in endpoint.destination.members() {
             *self.counts.entry((key.count_property(), member)).or_default() += 1;
         }
         self.pending.extend(self.endpoint_notices(key, &endpoint, true));
@@ -236,7 +221,7 @@ impl Advisories {
         if let EndpointKey::Consumer(consumer) = key {
             self.subscribers.remove(&consumer);
         }
-        for member in members(&endpoint.destination) {
+        for member in endpoint.destination.members() {
             let counter = (key.count_property(), member);
             if let Some(count @ 2..) = self.counts.remove(&counter) {
                 self.counts.insert(counter, count - 1);
@@ -283,7 +268,7 @@ impl Advisories {
             let count = self.counts.get(&(key.count_property(), member)).copied().unwrap_or(0);
             Some(Notice { count: Some((key.count_property(), count)), ..notice })
         };
-        members(&endpoint.destination).filter_map(notice).collect()
+        endpoint.destination.members().filter_map(notice).collect()
     }
 
     /// Returns `true` if the caller must set a timer for the next check for slow consumers.
@@ -317,7 +302,7 @@ impl Advisories {
     ) -> Option<(Arc<Message>, Vec<QueueKey>)> {
         let candidates =
             only.map_or_else(|| self.subscribers.range(..), |key| self.subscribers.range(key..=key));
-        let is_subscribed = |it: &&Subscriber| it.topics.iter().any(|topic| overlaps(topic, &notice.topic));
+        let is_subscribed = |it: &&Subscriber| it.topics.iter().any(|topic| topic.overlaps(&notice.topic));
         let mut subscribers = candidates.map(|(_, it)| it).filter(is_subscribed).peekable();
         subscribers.peek()?;
         // The time keeps the ids unique across restarts, because a failover client discards repeated ids.

@@ -23,9 +23,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use corriere_core::TransactionId;
 
 use super::clients::{Consumer, Unacked};
-use super::ids::{ConsumerKey, Position};
+use super::destinations::Destinations;
+use super::ids::{ConsumerKey, EntryKey};
 use super::io::SlotUpdate;
-use super::queue::Queue;
 use crate::store::{Attempt, AttemptSlot};
 
 #[derive(Debug, Default)]
@@ -49,7 +49,7 @@ struct Slot {
 #[derive(Clone, Copy, Debug)]
 struct SlotValue {
     number: u64,
-    position: Position,
+    at: EntryKey,
     attempt: Attempt,
 }
 
@@ -77,44 +77,41 @@ impl AttemptTracker {
     pub(crate) fn refresh(
         &mut self,
         consumer: &Consumer,
-        queue: &Queue,
+        destinations: &Destinations,
         is_in_doubt: impl Fn(&TransactionId) -> bool,
     ) {
-        let latest = slot_value(consumer.latest_delivered(), queue, &is_in_doubt);
+        let latest = slot_value(consumer.latest_delivered(), destinations, &is_in_doubt);
         if latest.is_none() && !self.slots.contains_key(&consumer.key()) {
             return;
         }
         let slots = self.slots.entry(consumer.key()).or_default();
         let oldest = latest.filter(|latest| latest.attempt.delivery > 1).and_then(|latest| {
-            slot_value(consumer.oldest_delivered(), queue, &is_in_doubt)
+            slot_value(consumer.oldest_delivered(), destinations, &is_in_doubt)
                 .filter(|it| it.number != latest.number)
         });
         for (slot, value) in slots.iter_mut().zip([latest, oldest]) {
             match value {
                 Some(new) if slot.value.is_some_and(|old| old.attempt == new.attempt) => {}
                 Some(_) => self.writer.write(slot, value),
-                None => self.writer.clear_if_overcounting(slot, consumer, queue),
+                None => self.writer.clear_if_overcounting(slot, consumer, destinations),
             }
         }
     }
 
-    /// Clears any attempt slot of `consumer` that refers to the message at `position`, so that crash recovery
+    /// Clears any attempt slot of `consumer` that refers to the message `at`, so that crash recovery
     /// does not increment that message's delivery count.
-    pub(crate) fn clear(&mut self, consumer: &Consumer, position: Position) {
+    pub(crate) fn clear(&mut self, consumer: &Consumer, at: EntryKey) {
         for slot in self.slots.get_mut(&consumer.key()).into_iter().flatten() {
-            if slot.value.is_some_and(|value| value.position == position) {
+            if slot.value.is_some_and(|value| value.at == at) {
                 self.writer.write(slot, None);
             }
         }
     }
 
-    /// Makes the attempt slots of a removed consumer available for reuse. Pass `None` for `queue` if the
-    /// consumer's queue has been deleted.
-    pub(crate) fn release(&mut self, consumer: &Consumer, queue: Option<&Queue>) {
+    /// Makes the attempt slots of a removed consumer available for reuse.
+    pub(crate) fn release(&mut self, consumer: &Consumer, destinations: &Destinations) {
         for mut slot in self.slots.remove(&consumer.key()).into_iter().flatten() {
-            if let Some(queue) = queue {
-                self.writer.clear_if_overcounting(&mut slot, consumer, queue);
-            }
+            self.writer.clear_if_overcounting(&mut slot, consumer, destinations);
             self.writer.free.extend(slot.index);
         }
     }
@@ -142,10 +139,11 @@ impl SlotWriter {
 
     /// Clears `slot` if its message was requeued with an unchanged delivery count. Otherwise, crash recovery
     /// would find the message in the slot and wrongly increment the count.
-    fn clear_if_overcounting(&mut self, slot: &mut Slot, consumer: &Consumer, queue: &Queue) {
-        if let Some(SlotValue { number, position, attempt }) = slot.value
+    fn clear_if_overcounting(&mut self, slot: &mut Slot, consumer: &Consumer, destinations: &Destinations) {
+        if let Some(SlotValue { number, at, attempt }) = slot.value
             && !consumer.is_unacked(number)
-            && let Some(entry) = queue.backlog().find(position, attempt.stored)
+            && let Some(entry) =
+                destinations.backlog(at.queue).and_then(|it| it.find(at.position, attempt.stored))
             && entry.failed_deliveries() < attempt.delivery
         {
             self.write(slot, None);
@@ -159,11 +157,12 @@ impl SlotWriter {
 /// could increment its delivery count twice: once during crash recovery and again on rollback.
 fn slot_value(
     delivery: Option<(u64, &Unacked)>,
-    queue: &Queue,
+    destinations: &Destinations,
     is_in_doubt: impl Fn(&TransactionId) -> bool,
 ) -> Option<SlotValue> {
     let (number, unacked) = delivery.filter(|(_, it)| !it.transaction.as_ref().is_some_and(is_in_doubt))?;
-    let position = unacked.position;
-    let entry = queue.stored_entry(position).filter(|entry| entry.delivery_count() > 1)?;
-    Some(SlotValue { number, position, attempt: entry.attempt() })
+    let at = unacked.at;
+    let entry =
+        destinations.queue(at.queue)?.stored_entry(at.position).filter(|entry| entry.delivery_count() > 1)?;
+    Some(SlotValue { number, at, attempt: entry.attempt() })
 }

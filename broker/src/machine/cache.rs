@@ -67,7 +67,24 @@ pub(crate) struct RoutedMessage {
     pub(crate) message: Arc<MessageRef>,
     /// One reference to the message for each durable subscription that matched the message when it was sent.
     pub(crate) copies: Vec<(QueueKey, Arc<MessageRef>)>,
+    /// The copies for the other recipients of a composite, wildcard or virtual topic, in ascending order of
+    /// id. These copies have no forwards of their own.
+    pub(crate) forwards: Vec<RoutedMessage>,
     pub(crate) _usage: UsageToken,
+}
+
+impl RoutedMessage {
+    /// Adds the recipients of `other`, which must have been routed later.
+    pub(crate) fn merge(mut self, other: Self) -> Self {
+        self.forwards.extend(other.split());
+        self
+    }
+
+    /// Returns a separate value for each recipient.
+    pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
+        let forwards = std::mem::take(&mut self.forwards);
+        std::iter::once(self).chain(forwards)
+    }
 }
 
 impl MessageRef {
@@ -280,6 +297,7 @@ impl MessageCache {
 
     pub(crate) fn release_routed(&mut self, routed: RoutedMessage) {
         routed.copies.into_iter().for_each(|(_, copy)| self.release(copy));
+        routed.forwards.into_iter().for_each(|forward| self.release_routed(forward));
         self.release(routed.message);
     }
 

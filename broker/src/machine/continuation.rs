@@ -1,5 +1,9 @@
 //! Continuations that run when a store batch completes.
 
+use std::sync::Arc;
+
+use corriere_core::{Destination, Message};
+
 use super::admission::SendRequest;
 use super::cache::RoutedMessage;
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
@@ -10,8 +14,9 @@ use crate::store::StoredId;
 
 #[derive(Debug)]
 pub(crate) enum OnStored {
-    /// Enqueue a non-transacted message and reply to the producer.
-    Send { routed: RoutedMessage, request: SendRequest },
+    /// Enqueue a non-transacted message and reply to the producer. `message` still has the destination that
+    /// the producer specified, so that the send can be retried.
+    Send { routed: RoutedMessage, message: Arc<Message>, request: SendRequest },
     /// Enqueue a message on a dead-letter queue. `source` is the entry removed from the original queue, or
     /// `None` if the original message was not persisted.
     DeadLetter { routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
@@ -26,6 +31,10 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
+    /// Warn if the binding of a virtual topic's consumer queue could not be stored.
+    VirtualQueue(Destination),
+    /// Reply to the client whose consumer created the consumer queue of a virtual topic.
+    ConsumerOpened { consumer: ConsumerKey, request: RequestId },
     /// Finishes a transaction's commit or prepare request after the store write completes.
     Decision { transaction: TransactionKey, decision: Decision, request: RequestId },
 }

@@ -10,7 +10,7 @@ use super::cache::MessageCache;
 use super::clients::Clients;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Reaper};
+use super::destinations::{Destinations, DurableSubscriptions, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
 use super::ids::Location;
 use super::io::BrowsedMessage;
@@ -60,6 +60,7 @@ pub struct Machine {
     pub(super) marks: DispatchMarks,
     pub(super) destinations: Destinations,
     pub(super) durables: DurableSubscriptions,
+    pub(super) retained: RetainedMessages,
     pub(super) reaper: Reaper,
     pub(super) admission: Admission,
     pub(super) dedup: DuplicateDetector,
@@ -83,6 +84,7 @@ impl Machine {
             attempts: AttemptTracker::default(),
             marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
+            retained: RetainedMessages::new(config.memory_limit),
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
             dedup: DuplicateDetector::default(),
@@ -98,10 +100,15 @@ impl Machine {
     }
 
     /// Returns the statistics of a destination. For a topic, the statistics are summed over all its
-    /// subscriptions.
+    /// subscriptions. For a wildcard or composite queue, they are summed over the matching queues.
     #[must_use]
     pub fn stats(&self, destination: &Destination) -> Option<DestinationStats> {
-        self.destinations.find(destination).map(|target| self.destinations.stats(target))
+        self.destinations.find_all(destination).map(|target| self.destinations.stats(target)).reduce(
+            |mut sum, stats| {
+                sum.add(&stats);
+                sum
+            },
+        )
     }
 
     /// Returns a queue's statistics for persistent messages, accumulated across restarts.
@@ -138,8 +145,9 @@ impl Machine {
     /// Returns the number of messages in a destination whose redelivery delay ends after `now`.
     #[must_use]
     pub fn delayed(&self, destination: &Destination, now: Timestamp) -> u64 {
-        let Some(target) = self.destinations.find(destination) else { return 0 };
-        self.destinations.queues_of(target).map(|queue| queue.backlog().delayed(now)).sum()
+        let queues =
+            self.destinations.find_all(destination).flat_map(|target| self.destinations.queues_of(target));
+        queues.map(|queue| queue.backlog().delayed(now)).sum()
     }
 
     /// Returns the number of bytes used by messages in memory, including uncommitted sends. A body shared by

@@ -106,6 +106,12 @@ impl<C: Continuation> StoreWrites<C> {
         self.is_last_open = !needs_own_batch;
     }
 
+    /// Records operations that must succeed or fail together. They form a separate batch.
+    pub(crate) fn record_atomic(&mut self, operations: Vec<StoreOperation>) {
+        self.batches.push((operations, Waiters { continuations: Vec::new(), request: None }));
+        self.is_last_open = false;
+    }
+
     /// Attaches a continuation to the batch of the last recorded operation.
     pub(crate) fn on_complete(&mut self, continuation: C) {
         if let Some((_, waiters)) = self.batches.last_mut().expected() {

@@ -3,7 +3,9 @@
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use corriere_core::provider::{AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe};
+use corriere_core::provider::{
+    AcknowledgeMode, Credit, Dispatch, Event, SendMessage, Subscribe, SubscriptionKind,
+};
 use corriere_core::{ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId};
 
 use super::*;
@@ -89,7 +91,8 @@ fn runtime_with_blocked_executor(
         priority: 0,
         no_local: false,
         is_default_credit: false,
-        durable_name: None,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
         redelivery: None,
     };
     for command in [

@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use corriere_core::id::{ConnectionId, Xid};
 use corriere_core::message::{Priority, Value};
+use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
@@ -403,6 +404,27 @@ impl StoredId {
     #[must_use]
     pub fn nth(self, index: usize) -> Self {
         Self(self.0.saturating_add(index as u64))
+    }
+}
+
+impl SubscriptionName {
+    /// The reserved client id under which the bindings of virtual-topic consumer queues are stored.
+    const VIRTUAL_CLIENT_ID: &str = "@virtual";
+
+    pub(crate) fn shared(name: &Arc<str>) -> Self {
+        Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }
+    }
+
+    pub(crate) fn is_shared(&self) -> bool {
+        &*self.client_id == SHARED_CLIENT_ID
+    }
+
+    pub(crate) fn for_virtual_queue(queue: &Destination) -> Self {
+        Self { client_id: Self::VIRTUAL_CLIENT_ID.into(), name: queue.name().into() }
+    }
+
+    pub(crate) fn is_virtual_queue(&self) -> bool {
+        &*self.client_id == Self::VIRTUAL_CLIENT_ID
     }
 }
 

@@ -12,7 +12,8 @@ use corriere_broker::store::{
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, provider_for,
+    Event, ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
+    provider_for,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, Message, MessageId, ProducerId, SessionId, SubscriptionId,
@@ -230,7 +231,8 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
         priority: 0,
         no_local: false,
         is_default_credit: false,
-        durable_name: None,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
         redelivery: None,
     }
 }

@@ -2,7 +2,7 @@
 //! side effects.
 
 use corriere_broker::machine::{ConnectionKey, Input};
-use corriere_core::provider::{AckKind, AcknowledgeMode, Command, ProviderError};
+use corriere_core::provider::{AckKind, AcknowledgeMode, Command, ProviderError, SubscriptionKind};
 use corriere_core::{ProducerId, SessionId, SubscriptionId, TransactionId};
 
 use super::harness::*;
@@ -14,7 +14,8 @@ fn durable_subscription_commands_fail_without_side_effects_if_no_client_id_is_se
     let session = SessionId(1);
     let subscription = SubscriptionId(50);
     let plain = || subscribe(session, subscription, &orders, window(1));
-    let durable = corriere_core::provider::Subscribe { durable_name: Some("d".into()), ..plain() };
+    let durable =
+        corriere_core::provider::Subscribe { kind: SubscriptionKind::Durable("d".into()), ..plain() };
     for command in [Command::OpenSubscription(Box::new(durable)), Command::Unsubscribe { name: "d".into() }] {
         let rejected = harness.call(connection, command);
         assert_eq!(rejected, Err(ProviderError::NoClientId { name: "d".into() }));

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input};
 use corriere_broker::store::{StoreError, StoreOperation};
-use corriere_core::provider::{Command, Subscribe};
+use corriere_core::provider::{Command, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
 
 use super::harness::*;
@@ -24,7 +24,7 @@ impl Harness {
         let session = self.session(connection);
         let subscription = SubscriptionId(session.0 + 20_000);
         let plain = subscribe(session, subscription, &prices(), window(9));
-        let request = Subscribe { durable_name: Some(name.into()), no_local, ..plain };
+        let request = Subscribe { kind: SubscriptionKind::Durable(name.into()), no_local, ..plain };
         self.submit(connection, Command::OpenSubscription(Box::new(request)));
         Consumer { connection, session, subscription }
     }

@@ -26,6 +26,7 @@ mod policies;
 mod reaper;
 mod recovery;
 mod redelivery;
+mod routing;
 mod selection;
 mod slow_consumers;
 mod spill;

@@ -7,7 +7,7 @@ use corriere_broker::machine::{ConnectionKey, Effects, Input, Machine, RequestId
 use corriere_broker::store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, StoreError, StoredId,
 };
-use corriere_core::provider::{AcknowledgeMode, Command, Credit, Subscribe};
+use corriere_core::provider::{AcknowledgeMode, Command, Credit, Subscribe, SubscriptionKind};
 use corriere_core::{ConnectionId, Priority, SessionId, SubscriptionId, Timestamp};
 
 use crate::harness::{NOW, message, queue, sequences, window};
@@ -72,7 +72,8 @@ impl Fixture {
             priority: 0,
             no_local: false,
             is_default_credit: false,
-            durable_name: None,
+            kind: SubscriptionKind::Unnamed,
+            is_retroactive: false,
             redelivery: None,
         })))
     }

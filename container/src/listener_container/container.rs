@@ -105,7 +105,7 @@ impl ListenerContainer {
             listener = listener.id,
             module = listener.module,
             destination = %settings.destination,
-            subscription = settings.subscription.as_deref(),
+            subscription = settings.subscription.name().map(|name| &**name),
             acknowledge = %settings.acknowledge,
             concurrency = %settings.concurrency,
             prefetch = settings.prefetch,
@@ -282,7 +282,7 @@ fn check_bounds(
     settings: &ContainerSettings,
     concurrency: Concurrency,
 ) -> Result<(), ContainerError> {
-    if settings.destination.is_topic() && concurrency.upper() > 1 {
+    if settings.destination.is_topic() && !settings.subscription.is_shared() && concurrency.upper() > 1 {
         return Err(ContainerError::ConcurrentTopic {
             listener: listener.id.to_owned(),
             destination: settings.destination.clone(),
@@ -293,15 +293,17 @@ fn check_bounds(
 }
 
 fn check_subscription(listener: &ListenerDef, settings: &ContainerSettings) -> Result<(), ContainerError> {
-    let Some(subscription) = &settings.subscription else { return Ok(()) };
+    let Some(subscription) = settings.subscription.name() else { return Ok(()) };
     let (listener, subscription) = (listener.id.to_owned(), subscription.to_string());
     if !settings.destination.is_topic() {
         let destination = settings.destination.clone();
         return Err(ContainerError::SubscriptionWithoutTopic { listener, subscription, destination });
     }
     match settings.factory.client_id() {
-        Some(_) => Ok(()),
-        None => Err(ContainerError::NoClientId { listener, subscription }),
+        None if !settings.subscription.is_shared() => {
+            Err(ContainerError::NoClientId { listener, subscription })
+        }
+        _ => Ok(()),
     }
 }
 

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::provider::SubscriptionKind;
 use corriere_core::{Clock, ConnectionFactory, Destination, Selector, SendOptions};
 use corriere_templates::{DestinationResolver, DynamicDestinationResolver, MessageConverter};
 
@@ -21,11 +22,12 @@ pub struct ContainerSettings {
     pub destination: Destination,
     /// The JMS message selector. Default: none.
     pub selector: Option<Selector>,
-    /// The durable subscription name. Requires a topic and a factory with a client id.
-    pub subscription: Option<Arc<str>>,
+    /// The kind and name of the topic subscription. An unshared durable subscription requires a factory with a
+    /// client id. Default: unnamed.
+    pub subscription: SubscriptionKind,
     /// The acknowledge mode. Default: [`AckMode::Auto`].
     pub acknowledge: AckMode,
-    /// Minimum and maximum number of workers. Must be 1 for a topic. Default: 1.
+    /// Minimum and maximum number of workers. Must be 1 for an unshared topic subscription. Default: 1.
     pub concurrency: Concurrency,
     /// Prefetch size per worker, in messages. Default: the destination's `consumer.prefetchSize` option if
     /// set, and otherwise `None`.
@@ -78,7 +80,7 @@ impl ContainerSettings {
             factory,
             destination,
             selector: None,
-            subscription: None,
+            subscription: SubscriptionKind::Unnamed,
             acknowledge: AckMode::Auto,
             concurrency: Concurrency::ONE,
             prefetch,
@@ -110,9 +112,20 @@ impl ContainerSettings {
             Some(("a batch listener with `ack = \"manual\"`", "another `ack` mode"))
         } else if self.options.idempotent.is_some() && is_manual {
             Some(("`idempotent` with `ack = \"manual\"`", "another `ack` mode"))
+        } else if self.options.no_local && self.subscription.is_shared() {
+            Some(("`shared` with `no_local`", "only one of these settings"))
+        } else if self.destination.members().any(|member| member.kind() != self.destination.kind()) {
+            Some(("a listener of both queues and topics", "one listener for each kind of destination"))
+        } else if self.send_to.as_ref().is_some_and(Destination::is_wildcard) {
+            Some(("a listener with a wildcard in `send_to`", "a reply destination without wildcards"))
         } else {
             None
         }
+    }
+
+    /// Returns whether a worker can close its consumer to pass prefetched messages to other consumers.
+    pub(crate) fn can_release_prefetch(&self) -> bool {
+        !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }
 }
 

@@ -29,7 +29,7 @@ pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[
         messaging.operation.name = "process",
         "messaging.operation.type" = "process",
         messaging.destination.name = settings.destination.name(),
-        messaging.destination.subscription.name = settings.subscription.as_deref(),
+        messaging.destination.subscription.name = settings.subscription.name().map(|name| &**name),
         messaging.consumer.group.name = listener,
         messaging.batch.message_count = single.is_none().then_some(deliveries.len() as i64),
         messaging.message.id = single.and_then(|delivery| delivery.headers().message_id.as_ref()).map(tracing::field::display),

@@ -7,7 +7,7 @@ use std::sync::atomic::Ordering;
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
-use corriere_core::provider::ProviderError;
+use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, RedeliveryOverrides, Session,
 };
@@ -116,12 +116,12 @@ impl Worker {
                 ContainerState::Running if pause.is_none() => {}
                 // A paused topic listener still subscribes, so that it misses no messages.
                 ContainerState::Running | ContainerState::Paused
-                    if consumer.is_none() && self.shared.settings.destination.is_topic() => {}
+                    if consumer.is_none() && !self.shared.settings.can_release_prefetch() => {}
                 ContainerState::Running | ContainerState::Paused => {
                     // Release prefetched queue messages to other consumers, unless the listener is only
                     // throttled. A topic subscription must stay open.
                     let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
-                    if !is_throttled && !self.shared.settings.destination.is_topic() {
+                    if !is_throttled && self.shared.settings.can_release_prefetch() {
                         consumer = None;
                     }
                     // Flush batched acks, so that they are not delayed for the whole pause.
@@ -143,7 +143,7 @@ impl Worker {
                     tokio::select! {
                         _ = state.changed() => {}
                         () = end_of_pause => {}
-                        error = connection_loss(&session), if self.shared.settings.destination.is_topic() => {
+                        error = connection_loss(&session), if !self.shared.settings.can_release_prefetch() => {
                             drop(consumer);
                             return self.back_off(&session, &error).await;
                         }
@@ -257,17 +257,18 @@ impl Worker {
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because
     /// the container is stopping or another worker is free to handle them.
     async fn wait_to_release_prefetch(&self, consumer: &Consumer) {
-        let is_topic = self.shared.settings.destination.is_topic();
+        let can_release = self.shared.settings.can_release_prefetch();
         let mut state = self.shared.state.subscribe();
         let suspended = state.wait_for(|state| match state {
             ContainerState::Running => false,
-            ContainerState::Paused => !is_topic,
+            ContainerState::Paused => can_release,
             ContainerState::Stopping | ContainerState::Stopped => true,
         });
         let others = async {
             loop {
                 tokio::time::sleep(BACKLOG_THRESHOLD).await;
-                if consumer.has_buffered() && self.find_or_start_worker() {
+                // A shared non-durable subscription would end if this consumer were its last one.
+                if consumer.has_buffered() && self.find_or_start_worker() && can_release {
                     return;
                 }
             }
@@ -291,8 +292,16 @@ impl Worker {
             redelivery: (*redelivery != RedeliveryOverrides::default()).then(|| redelivery.clone()),
         };
         let consumer = match &self.shared.settings.subscription {
-            Some(name) => session.create_durable_consumer_with(destination, name, &options).await?,
-            None => session.create_consumer_with(destination, &options).await?,
+            SubscriptionKind::Shared(name) => {
+                session.create_shared_consumer_with(destination, name, &options).await?
+            }
+            SubscriptionKind::SharedDurable(name) => {
+                session.create_shared_durable_consumer_with(destination, name, &options).await?
+            }
+            SubscriptionKind::Durable(name) => {
+                session.create_durable_consumer_with(destination, name, &options).await?
+            }
+            SubscriptionKind::Unnamed => session.create_consumer_with(destination, &options).await?,
         };
         self.shared.connector.on_subscribed();
         self.shared.connection_failures.store(0, Ordering::Relaxed);
@@ -352,21 +361,22 @@ impl Worker {
     /// Returns [`FIXED_PREFETCH`], or the connection factory's prefetch size if that is smaller.
     fn fixed_prefetch(&self) -> u32 {
         let settings = &self.shared.settings;
-        FIXED_PREFETCH.min(match settings.subscription {
-            Some(_) => settings.factory.durable_prefetch(),
-            None => settings.factory.prefetch(&settings.destination),
+        FIXED_PREFETCH.min(if settings.subscription.is_durable() {
+            settings.factory.durable_prefetch()
+        } else {
+            settings.factory.prefetch(&settings.destination)
         })
     }
 
     /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size now
     /// allows. If so, the worker reopens the consumer to return the messages to the queue.
     ///
-    /// Always returns `false` for topic consumers and exclusive consumers, because reopening them would
+    /// Always returns `false` for most topic consumers and for exclusive consumers, because reopening them would
     /// change which messages they receive.
     fn has_surplus(&self, consumer: &Consumer) -> bool {
         let destination = &self.shared.settings.destination;
         self.prefetch().is_none()
-            && !destination.is_topic()
+            && self.shared.settings.can_release_prefetch()
             && !destination.consumer_exclusive()
             && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
     }

@@ -116,10 +116,12 @@ impl RunningTestApp {
     /// no selector.
     async fn has_no_match(&self, selector: Option<&Selector>, queue: &Destination) -> bool {
         let Some(selector) = selector.filter(|_| !queue.is_topic()) else { return false };
-        let mut cursor = self.instance.broker.browse(queue);
-        while let Some(message) = cursor.next().await {
-            if message.is_ok_and(|message| selector.matches_delivery(&message, 1)) {
-                return false;
+        for member in self.broker().destinations().into_iter().filter(|it| queue.includes(it)) {
+            let mut cursor = self.instance.broker.browse(&member);
+            while let Some(message) = cursor.next().await {
+                if message.is_ok_and(|message| selector.matches_delivery(&message, 1)) {
+                    return false;
+                }
             }
         }
         true

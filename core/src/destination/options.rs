@@ -10,20 +10,21 @@ pub(super) struct Options {
     pub(super) consumer_prefetch: Option<u32>,
     pub(super) consumer_exclusive: Option<bool>,
     pub(super) consumer_priority: Option<i8>,
+    pub(super) consumer_retroactive: Option<bool>,
 }
 
 const CONSUMER_PREFETCH: &str = "consumer.prefetchSize";
 const CONSUMER_EXCLUSIVE: &str = "consumer.exclusive";
 const CONSUMER_PRIORITY: &str = "consumer.priority";
+const CONSUMER_RETROACTIVE: &str = "consumer.retroactive";
 
 /// The largest allowed prefetch size, the same as in ActiveMQ.
 pub const MAXIMUM_PREFETCH: u32 = 32_767;
 
 /// ActiveMQ options that are not implemented yet. They are rejected rather than silently ignored.
-const UNSUPPORTED_OPTIONS: [&str; 6] = [
+const UNSUPPORTED_OPTIONS: [&str; 5] = [
     "consumer.selector",
     "consumer.noLocal",
-    "consumer.retroactive",
     "consumer.dispatchAsync",
     "consumer.maximumPendingMessageLimit",
     "producer.windowSize",
@@ -52,6 +53,9 @@ impl Options {
             } else if option == CONSUMER_PRIORITY {
                 set(&mut options.consumer_priority, value.parse().ok(), "an integer from -128 to 127")
                     .map_err(invalid(CONSUMER_PRIORITY))?;
+            } else if option == CONSUMER_RETROACTIVE {
+                set(&mut options.consumer_retroactive, value.parse().ok(), "`true` or `false`")
+                    .map_err(invalid(CONSUMER_RETROACTIVE))?;
             } else if let Some(option) = UNSUPPORTED_OPTIONS.into_iter().find(|known| *known == option) {
                 return Err(DestinationError::UnsupportedOption { name: name.to_owned(), option });
             } else {
@@ -64,6 +68,7 @@ impl Options {
                             CONSUMER_PREFETCH,
                             CONSUMER_EXCLUSIVE,
                             CONSUMER_PRIORITY,
+                            CONSUMER_RETROACTIVE,
                         ]),
                     ),
                 });

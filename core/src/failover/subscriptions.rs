@@ -44,7 +44,7 @@ impl Subscriptions {
         match command {
             Command::OpenSubscription(subscribe) => {
                 let Subscribe { subscription, destination, credit: flow, .. } = &**subscribe;
-                let survives_link = subscribe.durable_name.is_some()
+                let survives_link = subscribe.kind.name().is_some()
                     || !(destination.is_topic() || destination.is_temporary());
                 let new = Subscription { flow: *flow, credit: 0, survives_link, epoch: 0, epoch_offset: 0 };
                 self.open.insert(*subscription, new);

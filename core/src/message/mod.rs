@@ -38,6 +38,12 @@ pub const GROUP_SEQUENCE: &str = "JMSXGroupSeq";
 /// Name of the boolean property that tells a consumer it has been assigned a message group. The broker sets
 /// it on the first message that the consumer receives from that group.
 pub const GROUP_FIRST: &str = "JMSXGroupFirstForConsumer";
+/// Name of the boolean property with which a publisher makes a message the retained message of its topic. An
+/// empty body deletes the topic's retained message instead.
+pub const RETAIN: &str = "ActiveMQ.Retain";
+/// Name of the boolean property that replaces [`RETAIN`] when the broker replays the message to a retroactive
+/// consumer.
+pub const RETAINED: &str = "ActiveMQ.Retained";
 
 /// A JMS message. Cloning is cheap because the body and properties are copy-on-write.
 ///

@@ -1,6 +1,6 @@
 //! Property name validation (Jakarta Messaging 3.1, sections 3.5.1, 3.5.9 and 3.8.1.1).
 
-use super::{MessageError, Value, modified_utf8};
+use super::{MessageError, RETAIN, Value, modified_utf8};
 
 /// Selector keywords, which cannot be used as property names. The comparison ignores case.
 const RESERVED: [&str; 11] =
@@ -38,6 +38,10 @@ pub(super) fn check_value(name: &str, value: &Value) -> Result<(), MessageError>
 }
 
 fn validate_name(name: &str) -> Option<&'static str> {
+    // ActiveMQ defines this name, although it is not a valid JMS identifier.
+    if name == RETAIN {
+        return None;
+    }
     let mut characters = name.chars();
     let Some(first) = characters.next() else {
         return Some("it is empty");

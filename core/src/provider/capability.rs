@@ -37,6 +37,14 @@ pub enum Capability {
     /// Virtual topics: a message sent to `VirtualTopic.X` is copied to every queue that matches
     /// `Consumer.*.VirtualTopic.X`.
     VirtualTopics,
+    /// Consumers of destinations with `*` or `>` segments.
+    Wildcards,
+    /// Sending to and consuming from a list of destinations.
+    CompositeDestinations,
+    /// Subscriptions that start with the messages that their topic has retained.
+    RetroactiveConsumers,
+    /// Topic subscriptions with several consumers, both durable and non-durable.
+    SharedSubscriptions,
     /// The provider can complete a non-persistent send before the broker has accepted the message. This saves
     /// a network round trip. See [`SendMessage::NO_TIMEOUT`](super::SendMessage::NO_TIMEOUT).
     AsyncSend,
@@ -59,6 +67,10 @@ impl fmt::Display for Capability {
             Self::Authentication => "authentication by user name and password",
             Self::MessageGroups => "message groups (`JMSXGroupID`)",
             Self::Scheduling => "scheduled delivery (`AMQ_SCHEDULED_*`)",
+            Self::Wildcards => "wildcard destinations",
+            Self::CompositeDestinations => "composite destinations",
+            Self::RetroactiveConsumers => "retroactive consumers (`consumer.retroactive`)",
+            Self::SharedSubscriptions => "shared subscriptions",
             Self::VirtualTopics => "virtual topics (`VirtualTopic.>`, `Consumer.*.VirtualTopic.>`)",
         })
     }

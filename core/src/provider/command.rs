@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Ack, Cause};
+use super::{Ack, Cause, SubscriptionKind};
 use crate::destination::Destination;
 use crate::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
@@ -230,6 +230,11 @@ pub enum Command {
         /// The subscription name, scoped to the connection's client id.
         name: Arc<str>,
     },
+    /// Deletes a shared durable subscription, under the same conditions as [`Command::Unsubscribe`].
+    UnsubscribeShared {
+        /// The subscription name.
+        name: Arc<str>,
+    },
     /// Subscribes to [`Event::DestinationChanged`](super::Event::DestinationChanged) for all temporary
     /// destinations. The provider sends an event for each existing temporary destination before this command
     /// completes.
@@ -269,19 +274,18 @@ pub struct Subscribe {
     pub is_default_credit: bool,
     /// The message selector, if any.
     pub selector: Option<Selector>,
-    /// Whether this is an exclusive consumer, which receives all of the queue's messages. Ignored for topics.
+    /// Whether this is an exclusive consumer, which receives all of the queue's messages. Ignored for
+    /// unshared topic subscriptions.
     pub is_exclusive: bool,
     /// The consumer priority. A queue dispatches to the highest-priority consumer that has credit. Ignored
-    /// for topics.
+    /// for unshared topic subscriptions.
     pub priority: i8,
     /// Whether to skip topic messages published on the same connection.
     pub no_local: bool,
-    /// The durable subscription name, or `None` for a non-durable subscription.
-    ///
-    /// A durable subscription is created on first use, requires a client id and allows one consumer at a
-    /// time. Subscribing with a different topic, selector or `no_local` value replaces the subscription and
-    /// discards its messages (Jakarta Messaging 3.1, section 8.3.3).
-    pub durable_name: Option<Arc<str>>,
+    /// The name, lifetime and sharing of a topic subscription.
+    pub kind: SubscriptionKind,
+    /// Whether a new subscription starts with the messages that its topic has retained. Ignored for queues.
+    pub is_retroactive: bool,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: Option<RedeliveryOverrides>,
 }

@@ -123,8 +123,8 @@ pub enum ProviderError {
     },
     /// The durable subscription does not exist.
     #[error(
-        "durable subscription `{}` of client `{}` not found{}",
-        sanitize(name), sanitize(client_id), did_you_mean(nearest.as_deref().map(sanitize))
+        "{} not found{}",
+        describe_subscription(name, client_id), did_you_mean(nearest.as_deref().map(sanitize))
     )]
     UnknownSubscription {
         /// The subscription name.
@@ -135,11 +135,7 @@ pub enum ProviderError {
         nearest: Option<String>,
     },
     /// The durable subscription is in use. It cannot be deleted, and no other consumer can attach to it.
-    #[error(
-        "durable subscription `{}` of client `{}` is in use by {holder}",
-        sanitize(name),
-        sanitize(client_id)
-    )]
+    #[error("{} is in use by {holder}", describe_subscription(name, client_id))]
     SubscriptionInUse {
         /// The subscription name.
         name: String,
@@ -223,6 +219,13 @@ pub enum ProviderError {
         /// The store's error message.
         reason: String,
     },
+}
+
+fn describe_subscription(name: &str, client_id: &str) -> String {
+    if client_id == super::SHARED_CLIENT_ID {
+        return format!("shared subscription `{}`", sanitize(name));
+    }
+    format!("durable subscription `{}` of client `{}`", sanitize(name), sanitize(client_id))
 }
 
 impl ProviderError {

@@ -17,6 +17,7 @@ mod error;
 mod event;
 mod receipt;
 mod scheme;
+mod subscription_kind;
 
 use std::fmt::Debug;
 use std::sync::Arc;
@@ -34,6 +35,7 @@ pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
+pub use subscription_kind::{SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::time::Clock;
 

@@ -18,6 +18,7 @@ const KEYS: &[&str] = &[
     "topic",
     "selector",
     "durable",
+    "shared",
     "subscription",
     "client_id",
     "ack",
@@ -64,7 +65,7 @@ const KEYS: &[&str] = &[
 
 /// Boolean keys, for which `key` is short for `key = true`.
 const FLAGS: &[&str] =
-    &["durable", "poll", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
+    &["durable", "shared", "poll", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
 
 /// Nested settings that can be enabled by name alone. For example, `idempotent` is short for
 /// `idempotent(enabled = true)`.
@@ -192,19 +193,20 @@ impl Listener {
                 return reject(topic, "`queue` and `topic` cannot be used together");
             }
             if let Some(setting) =
-                ["subscription", "durable", "client_id"].iter().find_map(|key| self.get(key))
+                ["subscription", "durable", "shared", "client_id"].iter().find_map(|key| self.get(key))
             {
                 return reject(setting, &format!("`{}` requires `topic = \"…\"`", setting.key));
             }
         }
         if self.get("topic").is_some()
+            && self.get("shared").is_none()
             && let Some(setting @ Setting { value: Value::Text(text), .. }) = self.get("concurrency")
             && Concurrency::from_string(text).is_ok_and(|concurrency| concurrency.upper > 1)
         {
             return reject(
                 setting,
-                "a topic listener must have concurrency \"1\", because each worker would receive \
-                 every message",
+                "a topic listener must have concurrency \"1\" or be `shared`, because each worker would \
+                 receive every message",
             );
         }
         Ok(())
@@ -213,7 +215,6 @@ impl Listener {
 
 fn unknown_key(key: &str) -> Error {
     let remedy = match key {
-        "shared" => return Error::custom("shared subscriptions are not supported yet"),
         "destination" => "use `queue` or `topic`",
         "converter" => "use `message_converter`",
         "reply_to" => "use `send_to`",

@@ -93,7 +93,7 @@ pub(crate) struct SubscriptionName {
 
 impl Resource for SubscriptionName {
     type Info = SubscriptionInfo;
-    const HEADER: &[&str] = &["CLIENT ID", "NAME", "TOPIC", "PENDING", "ACTIVE", "SELECTOR"];
+    const HEADER: &[&str] = &["CLIENT ID", "NAME", "TOPIC", "PENDING", "CONSUMERS", "SELECTOR"];
 
     fn row(info: &SubscriptionInfo) -> Vec<String> {
         vec![
@@ -101,7 +101,7 @@ impl Resource for SubscriptionName {
             info.name.clone(),
             info.topic.clone(),
             info.counts.pending.to_string(),
-            info.active.to_string(),
+            info.consumers.to_string(),
             info.selector.clone().unwrap_or_default(),
         ]
     }

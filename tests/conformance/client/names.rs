@@ -24,6 +24,7 @@ const VALID_NAMES: [&str; 14] = [
     "-",
 ];
 
+/// Covers C-43.
 #[tokio::test]
 async fn queues_with_unusual_names_support_send_receive_and_dead_lettering() {
     let broker = TestBroker::start();
@@ -96,9 +97,7 @@ async fn topic_has_its_own_dead_letter_queue() {
 
 #[test]
 fn invalid_destination_names_are_rejected() {
-    for name in
-        ["", " lead", "trail ", "a,b", "a.*", "a.>", "*", ">", "a\u{7}b", "a://b", "q?consumer.prefetch=1"]
-    {
+    for name in ["", " lead", "trail ", "a,,b", "a.>.b", "a\u{7}b", "a://b", "q?consumer.prefetch=1"] {
         for kind in [DestinationKind::Queue, DestinationKind::Topic] {
             assert!(Destination::parse(name, kind).is_err(), "{name:?}");
         }

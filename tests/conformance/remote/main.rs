@@ -61,6 +61,7 @@ mod receive;
 mod reconnect;
 mod redelivery;
 mod redelivery_policy;
+mod routing;
 mod selection;
 mod spi;
 mod temporary;

@@ -11,6 +11,7 @@ use corriere::templates::JsonConverter;
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Destination, RedeliveryPolicy};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_templates::JmsTemplate;
@@ -213,7 +214,7 @@ async fn container_with_durable_subscription_gets_each_message_once_across_outag
     let container = ListenerContainer::start(
         listener.clone(),
         ContainerSettings {
-            subscription: listener.setting("subscription").map(Into::into),
+            subscription: SubscriptionKind::Durable(listener.setting("subscription").unwrap().into()),
             acknowledge: listener.setting("ack").unwrap().parse().unwrap(),
             send_to: Some(queue("results")),
             recovery_interval: Duration::from_millis(5),

@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex};
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
     AcknowledgeMode, Capability, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, ProviderConnection, ProviderError, Subscribe, provider_for,
+    Event, ProviderConnection, ProviderError, Subscribe, SubscriptionKind, provider_for,
 };
 use corriere_core::{ConnectionId, Destination};
 
@@ -83,7 +83,8 @@ impl Client {
             priority: 0,
             no_local: false,
             is_default_credit: false,
-            durable_name: None,
+            kind: SubscriptionKind::Unnamed,
+            is_retroactive: false,
             redelivery: None,
         };
         self.request(Command::OpenSubscription(Box::new(subscribe))).await

@@ -13,8 +13,11 @@ async fn forward(price: u32) -> u32 {
 async fn durable_listeners_share_a_client_id_and_stop_independently(app: TestApp) {
     let config = "[connection_factories.main]\nurl = 'vm://local'\nclient_id = 'shop'";
     let app = app.config(config).listeners(forward::DEFS).start().await;
-    let names =
-        app.application().listeners().iter().map(|planned| planned.settings.subscription.as_deref().unwrap());
+    let names = app
+        .application()
+        .listeners()
+        .iter()
+        .map(|planned| &**planned.settings.subscription.durable_name().unwrap());
     assert_eq!(names.collect::<Vec<_>>(), ["billing", "search", "old-archive"]);
 
     let (template, registry) = (app.application().template().unwrap(), app.application().listener_registry());

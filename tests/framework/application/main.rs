@@ -23,6 +23,7 @@ mod listener_forms;
 mod listeners;
 mod recovery;
 mod remote_delivery;
+mod routing;
 mod shutdown;
 mod stop_from_handler;
 mod templates_in_handlers;

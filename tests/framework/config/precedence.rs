@@ -141,8 +141,10 @@ fn topic_listener_is_limited_to_one_worker() {
     assert_eq!(planned(&container, "on_price").settings.concurrency.to_string(), "1-1");
     assert_eq!(
         check_errors(&format!("{BASE}[listeners.on_price]\nconcurrency = \"2\"")),
-        ["`listeners.on_price.concurrency` (config.toml:4:15) is \"1-2\"; expected \"1\", because \
-             every worker on topic `prices` would receive every message"]
+        [
+            "`listeners.on_price.concurrency` (config.toml:4:15) is \"1-2\"; expected \"1\" or a `shared` subscription, because \
+             every worker on topic `prices` would receive every message"
+        ]
     );
 }
 

@@ -4,6 +4,7 @@ use corriere::core::{Destination, SendOptions};
 use corriere::listener::Concurrency;
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
+use corriere_core::provider::SubscriptionKind;
 
 use crate::support::{Fixture, Log, json};
 
@@ -58,7 +59,7 @@ async fn paused_topic_listener_misses_no_messages() {
 async fn durable_subscription_requires_topic_and_client_id() {
     let fixture = Fixture::new().await;
     let mut settings = fixture.settings(&on_price::DEF);
-    settings.subscription = Some("audit".into());
+    settings.subscription = SubscriptionKind::Durable("audit".into());
     let error = ListenerContainer::start(on_price::DEF, settings.clone()).unwrap_err();
     assert!(matches!(&error, ContainerError::NoClientId { .. }), "{error:?}");
     for word in ["on_price", "audit", "client_id"] {

@@ -42,10 +42,10 @@ async fn subscribe_and_unsubscribe_commands_are_forwarded_to_the_provider() {
     let mut peer = client(&acceptor, Some("billing")).await;
     peer.request(ConsumerInfo { no_local: true, ..durable(&peer, 1, "audit") }).await;
     let subscribe = mock.last_opened();
-    assert_eq!((subscribe.durable_name.as_deref(), subscribe.no_local), (Some("audit"), true));
+    assert_eq!((subscribe.kind.durable_name().map(|it| &**it), subscribe.no_local), (Some("audit"), true));
     // Some clients send an empty name for a non-durable consumer.
     peer.request(durable(&peer, 2, "")).await;
-    assert_eq!(mock.last_opened().durable_name, None);
+    assert_eq!(mock.last_opened().kind.name(), None);
     mock.take_commands();
     for client_id in [Some("billing"), Some(""), None] {
         peer.request(unsubscribe("audit", client_id)).await;

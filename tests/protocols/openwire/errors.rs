@@ -21,11 +21,11 @@ async fn failed_async_command_is_reported_as_an_error_and_the_connection_stays_o
     let mut peer = server.client().await;
     peer.open_and_send(&orders, &[]).await;
 
-    let message = peer.text(&queue("a,b"), "x", true);
+    let message = peer.text(&queue("a,,b"), "x", true);
     peer.send_oneway(message).await;
     let (class, text) = peer.expect_error().await;
     assert_eq!(class, "javax.jms.InvalidDestinationException");
-    assert!(text.contains("composite destinations are not supported yet"), "{text}");
+    assert!(text.contains("a member of the composite is empty"), "{text}");
 
     let mut corrupt = peer.text(&orders, "x", true);
     corrupt.content = Some(bytes::Bytes::from_static(&[0, 0, 0, 9]));
@@ -67,14 +67,14 @@ async fn creating_a_consumer_fails_if_its_options_are_invalid_or_unsupported() {
             "a durable subscription requires a non-temporary topic",
         ),
         (
-            ConsumerInfo { destination: Some(topic("a.>")), ..plain.clone() },
+            ConsumerInfo { destination: Some(topic("a.>.b")), ..plain.clone() },
             "javax.jms.InvalidDestinationException",
-            "wildcards are not supported yet",
+            "must be the last segment",
         ),
         (
-            ConsumerInfo { destination: Some(queue("a,b")), ..plain.clone() },
+            ConsumerInfo { destination: Some(queue("a,,b")), ..plain.clone() },
             "javax.jms.InvalidDestinationException",
-            "composite destinations are not supported yet",
+            "a member of the composite is empty",
         ),
         (
             ConsumerInfo { destination: None, ..plain.clone() },

@@ -38,7 +38,7 @@ async fn send_rejected_by_the_broker_frees_its_space_in_the_producer_window() {
     peer.session(1).await;
     let producer_id = peer.producer_id(1, 1);
     peer.request(ProducerInfo { producer_id, window_size: 10_000, ..Default::default() }).await;
-    let message = peer.text(&queue("a,b"), "four", true);
+    let message = peer.text(&queue("a,,b"), "four", true);
     peer.send_oneway(message).await;
     let Structure::ProducerAck(ack) = peer.next().await else { panic!("expected ProducerAck") };
     assert_eq!(ack.size, 1_024 + 8);

@@ -77,7 +77,7 @@ async fn commit_fails_if_an_async_send_in_the_transaction_failed() {
     assert_eq!(peer.expect_error().await.0, "javax.jms.InvalidDestinationException");
     let (class, message) = peer.expect_rejection(peer.transaction(1, CommitOnePhase)).await;
     assert_eq!(class, "javax.jms.TransactionRolledBackException");
-    assert!(message.contains("wildcards are not supported yet"), "{message}");
+    assert!(message.contains("only consumers can use wildcards"), "{message}");
     assert_eq!(server.stats(&queue("orders")).enqueued, 0);
 }
 

@@ -14,9 +14,7 @@ async fn broker_rejects_consumers_that_request_unsupported_features() {
     peer.session(1).await;
     let consumer = |destination| peer.consumer_info((1, 1), &destination, 10);
     for (info, feature) in [
-        (ConsumerInfo { retroactive: true, ..consumer(topic("t")) }, "consumer.retroactive"),
         (ConsumerInfo { maximum_pending_message_limit: 9, ..consumer(topic("t")) }, "pending message"),
-        (consumer(queue("Consumer.billing.VirtualTopic.orders")), "virtual topics"),
         (consumer(topic("ActiveMQ.Advisory.MasterBroker")), "advisories"),
     ] {
         let (_, error) = peer.expect_rejection(info).await;
@@ -32,7 +30,7 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
     peer.session(1).await;
     peer.producer(1, 1).await;
     for (destination, property, feature) in [
-        (topic("VirtualTopic.orders"), "region", "virtual topics"),
+        (topic("orders.*"), "region", "wildcards"),
         (queue("q"), "AMQ_SCHEDULED_DELAY", "scheduled delivery"),
     ] {
         let mut message = Message::text("m");
@@ -43,8 +41,8 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
         assert!(logged().contains(feature));
         assert_eq!(server.stats(&destination).pending, 0);
     }
-    let message = peer.message(&topic("VirtualTopic.async"), &Message::text("m"), false);
+    let message = peer.message(&topic("async.*"), &Message::text("m"), false);
     peer.send_oneway(message).await;
-    assert!(peer.expect_error().await.1.contains("virtual topics"));
-    assert!(logged().lines().any(|line| line.contains("dropped") && line.contains("VirtualTopic.async")));
+    assert!(peer.expect_error().await.1.contains("wildcards"));
+    assert!(logged().lines().any(|line| line.contains("dropped") && line.contains("async.*")));
 }

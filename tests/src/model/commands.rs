@@ -112,7 +112,7 @@ impl Model {
             }
             Command::OpenSubscription(subscribe) => {
                 if self.sessions.contains(&Session { connection, id: subscribe.session }) {
-                    if let Some(name) = &subscribe.durable_name {
+                    if let Some(name) = subscribe.kind.durable_name() {
                         return self.open_durable_sub(connection, request_id, subscribe, name);
                     }
                     self.open_subscription(connection, subscribe);

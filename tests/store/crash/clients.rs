@@ -12,6 +12,7 @@ use corriere_broker::store::Recovered;
 use corriere_core::id::Xid;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Dispatch, SendMessage, Subscribe,
+    SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, DeliveryMode, Destination, Message, MessageId, Priority, ProducerId, RedeliveryPolicy,
@@ -179,7 +180,8 @@ impl Harness {
             priority: 0,
             no_local,
             is_default_credit: false,
-            durable_name,
+            kind: durable_name.map_or(SubscriptionKind::Unnamed, SubscriptionKind::Durable),
+            is_retroactive: false,
             redelivery: Some(policy.clone().into()),
         };
         self.submit(connection, request_id, Command::OpenSubscription(Box::new(subscribe)))

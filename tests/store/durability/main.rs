@@ -13,6 +13,7 @@ mod dead_letters;
 mod delivery_counts;
 mod duplicates;
 mod failing_disk;
+mod fan_out;
 mod fidelity;
 mod full_disk;
 mod full_store;

@@ -7,7 +7,7 @@ use std::sync::{Arc, Mutex};
 use corriere_core::id::{ConnectionId, ProducerId, SessionId, SubscriptionId, TransactionId};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
-    Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe,
+    Event, Provider as _, ProviderConnection, ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, Message, MessageId};
 use tokio::sync::Notify;
@@ -99,7 +99,8 @@ impl Client {
             is_exclusive: false,
             priority: 0,
             no_local: false,
-            durable_name: Some(name.into()),
+            kind: SubscriptionKind::Durable(name.into()),
+            is_retroactive: false,
             redelivery: None,
         };
         self.submit(Command::OpenSubscription(Box::new(subscribe))).await?;

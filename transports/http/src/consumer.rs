@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_core::provider::{
     Ack, AckKind, Cause, Command, ConnectOptions, Credit, Dispatch, Event, Provider, ProviderError, Receipt,
-    Subscribe,
+    Subscribe, SubscriptionKind,
 };
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SubscriptionId};
 use corriere_net::{Client, Inbound, Upstream, inbound_channel, shutdown_requested};
@@ -58,7 +58,8 @@ impl Consumer {
             is_exclusive: destination.consumer_exclusive(),
             priority: destination.consumer_priority(),
             no_local: false,
-            durable_name: None,
+            kind: SubscriptionKind::Unnamed,
+            is_retroactive: destination.consumer_retroactive(),
             // A released message must be available to any later request.
             redelivery: Some(RedeliveryOverrides {
                 non_blocking: Some(true),

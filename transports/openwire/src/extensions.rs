@@ -13,6 +13,7 @@
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
+//! | `RemoveSubscriptionInfo` with the client id `@shared` | Deletes a shared durable subscription. |
 //! | `ConsumerControl` with a prefetch | The broker has changed the consumer's prefetch. |
 //! | `ConsumerControl` with `stop` | The consumer is stalled. `prefetch` holds the number of unacknowledged messages ([`slow_consumer_notice`]). |
 //!
@@ -186,6 +187,10 @@ pub struct ConsumerExtensions {
     pub is_default_credit: bool,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: RedeliveryOverrides,
+    /// Whether `ConsumerInfo.subscription_name` names a shared subscription.
+    pub is_shared: bool,
+    /// Whether the shared subscription ends with its last consumer.
+    pub is_non_durable: bool,
 }
 
 /// An error parsing [`ConsumerExtensions`].
@@ -202,6 +207,8 @@ pub struct ExtensionError {
 
 const EXTENSION: &str = "extension";
 const DEFAULT_PREFETCH: &str = "defaultPrefetch";
+const SHARED: &str = "shared";
+const NON_DURABLE: &str = "nonDurable";
 const MAXIMUM_REDELIVERIES: &str = "maximumRedeliveries";
 const INITIAL_DELAY: &str = "initialRedeliveryDelay";
 const DELAY: &str = "redeliveryDelay";
@@ -221,6 +228,8 @@ impl ConsumerExtensions {
         let format_millis = |delay: Duration| milliseconds(delay).to_string();
         let extensions = [
             (EXTENSION, self.extension.map(|extension| extension.to_string())),
+            (SHARED, self.is_shared.then(|| true.to_string())),
+            (NON_DURABLE, self.is_non_durable.then(|| true.to_string())),
             (DEFAULT_PREFETCH, self.is_default_credit.then(|| true.to_string())),
             (
                 MAXIMUM_REDELIVERIES,
@@ -272,6 +281,8 @@ impl ConsumerExtensions {
         let overrides = &mut self.redelivery;
         match name {
             EXTENSION => self.extension = Some(value.parse().map_err(|_| "a number of messages")?),
+            SHARED => self.is_shared = parse_bool(value)?,
+            NON_DURABLE => self.is_non_durable = parse_bool(value)?,
             DEFAULT_PREFETCH => self.is_default_credit = parse_bool(value)?,
             MAXIMUM_REDELIVERIES => {
                 overrides.maximum_redeliveries = Some(parse_optional(value, |value| {
@@ -294,7 +305,8 @@ impl ConsumerExtensions {
             _ => {
                 return Err(
                     "extension, defaultPrefetch, maximumRedeliveries, initialRedeliveryDelay, redeliveryDelay, \
-                     maximumRedeliveryDelay, backOffMultiplier, collisionAvoidancePercent or nonBlockingRedelivery",
+                     maximumRedeliveryDelay, backOffMultiplier, collisionAvoidancePercent, nonBlockingRedelivery, \
+                     shared or nonDurable",
                 );
             }
         }
@@ -397,11 +409,18 @@ mod tests {
         let unlimited = RedeliveryPolicy { maximum_redeliveries: None, ..RedeliveryPolicy::default() };
         for extensions in [
             ConsumerExtensions::default(),
-            ConsumerExtensions { extension: Some(0), is_default_credit: true, redelivery: policy.into() },
+            ConsumerExtensions {
+                extension: Some(0),
+                is_default_credit: true,
+                redelivery: policy.into(),
+                is_shared: true,
+                is_non_durable: true,
+            },
             ConsumerExtensions {
                 extension: Some(u32::MAX),
                 is_default_credit: false,
                 redelivery: unlimited.into(),
+                ..ConsumerExtensions::default()
             },
         ] {
             assert_eq!(ConsumerExtensions::from_structure(Some(&extensions.to_structure())), Ok(extensions));

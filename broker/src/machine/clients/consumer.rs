@@ -3,6 +3,8 @@
 //! A dispatched message starts out *prefetched*. It becomes *delivered* when the client reports that the
 //! application has received it. Only delivered messages can have their delivery count incremented.
 //!
+//! A wildcard or composite queue consumer receives from several queues, which share its credit.
+//!
 //! A consumer is *stalled* when it has no credit left because the application has received all dispatched
 //! messages but has not acknowledged them. If a message is waiting and no other consumer can take it, the
 //! broker emits a slow-consumer event. The event is emitted at most once per stall.
@@ -11,13 +13,14 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Ack, AckKind, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
-use corriere_core::{RedeliveryPolicy, Selector, SessionId, Timestamp, TransactionId};
+use corriere_core::{Destination, RedeliveryPolicy, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
+use crate::machine::destinations::Destinations;
 use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
-use crate::machine::queue::{Backlog, Queue, SCAN_BUDGET};
+use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
 use crate::machine::usage::UsageToken;
 use crate::status::ConsumerStatus;
 use crate::store::StoredId;
@@ -27,17 +30,19 @@ use crate::store::StoredId;
 pub(crate) struct Consumer {
     key: ConsumerKey,
     pub(super) session: SessionId,
-    queue: QueueKey,
-    policy: Arc<RedeliveryPolicy>,
-    /// The consumer's message selector, kept here only for monitoring. Filtering is done by the queue's
-    /// dispatcher or by the topic.
-    selector: Option<Selector>,
+    /// The request that opened the consumer.
+    subscribe: Box<Subscribe>,
+    sources: BTreeMap<QueueKey, Source>,
+    /// The queue of the latest delivery. The other queues take precedence when the consumer regains credit.
+    last_queue: QueueKey,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.
     uses_default_prefetch: bool,
     /// Whether this consumer is currently registered with the queue's dispatcher as able to accept new
     /// messages.
     has_demand: bool,
+    /// Whether a dispatcher may have this consumer registered as stalled.
+    was_stalled: bool,
     is_closed: bool,
     /// Whether a slow-consumer event has already been emitted for the current stall. Reset when the consumer
     /// regains credit.
@@ -46,7 +51,7 @@ pub(crate) struct Consumer {
     /// current value, so that the client can discard messages that were dispatched before its latest request.
     epoch: u32,
     /// Messages to redeliver to this consumer before any new message.
-    reserved: BTreeSet<Position>,
+    reserved: BTreeSet<EntryKey>,
     /// Unsettled deliveries, keyed by delivery number.
     unacked: BTreeMap<u64, Unacked>,
     last_number: u64,
@@ -59,13 +64,19 @@ pub(crate) struct Consumer {
     /// The size of the most recently dispatched message, used to estimate the size of future messages.
     last_size: u64,
     written_through: u64,
+}
+
+/// The state that a consumer has for each of its queues.
+#[derive(Debug)]
+struct Source {
+    policy: Arc<RedeliveryPolicy>,
     _usage: UsageToken,
 }
 
 #[derive(Debug)]
 pub(crate) struct Unacked {
     id: StoredId,
-    pub(crate) position: Position,
+    pub(crate) at: EntryKey,
     /// The uncommitted transaction that acknowledged the delivery.
     pub(crate) transaction: Option<TransactionId>,
     was_reserved: bool,
@@ -98,22 +109,21 @@ impl Flow {
 }
 
 impl Consumer {
-    /// Creates a consumer of `queue`. Any redelivery settings in `subscribe` override the queue's redelivery
-    /// policy.
-    pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe, queue: &Queue) -> Self {
-        let (overrides, policy) = (subscribe.redelivery.as_ref(), &queue.policy().redelivery);
+    /// Creates a consumer that is not attached to a queue yet.
+    pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe) -> Self {
         Self {
             key,
             session: subscribe.session,
-            queue: queue.key(),
-            policy: overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy))),
-            selector: subscribe.selector.clone(),
+            subscribe: Box::new(subscribe.clone()),
+            sources: BTreeMap::new(),
+            last_queue: QueueKey(0),
             flow: match subscribe.credit {
                 Credit::Window { prefetch, extension } => Flow::window(prefetch, extension),
                 Credit::Explicit => Flow::Explicit(ExplicitCredit::default()),
             },
             uses_default_prefetch: subscribe.is_default_credit,
             has_demand: false,
+            was_stalled: false,
             is_closed: false,
             is_reported_slow: false,
             epoch: 0,
@@ -125,7 +135,6 @@ impl Consumer {
             buffered_bytes: 0,
             last_size: 1,
             written_through: 0,
-            _usage: queue.usage().add_consumer(),
         }
     }
 
@@ -133,21 +142,45 @@ impl Consumer {
         self.key
     }
 
-    pub(crate) fn queue(&self) -> QueueKey {
-        self.queue
+    /// Returns the destination that the client specified, which can be a wildcard or composite.
+    pub(crate) fn destination(&self) -> &Destination {
+        &self.subscribe.destination
     }
 
-    pub(crate) fn policy(&self) -> &Arc<RedeliveryPolicy> {
-        &self.policy
+    /// Adds `queue` to the queues from which the consumer receives. Returns `true` if the queue must be
+    /// scheduled for dispatch.
+    pub(crate) fn attach(&mut self, queue: &mut Queue) -> bool {
+        if self.receives_from(queue.key()) {
+            return false;
+        }
+        let (overrides, policy) = (self.subscribe.redelivery.as_ref(), &queue.policy().redelivery);
+        let policy = overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy)));
+        self.sources.insert(queue.key(), Source { policy, _usage: queue.usage().add_consumer() });
+        queue.add_consumer(self.key, &self.subscribe);
+        queue.dispatcher_mut().set_demand(self.key, self.has_demand);
+        self.has_demand
     }
 
-    pub(crate) fn status(&self, queue: &Queue) -> ConsumerStatus {
+    pub(crate) fn queues(&self) -> impl ExactSizeIterator<Item = QueueKey> {
+        self.sources.keys().copied()
+    }
+
+    pub(crate) fn receives_from(&self, queue: QueueKey) -> bool {
+        self.sources.contains_key(&queue)
+    }
+
+    /// Returns the redelivery policy of `queue`, with the consumer's overrides applied.
+    pub(crate) fn policy(&self, queue: QueueKey) -> Option<&Arc<RedeliveryPolicy>> {
+        self.sources.get(&queue).expected().map(|source| &source.policy)
+    }
+
+    pub(crate) fn status(&self) -> ConsumerStatus {
         ConsumerStatus {
             connection: self.key.0.0,
             id: self.key.1.0,
-            destination: queue.destination().clone(),
-            durable_name: queue.durable_name().map(|it| Arc::clone(&it.name)),
-            selector: self.selector.clone(),
+            destination: self.destination().clone(),
+            subscription_name: self.subscribe.kind.name().cloned(),
+            selector: self.subscribe.selector.clone(),
             prefetch: if let Flow::Window { prefetch, .. } = self.flow { Some(prefetch) } else { None },
             credit: self.credit(),
             unacknowledged: self.unacked.len() as u64,
@@ -160,7 +193,7 @@ impl Consumer {
     }
 
     /// Closes the consumer and returns the queue positions of its pending redeliveries.
-    pub(crate) fn close(&mut self) -> BTreeSet<Position> {
+    pub(crate) fn close(&mut self) -> BTreeSet<EntryKey> {
         self.is_closed = true;
         std::mem::take(&mut self.reserved)
     }
@@ -207,8 +240,8 @@ impl Consumer {
     ///
     /// If the consumer has a bounded prefetch extension, the bound is reset to half of the new prefetch,
     /// rounded up.
-    pub(crate) fn apply_default_prefetch(&mut self, queue: &Queue) -> Option<Event> {
-        let (default, is_bounded) = (queue.policy().prefetch?.max(1), self.flow.has_bounded_extension());
+    pub(crate) fn apply_default_prefetch(&mut self, default: u32) -> Option<Event> {
+        let (default, is_bounded) = (default.max(1), self.flow.has_bounded_extension());
         let Flow::Window { prefetch, extension } = &mut self.flow else { return None };
         if self.is_closed || !self.uses_default_prefetch || *prefetch == u64::from(default) {
             return None;
@@ -220,19 +253,34 @@ impl Consumer {
         Some(Event::PrefetchChanged { subscription: self.key.1, prefetch: default })
     }
 
-    /// Tells the queue's dispatcher whether this consumer can take new messages and whether it is stalled.
-    /// Returns `true` if the queue must be scheduled for dispatch.
-    pub(crate) fn sync_dispatcher(&mut self, queue: &mut Queue) -> bool {
+    /// Tells the dispatchers of the consumer's queues whether it can take new messages and whether it is
+    /// stalled. Calls `schedule` for each queue that must be scheduled for dispatch, in round-robin order.
+    pub(crate) fn sync_dispatchers(
+        &mut self,
+        destinations: &mut Destinations,
+        mut schedule: impl FnMut(&mut Queue),
+    ) {
         let has_demand = self.can_receive() && self.reserved.is_empty();
-        let has_joined = has_demand && !self.has_demand;
-        if std::mem::replace(&mut self.has_demand, has_demand) != has_demand {
-            queue.dispatcher_mut().set_demand(self.key, has_demand);
-        }
+        let had_demand = std::mem::replace(&mut self.has_demand, has_demand);
         self.is_reported_slow &= self.credit() == 0;
         let is_stalled = !self.is_closed && !self.is_reported_slow && self.is_stalled();
-        let has_changed = queue.dispatcher_mut().set_stalled(self.key, is_stalled);
-        (has_joined && queue.backlog().first_ready().is_some())
-            || (is_stalled && (has_changed || !self.reserved.is_empty()))
+        let was_stalled = std::mem::replace(&mut self.was_stalled, is_stalled);
+        if has_demand == had_demand && !is_stalled && !was_stalled {
+            return;
+        }
+        let next = QueueKey(self.last_queue.0 + 1);
+        for (key, _) in self.sources.range(next..).chain(self.sources.range(..next)) {
+            let Some(queue) = destinations.queue_mut(*key) else { continue };
+            if has_demand != had_demand {
+                queue.dispatcher_mut().set_demand(self.key, has_demand);
+            }
+            let has_changed = queue.dispatcher_mut().set_stalled(self.key, is_stalled);
+            if (has_demand && !had_demand && queue.backlog().first_ready().is_some())
+                || (is_stalled && (has_changed || !self.reserved.is_empty()))
+            {
+                schedule(queue);
+            }
+        }
     }
 
     fn is_stalled(&self) -> bool {
@@ -243,11 +291,11 @@ impl Consumer {
 
     /// Returns a slow-consumer event if the consumer is stalled and a message is waiting to be dispatched.
     pub(crate) fn report_if_slow(&mut self, queue: &mut Queue, now: Timestamp) -> Option<Event> {
-        if !self.is_stalled() {
+        if self.is_reported_slow || !self.is_stalled() {
             return None;
         }
-        self.is_reported_slow = match self.first_reserved().and_then(|it| queue.backlog().get(it)) {
-            Some(entry) => entry.is_due(now),
+        self.is_reported_slow = match self.first_reserved() {
+            Some(at) => entry_in(queue, at).is_some_and(|entry| entry.is_due(now)),
             None => queue.dispatcher().lacks_credit(self.key, queue.backlog()),
         };
         queue.dispatcher_mut().set_stalled(self.key, !self.is_reported_slow);
@@ -273,25 +321,25 @@ impl Consumer {
             Flow::Explicit(_) => usize::MAX,
             Flow::Window { .. } => SCAN_BUDGET,
         };
-        match self.first_reserved().and_then(|it| queue.backlog().get(it)) {
-            Some(entry) => entry.is_due(now) && entry.is_paged_out(),
+        match self.first_reserved() {
+            Some(at) => entry_in(queue, at).is_some_and(|entry| entry.is_due(now) && entry.is_paged_out()),
             None => {
                 queue.dispatcher().scan_progress(self.key, queue.backlog()).is_some_and(|it| it < max_skipped)
             }
         }
     }
 
-    pub(crate) fn first_reserved(&self) -> Option<Position> {
+    pub(crate) fn first_reserved(&self) -> Option<EntryKey> {
         self.reserved.first().copied()
     }
 
-    pub(crate) fn reserve(&mut self, position: Position, backlog: &mut Backlog) {
-        backlog.reserve(position, self.key);
-        self.reserved.insert(position);
+    pub(crate) fn reserve(&mut self, at: EntryKey, backlog: &mut Backlog) {
+        backlog.reserve(at.position, self.key);
+        self.reserved.insert(at);
     }
 
-    pub(crate) fn unreserve(&mut self, position: Position) {
-        self.reserved.remove(&position);
+    pub(crate) fn unreserve(&mut self, at: EntryKey) {
+        self.reserved.remove(&at);
     }
 
     /// Dispatches the message at `position` to this consumer. The message body must be in memory.
@@ -303,7 +351,9 @@ impl Consumer {
         position: Position,
         marks: &mut DispatchMarks,
     ) -> Option<Dispatch> {
-        let was_reserved = self.reserved.remove(&position);
+        let at = queue.key().at(position);
+        self.last_queue = at.queue;
+        let was_reserved = self.reserved.remove(&at);
         let is_queue_persistent = queue.is_persistent();
         let (entry, message) = queue.begin_delivery(position, self.key)?;
         self.last_size = entry.message().size().max(1);
@@ -313,7 +363,7 @@ impl Consumer {
         }
         let unacked = Unacked {
             id: entry.message().id(),
-            position,
+            at,
             transaction: None,
             was_reserved,
             buffered_bytes: self.last_size,
@@ -332,14 +382,14 @@ impl Consumer {
         })
     }
 
-    /// Handles a client's redelivery request. Returns `true` if the unacknowledged messages must be
-    /// redelivered to this consumer rather than returned to the queue.
+    /// Handles a client's redelivery request. Returns `true` if the consumer is still open, so that messages
+    /// can be redelivered to it.
     ///
     /// The client and the broker each keep a counter of redelivery requests, called the epoch. To keep both
     /// counters equal, this method increments the epoch even if there is nothing to redeliver.
     pub(crate) fn begin_redelivery(&mut self) -> bool {
         self.epoch = self.epoch.wrapping_add(1);
-        !self.policy.non_blocking && !self.is_closed
+        !self.is_closed
     }
 
     /// Marks the messages covered by `ack` as delivered to the application. The ack's kind and range
@@ -376,7 +426,7 @@ impl Consumer {
         {
             self.written_through = *written;
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-            each(self.queue.at(unacked.position));
+            each(unacked.at);
         }
     }
 
@@ -415,21 +465,21 @@ impl Consumer {
     }
 
     pub(crate) fn unacked_positions(&self) -> impl Iterator<Item = Position> {
-        self.unacked.values().map(|unacked| unacked.position)
+        self.unacked.values().map(|unacked| unacked.at.position)
     }
 
     /// Returns the first unsettled delivery in `first..=last` that no transaction has acknowledged.
     pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
         let mut range = (first <= last).then(|| self.unacked.range(first..=last))?;
         let (&number, unacked) = range.find(|(_, unacked)| unacked.transaction.is_none())?;
-        Some((number, self.queue.at(unacked.position)))
+        Some((number, unacked.at))
     }
 
     /// Returns the first delivery that is still in the client's prefetch buffer.
     pub(crate) fn next_prefetched(&self) -> Option<(u64, EntryKey)> {
         let mut range = self.unacked.range(self.delivered_through + 1..);
         let (&number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
-        Some((number, self.queue.at(unacked.position)))
+        Some((number, unacked.at))
     }
 
     /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had
@@ -461,4 +511,9 @@ impl Consumer {
             unacked.transaction = transaction;
         }
     }
+}
+
+/// Returns the entry `at` if it belongs to `queue`.
+fn entry_in(queue: &Queue, at: EntryKey) -> Option<&Entry> {
+    queue.backlog().get(at.position).filter(|_| at.queue == queue.key())
 }

@@ -126,7 +126,11 @@ impl Clients {
     ) -> Result<SubscriptionName, ProviderError> {
         let client_id =
             self.client_id(key).ok_or_else(|| ProviderError::NoClientId { name: name.to_string() })?;
-        Ok(SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) })
+        let name = SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) };
+        if name.is_shared() || name.is_virtual_queue() {
+            return Err(ProviderError::Security { reason: format!("client id `{client_id}` is reserved") });
+        }
+        Ok(name)
     }
 
     pub(crate) fn open_session(&mut self, key: ConnectionKey, id: SessionId) -> Result<(), ProviderError> {
@@ -220,7 +224,7 @@ impl Clients {
     /// consumers in the broker.
     pub(crate) fn consumers_of(&self, queue: QueueKey) -> Vec<ConsumerKey> {
         let mut keys: Vec<_> =
-            self.consumers.values().filter(|it| it.queue() == queue).map(Consumer::key).collect();
+            self.consumers.values().filter(|it| it.receives_from(queue)).map(Consumer::key).collect();
         keys.sort_unstable();
         keys
     }
@@ -308,7 +312,9 @@ impl Clients {
             return Vec::new();
         }
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
-            Some(consumer) => queue(consumer.queue()).is_some_and(|it| consumer.is_waiting_for_load(it, now)),
+            Some(consumer) => {
+                consumer.queues().filter_map(&queue).any(|it| consumer.is_waiting_for_load(it, now))
+            }
             None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
         };
         let dispatched: Vec<_> = self.awaiting_dispatch.extract_if(.., |key, _| !is_waiting(key)).collect();

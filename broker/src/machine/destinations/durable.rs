@@ -1,5 +1,5 @@
 //! Durable subscriptions: topic subscriptions that outlive their consumer. Each is identified by a client id
-//! and a name.
+//! and a name. Shared durable subscriptions have a reserved client id.
 //!
 //! - Resubscribing with a different topic, selector or `no_local` value replaces the subscription. The old
 //!   subscription stops receiving messages, but keeps its backlog until the replacement is persisted. If
@@ -8,7 +8,7 @@
 //!   inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast, excludes only messages from the
 //!   subscriber's own connection.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
@@ -18,16 +18,16 @@ use corriere_core::{Destination, Selector, Timestamp};
 use super::registry::Destinations;
 use super::topic::Filter;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, QueueKey, Target};
+use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
 use crate::store::SubscriptionName;
 use crate::subscriptions::DurableSubscription;
 
-#[derive(Clone, Copy, Debug)]
+#[derive(Debug)]
 pub(crate) struct Durable {
     pub(crate) queue: QueueKey,
     pub(crate) no_local: bool,
-    pub(crate) consumer: Option<ConsumerKey>,
+    pub(crate) consumers: BTreeSet<ConsumerKey>,
     /// Whether the subscription has been persisted.
     pub(crate) is_stored: bool,
     /// When the periodic cleanup of offline subscriptions first noticed that this subscription had no
@@ -44,8 +44,8 @@ pub(crate) struct DurableSubscriptions {
 }
 
 impl DurableSubscriptions {
-    pub(crate) fn get(&self, name: &SubscriptionName) -> Option<Durable> {
-        self.versions.get(name)?.last().copied()
+    pub(crate) fn get(&self, name: &SubscriptionName) -> Option<&Durable> {
+        self.versions.get(name)?.last()
     }
 
     /// Creates a durable subscription that has no consumer yet. If a subscription with the same name exists,
@@ -58,15 +58,19 @@ impl DurableSubscriptions {
         selector: Option<Selector>,
         destinations: &mut Destinations,
     ) -> Option<QueueKey> {
-        let target @ Target::Topic(key) = destinations.find_or_create(topic)? else { return None };
-        let topic = destinations.name(target)?.clone();
-        let queue = destinations.add_queue(topic, QueueKind::Durable(key, name.clone()));
+        let queue = destinations.add_subscription(topic, |key| QueueKind::Durable(key, name.clone()))?;
         destinations.set_durable_filter(queue, Filter::new(no_local, Arc::clone(&name.client_id), selector));
         let versions = self.versions.entry(name.clone()).or_default();
         if let Some(replaced) = versions.last() {
             destinations.set_durable_suspended(replaced.queue, true);
         }
-        versions.push(Durable { queue, no_local, consumer: None, is_stored: false, offline_since: None });
+        versions.push(Durable {
+            queue,
+            no_local,
+            consumers: BTreeSet::new(),
+            is_stored: false,
+            offline_since: None,
+        });
         Some(queue)
     }
 
@@ -111,14 +115,14 @@ impl DurableSubscriptions {
 
     pub(crate) fn activate(&mut self, name: &SubscriptionName, consumer: ConsumerKey) {
         if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
-            current.consumer = Some(consumer);
+            current.consumers.insert(consumer);
         }
     }
 
     /// Returns the persisted durable subscriptions that have no active consumer.
     pub(crate) fn offline(&self) -> impl Iterator<Item = (&SubscriptionName, &Durable)> {
         let current = self.versions.iter().filter_map(|(name, versions)| Some((name, versions.last()?)));
-        current.filter(|(_, durable)| durable.is_stored && durable.consumer.is_none())
+        current.filter(|(_, durable)| durable.is_stored && durable.consumers.is_empty())
     }
 
     /// Sets or clears a subscription's `offline_since` timestamp. Returns `true` if the timestamp changed.
@@ -127,17 +131,19 @@ impl DurableSubscriptions {
         current.is_some_and(|current| std::mem::replace(&mut current.offline_since, since) != since)
     }
 
-    /// Detaches `consumer` if it is still the subscription's active consumer.
+    /// Detaches `consumer` if it is still attached to the subscription.
     pub(crate) fn deactivate(&mut self, name: &SubscriptionName, consumer: ConsumerKey) {
         if let Some(current) = self.versions.get_mut(name).and_then(|it| it.last_mut()).expected() {
-            current.consumer.take_if(|active| *active == consumer);
+            current.consumers.remove(&consumer);
         }
     }
 
     /// Builds the error for an unknown subscription. If the same client id has a subscription with a similar
     /// name, the error suggests that name.
     pub(crate) fn not_found(&self, name: &SubscriptionName) -> ProviderError {
-        let candidates = self.versions.keys().filter(|other| other.client_id == name.client_id);
+        // A shared subscription with a similar name may belong to another user.
+        let candidates =
+            self.versions.keys().filter(|other| !name.is_shared() && other.client_id == name.client_id);
         ProviderError::UnknownSubscription {
             name: name.name.to_string(),
             client_id: name.client_id.to_string(),
@@ -155,7 +161,8 @@ impl DurableSubscriptions {
                 topic: queue.destination().clone(),
                 no_local: current.no_local,
                 selector: destinations.durable_selector(current.queue).cloned(),
-                is_active: current.consumer.is_some(),
+                is_active: !current.consumers.is_empty(),
+                consumers: current.consumers.len(),
                 counts: queue.stats(),
                 totals: queue.lifetime_stats(),
             })

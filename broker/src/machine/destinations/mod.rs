@@ -1,11 +1,15 @@
 //! Queues, topics, durable subscriptions and temporary destinations.
 
+mod bindings;
 mod durable;
 mod reaper;
 mod registry;
+mod retained;
+mod routing;
 mod temporary;
 mod topic;
 
 pub(crate) use durable::DurableSubscriptions;
 pub(crate) use reaper::Reaper;
 pub(crate) use registry::Destinations;
+pub(crate) use retained::RetainedMessages;

@@ -3,16 +3,17 @@
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::provider::Subscribe;
+use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::{Destination, Message, Selector, Timestamp};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
+use super::bindings::{Binding, Bindings};
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, QueueKey, Target, TopicKey};
+use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
@@ -31,6 +32,11 @@ pub(crate) struct Destinations {
     queue_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
+    pub(super) bindings: Bindings,
+    /// The queues of shared non-durable subscriptions, keyed by subscription name.
+    shared: HashMap<Arc<str>, QueueKey, DefaultHashBuilder>,
+    /// The queues to which wildcard consumers have not been attached yet.
+    new_queues: Vec<QueueKey>,
     last_key: u64,
     /// The destinations that were created (`true`) or deleted (`false`) and have no advisory yet.
     changes: VecDeque<(Destination, bool)>,
@@ -92,8 +98,13 @@ impl Destinations {
         self.queue(key)
     }
 
-    /// Resolves a destination, creating it on first use unless it is temporary.
+    /// Resolves a destination, creating it on first use unless it is temporary. Returns `None` for a wildcard
+    /// or composite destination.
     pub(crate) fn find_or_create(&mut self, destination: &Destination) -> Option<Target> {
+        if destination.is_physical() { self.find_or_register(destination) } else { None }
+    }
+
+    fn find_or_register(&mut self, destination: &Destination) -> Option<Target> {
         let existing = self.find(destination);
         if existing.is_some() || destination.is_temporary() {
             return existing;
@@ -103,7 +114,32 @@ impl Destinations {
             self.add(if is_topic { Destination::topic(name) } else { Destination::queue(name) }.ok()?);
         let names = if is_topic { &mut self.topic_names } else { &mut self.queue_names };
         names.insert(name.into(), target);
+        if let Some(source) = forwarded_from(destination) {
+            let binding = Binding::Forward(self.name(target)?.clone());
+            self.bindings.insert(&source, &binding);
+        }
+        if let Target::Queue(queue) = target {
+            self.new_queues.push(queue);
+        }
         Some(target)
+    }
+
+    pub(crate) fn pop_new_queue(&mut self) -> Option<QueueKey> {
+        self.new_queues.pop()
+    }
+
+    pub(super) fn matching_queues(&self, pattern: &Destination) -> impl Iterator<Item = QueueKey> {
+        self.queues.values().filter(|queue| pattern.includes(queue.destination())).map(Queue::key)
+    }
+
+    /// Creates the queue of a subscription to `topic`, which can be a wildcard or composite.
+    pub(super) fn add_subscription(
+        &mut self,
+        topic: &Destination,
+        kind: impl FnOnce(TopicKey) -> QueueKind,
+    ) -> Option<QueueKey> {
+        let target @ Target::Topic(key) = self.find_or_register(topic)? else { return None };
+        Some(self.add_queue(self.name(target)?.clone(), kind(key)))
     }
 
     fn add(&mut self, destination: Destination) -> Target {
@@ -117,7 +153,7 @@ impl Destinations {
         Target::Topic(TopicKey(self.last_key))
     }
 
-    pub(super) fn add_queue(&mut self, destination: Destination, kind: QueueKind) -> QueueKey {
+    fn add_queue(&mut self, destination: Destination, kind: QueueKind) -> QueueKey {
         self.last_key += 1;
         let key = QueueKey(self.last_key);
         self.queues.insert(key, Queue::new(key, destination, kind, &self.config));
@@ -131,9 +167,18 @@ impl Destinations {
         stats.discard_all();
         if let Some(topic) = self.topic_of(key) {
             topic.durable.remove(&key);
+            topic.non_durable.remove(&key);
             topic.stats.add(&stats);
+            if !topic.destination.is_physical() && topic.queues().next().is_none() {
+                let pattern = topic.destination.clone();
+                self.remove(&pattern);
+            }
         }
-        self.queues.remove(&key).map(Queue::into_backlog)
+        let queue = self.queues.remove(&key)?;
+        if let QueueKind::NonDurable(_, Some(name)) = queue.kind() {
+            self.shared.remove(name);
+        }
+        Some(queue.into_backlog())
     }
 
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {
@@ -156,30 +201,31 @@ impl Destinations {
         }
     }
 
-    /// Returns the queue from which a new non-durable consumer will receive. If the consumer subscribes to a
-    /// topic, creates a private queue for that subscription.
-    pub(crate) fn bind(&mut self, consumer: ConsumerKey, subscribe: &Subscribe) -> Option<QueueKey> {
-        let topic = match self.find_or_create(&subscribe.destination)? {
-            Target::Queue(queue) => return Some(queue),
-            Target::Topic(topic) => topic,
-        };
-        let queue = self.add_queue(self.name(Target::Topic(topic))?.clone(), QueueKind::NonDurable(topic));
-        let filter = Filter::new(subscribe.no_local, consumer.0, subscribe.selector.clone());
-        self.topic_of(queue)?.non_durable.insert(consumer, (queue, filter));
+    /// Creates a non-durable topic subscription for a consumer of `connection`, and returns its queue.
+    pub(crate) fn subscribe(&mut self, connection: ConnectionKey, subscribe: &Subscribe) -> Option<QueueKey> {
+        let kind = |topic| QueueKind::NonDurable(topic, subscribe.kind.name().cloned());
+        let queue = self.add_subscription(&subscribe.destination, kind)?;
+        let filter = Filter::new(subscribe.no_local, connection, subscribe.selector.clone());
+        self.topic_of(queue)?.non_durable.insert(queue, filter);
+        if let SubscriptionKind::Shared(name) = &subscribe.kind {
+            self.shared.insert(Arc::clone(name), queue);
+        }
         Some(queue)
     }
 
-    /// Stops routing published messages to a consumer's non-durable topic subscription. Returns the
-    /// subscription's queue, or `None` if the consumer has no such subscription.
-    pub(crate) fn suspend(&mut self, consumer: ConsumerKey, queue: QueueKey) -> Option<&mut Queue> {
-        self.topic_of(queue)?.non_durable.get_mut(&consumer)?.1.is_suspended = true;
-        self.queue_mut(queue)
+    /// Returns the queue and the selector of a shared non-durable subscription.
+    pub(crate) fn find_shared(&self, name: &str) -> Option<(&Queue, Option<&Selector>)> {
+        let queue = self.queue(*self.shared.get(name)?).expected()?;
+        let Target::Topic(topic) = queue.target() else { return None };
+        Some((queue, self.topics.get(&topic)?.non_durable.get(&queue.key())?.selector.as_ref()))
     }
 
-    /// Deletes a consumer's non-durable subscription, if it has one, and returns its backlog.
-    pub(crate) fn unbind(&mut self, consumer: ConsumerKey, queue: QueueKey) -> Option<Backlog> {
-        self.topic_of(queue)?.non_durable.remove(&consumer)?;
-        self.delete_queue(queue)
+    /// Stops routing published messages to an unshared non-durable subscription, and returns its queue.
+    /// Returns `None` for any other queue.
+    pub(crate) fn suspend(&mut self, queue: QueueKey) -> Option<&mut Queue> {
+        self.queue(queue).filter(|it| !it.kind().is_shared())?;
+        self.topic_of(queue)?.non_durable.get_mut(&queue)?.is_suspended = true;
+        self.queue_mut(queue)
     }
 
     pub(super) fn set_durable_filter(&mut self, queue: QueueKey, filter: Filter<Arc<str>>) {
@@ -233,20 +279,39 @@ impl Destinations {
         from: Option<ConnectionKey>,
         message: &Message,
     ) -> Vec<QueueKey> {
-        let all = self.topics.get(&topic).into_iter().flat_map(|topic| topic.non_durable.values());
+        let all = self.topics.get(&topic).into_iter().flat_map(|topic| &topic.non_durable);
         all.filter(|(_, filter)| filter.accepts(from.as_ref(), message)).map(|(queue, _)| *queue).collect()
     }
 
-    /// Returns whether a message sent to `target` would reach at least one queue.
-    pub(crate) fn has_recipients(&self, target: Target, message: &Message) -> bool {
-        let Target::Topic(topic) = target else { return true };
-        self.durable_queues(topic, None, message).next().is_some()
-            || !self.non_durable_queues(topic, None, message).is_empty()
+    /// Returns whether a message sent to `destination` would reach at least one queue.
+    pub(crate) fn has_recipients(&self, destination: &Destination, message: &Message) -> bool {
+        self.recipients(destination).any(|to| match self.find(&to) {
+            Some(Target::Topic(topic)) => {
+                self.durable_queues(topic, None, message).next().is_some()
+                    || !self.non_durable_queues(topic, None, message).is_empty()
+            }
+            Some(Target::Queue(_)) => true,
+            None => !to.is_topic() && !to.is_temporary(),
+        })
     }
 
-    /// Builds the store operation that persists `routed`, or returns `None` if the message does not need to
-    /// be persisted. The `transaction` closure supplies the enclosing store transaction, and is called only
-    /// if the message is persisted.
+    /// Builds the store operations that persist `routed` and its forwarded copies. The caller must write them
+    /// in one batch. The `transaction` closure supplies the enclosing store transaction, and is called only if
+    /// the message is persisted.
+    pub(crate) fn append_operations(
+        &self,
+        routed: &RoutedMessage,
+        arrival: EnqueueReason,
+        mut transaction: impl FnMut() -> Option<StoreTransaction>,
+    ) -> Vec<StoreOperation> {
+        let mut append = |routed| self.append_operation(routed, arrival, &mut transaction);
+        let mut operations = append(routed).map_or_else(Vec::new, |first| vec![first]);
+        operations.extend(routed.forwards.iter().filter_map(append));
+        operations
+    }
+
+    /// Builds the store operation for the first recipient of `routed`, or returns `None` if that recipient
+    /// does not persist the message.
     pub(crate) fn append_operation(
         &self,
         routed: &RoutedMessage,
@@ -296,8 +361,9 @@ impl Destinations {
             let topics =
                 self.topics.values().map(|it| (&it.destination, &it.usage, it.queues().next().is_none()));
             queues.chain(topics).filter_map(move |(destination, usage, is_empty)| {
-                (!destination.is_temporary() && usage.observe(is_empty, now)? >= timeout)
-                    .then_some(destination)
+                // The consumer queue of a virtual topic must collect messages while its consumers are offline.
+                let is_exempt = destination.is_temporary() || destination.virtual_topic().is_some();
+                (!is_exempt && usage.observe(is_empty, now)? >= timeout).then_some(destination)
             })
         })
     }
@@ -308,6 +374,9 @@ impl Destinations {
         let names = if destination.is_topic() { &mut self.topic_names } else { &mut self.queue_names };
         if let Some(Target::Topic(topic)) = names.remove(destination.name()) {
             self.topics.remove(&topic);
+        }
+        if let Some(source) = forwarded_from(destination) {
+            self.bindings.remove(&source, &Binding::Forward(destination.clone()));
         }
     }
 
@@ -381,4 +450,9 @@ impl Destinations {
             Target::Topic(topic) => self.topics.get_mut(&topic).map(|topic| &mut topic.stats.duplicates),
         }
     }
+}
+
+/// Returns the topics whose messages the binding table copies to `destination`, if any.
+fn forwarded_from(destination: &Destination) -> Option<Destination> {
+    if destination.is_physical() { destination.virtual_topic() } else { Some(destination.clone()) }
 }

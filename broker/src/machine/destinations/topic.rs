@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Message, Selector};
 
-use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey};
+use crate::machine::ids::{ConnectionKey, QueueKey};
 use crate::machine::usage::Usage;
 use crate::policy::DestinationLimits;
 use crate::stats::DestinationStats;
@@ -15,7 +15,7 @@ pub(super) struct Topic {
     pub(super) destination: Destination,
     pub(super) limits: DestinationLimits,
     pub(super) usage: Usage,
-    pub(super) non_durable: BTreeMap<ConsumerKey, (QueueKey, Filter<ConnectionKey>)>,
+    pub(super) non_durable: BTreeMap<QueueKey, Filter<ConnectionKey>>,
     pub(super) durable: BTreeMap<QueueKey, Filter<Arc<str>>>,
     /// Topic-level statistics: the counters carried over from deleted subscriptions, and the number of
     /// dropped duplicate messages.
@@ -58,6 +58,6 @@ impl Topic {
     }
 
     pub(super) fn queues(&self) -> impl Iterator<Item = QueueKey> {
-        self.non_durable.values().map(|(queue, _)| queue).chain(self.durable.keys()).copied()
+        self.non_durable.keys().chain(self.durable.keys()).copied()
     }
 }

@@ -54,17 +54,20 @@ impl Machine {
                 machine.dead_letter(at, cause);
             }),
             AckKind::Undeliverable { reason } => {
-                let (cause, policy) = (Cause::failure(Arc::clone(reason)), Arc::clone(consumer.policy()));
+                let cause = Cause::failure(Arc::clone(reason));
                 self.for_each_unacked(key, range, Consumer::recall, |machine, _, at| {
                     machine.clear_attempt(key, at);
                     machine.unmark(at);
-                    machine.handle_undeliverable(at, &cause, &policy);
+                    machine.handle_undeliverable(at, &cause, &machine.redelivery_policy(key, at));
                 });
             }
             AckKind::Redelivered { delay, cause } => {
-                let reserve_for = consumer.begin_redelivery().then_some(key);
-                let failure = Failure { cause, policy: &Arc::clone(consumer.policy()), delay: *delay };
-                self.settle_each(key, range, |machine, at| machine.requeue_failed(at, &failure, reserve_for));
+                let is_open = consumer.begin_redelivery();
+                self.settle_each(key, range, |machine, at| {
+                    let policy = &machine.redelivery_policy(key, at);
+                    let reserve_for = (is_open && !policy.non_blocking).then_some(key);
+                    machine.requeue_failed(at, &Failure { cause, policy, delay: *delay }, reserve_for);
+                });
                 self.recall_prefetched(key);
             }
             AckKind::Expired => self.settle_each(key, range, |machine, at| {
@@ -181,7 +184,7 @@ impl Machine {
     /// when the store is full, which leaves the message in its original queue.
     fn clear_attempt(&mut self, key: ConsumerKey, at: EntryKey) {
         if let Some(consumer) = self.clients.consumer(key).expected() {
-            self.attempts.clear(consumer, at.position);
+            self.attempts.clear(consumer, at);
         }
     }
 
@@ -189,10 +192,9 @@ impl Machine {
     /// state machine step.
     pub(super) fn refresh_attempts(&mut self) {
         while let Some(key) = self.attempts.pop_dirty() {
-            if let Some(consumer) = self.clients.consumer(key)
-                && let Some(queue) = self.destinations.queue(consumer.queue())
-            {
-                self.attempts.refresh(consumer, queue, |id| self.transactions.is_xa_in_doubt(id));
+            if let Some(consumer) = self.clients.consumer(key) {
+                self.attempts
+                    .refresh(consumer, &self.destinations, |id| self.transactions.is_xa_in_doubt(id));
             }
         }
     }

@@ -11,10 +11,11 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, Event, ProviderError};
 use corriere_core::{Destination, Message};
 
+use super::routing::{check_physical, check_sendable};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::invalid_destination;
+use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
@@ -23,7 +24,6 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::{RemovedEntry, remove_dead_letter_properties};
 use crate::store::{DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, group_key};
-use crate::unsupported;
 
 impl Machine {
     /// Applies an admin request. The response is sent once all of its changes are stored.
@@ -56,8 +56,9 @@ impl Machine {
     }
 
     fn create_destination(&mut self, destination: &Destination) -> Result<Target, ProviderError> {
-        unsupported::check_destination(destination)?;
+        check_physical(destination, "created")?;
         let target = self.destinations.find_or_create(destination);
+        self.bind_new_queues();
         target.ok_or_else(|| invalid_destination(destination, "the temporary destination does not exist"))
     }
 
@@ -99,8 +100,13 @@ impl Machine {
             }
             let message = self.cache.insert(message, target);
             let copies = subscription.map(|queue| (queue, self.cache.share(&message))).into_iter().collect();
-            let routed =
-                RoutedMessage { target, message, copies, _usage: self.destinations.add_incoming(target) };
+            let routed = RoutedMessage {
+                target,
+                message,
+                copies,
+                forwards: Vec::new(),
+                _usage: self.destinations.add_incoming(target),
+            };
             match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {
                 Some(append) => {
                     self.writes.record_transfer(vec![append], OnStored::Import { request, routed });
@@ -129,7 +135,7 @@ impl Machine {
     ) -> Result<(), ProviderError> {
         let MessageOperation { source, action, messages } = operation;
         if let AdminAction::Move(to) | AdminAction::Copy(to) = &action {
-            unsupported::check_destination(to)?;
+            check_sendable(to)?;
         }
         self.transfers.count(request, |counts| counts.matched = messages.len() as u64);
         let queue = self.queue_of(&source).map(Queue::key);
@@ -176,24 +182,28 @@ impl Machine {
             }),
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
         };
-        let target = destination.as_ref().and_then(|to| self.destinations.find_or_create(to));
+        if let Some(destination) = &destination {
+            self.destinations.find_or_create(destination);
+        }
         let mut message = message.clone();
         message.headers_mut().destination = destination;
         if matches!(action, AdminAction::Retry) {
             remove_dead_letter_properties(&mut message);
         }
-        let Some(target) = target.filter(|target| self.destinations.has_recipients(*target, &message)) else {
+        let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
+        if !destination.is_some_and(|to| self.destinations.has_recipients(to, &message)) {
             return self.transfers.count(request, |counts| counts.without_destination += 1);
-        };
+        }
         let (source, reason) = match action {
             AdminAction::Copy(_) if self.has_space_for_copy(&message) => (None, EnqueueReason::Copied),
             AdminAction::Copy(_) => return self.transfers.count(request, |counts| counts.rejected_full += 1),
             _ => (self.begin_transfer(at, RemoveReason::MovedOut, None), EnqueueReason::MovedIn),
         };
         let removal = source.as_ref().and_then(|source| source.store_operation());
-        let routed = self.route(Arc::new(message), target, NO_CONNECTION);
-        if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
-            let operations = removal.into_iter().chain([append]).collect();
+        let Some(routed) = self.route_send(Arc::new(message), NO_CONNECTION).expected() else { return };
+        let appends = self.destinations.append_operations(&routed, reason, || None);
+        if !appends.is_empty() {
+            let operations = removal.into_iter().chain(appends).collect();
             self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });
         } else {
             // The target destination does not store the message, so enqueue it there before removing the
@@ -241,7 +251,7 @@ impl Machine {
         }
         queue.restore(at.position, entry, reason);
         let reserve_for = reserved_for.filter(|key| {
-            self.clients.consumer(*key).is_some_and(|it| it.queue() == at.queue && !it.is_closed())
+            self.clients.consumer(*key).is_some_and(|it| it.receives_from(at.queue) && !it.is_closed())
         });
         self.requeue(at, reserve_for);
         if let Some(key) = reserve_for {

@@ -8,7 +8,6 @@ use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
 
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
-use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, QueueKey};
 use crate::machine::state::Machine;
@@ -46,7 +45,7 @@ impl Machine {
         let endpoint = Endpoint {
             client_id: self.clients.client_id(connection).cloned(),
             selector: subscribe.selector.clone(),
-            subscription_name: subscribe.durable_name.clone(),
+            subscription_name: subscribe.kind.name().cloned(),
             priority: subscribe.priority,
             ..Endpoint::new(id.clone(), subscribe.session, subscribe.destination.clone())
         };
@@ -55,7 +54,9 @@ impl Machine {
         if topics.is_empty() {
             return;
         }
-        let Some(queue) = self.clients.consumer(key).map(Consumer::queue).expected() else { return };
+        let Some(queue) = self.clients.consumer(key).and_then(|it| it.queues().next()).expected() else {
+            return;
+        };
         // The new subscriber must not receive earlier changes in addition to their result.
         self.flush_advisories();
         self.advisories.subscribe(key, Subscriber { topics, selector: subscribe.selector.clone(), queue });
@@ -99,9 +100,9 @@ impl Machine {
     pub(super) fn check_slow_consumers(&mut self) {
         let full = self.clients.all_open_consumers().filter(|it| it.is_window_full());
         self.advisories.report_lagging(full.filter_map(|consumer| {
-            let queue = self.destinations.queue(consumer.queue())?;
-            let is_lagging = queue.dispatcher().lacks_credit(consumer.key(), queue.backlog());
-            is_lagging.then(|| (consumer.key(), queue.destination().clone()))
+            let mut queues = consumer.queues().filter_map(|key| self.destinations.queue(key));
+            let queue = queues.find(|it| it.dispatcher().lacks_credit(consumer.key(), it.backlog()))?;
+            Some((consumer.key(), queue.destination().members().next()?))
         }));
         self.schedule_slow_consumer_check();
     }

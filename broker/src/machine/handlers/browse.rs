@@ -3,6 +3,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, SessionId};
 
+use super::routing::check_physical;
 use crate::machine::clients::{BrowseStep, Browser};
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::ConsumerKey;
@@ -20,6 +21,7 @@ impl Machine {
         selector: Option<Selector>,
     ) -> Result<(), ProviderError> {
         self.clients.check_unused(key)?;
+        check_physical(destination, "browsed")?;
         if destination.is_topic() {
             return Err(invalid_destination(destination, "only queues can be browsed"));
         }

@@ -1,16 +1,14 @@
 //! Handles requests to open a producer and requests to close a consumer, session or connection.
 
-use std::sync::Arc;
-
 use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Destination, SessionId};
 
+use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
 use crate::machine::errors::{Expected, already_exists, not_found};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey};
-use crate::machine::queue::Failure;
+use crate::machine::queue::{Failure, QueueKind};
 use crate::machine::state::Machine;
-use crate::unsupported;
 
 impl Machine {
     pub(super) fn open_producer(
@@ -22,7 +20,7 @@ impl Machine {
         if self.clients.has_producer(key) {
             return Err(already_exists("producer", key.1));
         }
-        destination.into_iter().try_for_each(unsupported::check_destination)?;
+        destination.into_iter().try_for_each(check_sendable)?;
         self.destinations.temporaries().check_exists(destination)?;
         self.clients.add_producer(key, session)
     }
@@ -49,19 +47,26 @@ impl Machine {
     fn stop_consumer(&mut self, key: ConsumerKey) {
         self.advisories.close(EndpointKey::Consumer(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        let (queue_key, reserved) = (consumer.queue(), consumer.close());
-        if let Some(queue) = self.destinations.suspend(key, queue_key) {
-            let discarded = queue.close(consumer.unacked_positions());
-            self.reap(queue_key, discarded);
-        } else if let Some(queue) = self.destinations.queue_mut(queue_key) {
-            if let Some(name) = queue.durable_name() {
-                self.durables.deactivate(name, key);
+        for at in consumer.close() {
+            if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
+                backlog.make_available(at.position, self.context.now());
             }
-            queue.revoke_groups(key);
-            for position in reserved {
-                queue.backlog_mut().make_available(position, self.context.now());
+        }
+        self.destinations.unbind_consumer(key, consumer.destination());
+        let mut discarded = None;
+        for queue_key in consumer.queues() {
+            if let Some(queue) = self.destinations.suspend(queue_key) {
+                discarded = Some((queue_key, queue.close(consumer.unacked_positions())));
+            } else if let Some(queue) = self.destinations.queue_mut(queue_key) {
+                if let Some(name) = queue.durable_name() {
+                    self.durables.deactivate(name, key);
+                }
+                queue.revoke_groups(key);
+                self.context.schedule_queue(queue);
             }
-            self.context.schedule_queue(queue);
+        }
+        if let Some((queue_key, backlog)) = discarded {
+            self.reap(queue_key, backlog);
         }
         self.schedule_consumer(key);
         self.recall_prefetched(key);
@@ -71,24 +76,25 @@ impl Machine {
     /// unless a pending transaction has acknowledged them.
     pub(super) fn abort_consumer(&mut self, key: ConsumerKey, cause: &Cause) {
         self.stop_consumer(key);
-        let Some(consumer) = self.clients.consumer(key).expected() else { return };
-        let policy = Arc::clone(consumer.policy());
-        let failure = Failure::without_delay(cause, &policy);
-        self.settle_each(key, 0..=u64::MAX, |machine, at| machine.requeue_failed(at, &failure, None));
+        self.settle_each(key, 0..=u64::MAX, |machine, at| {
+            let policy = machine.redelivery_policy(key, at);
+            machine.requeue_failed(at, &Failure::without_delay(cause, &policy), None);
+        });
         self.remove_consumer_if_finished(key);
     }
 
     /// Removes a consumer if it is closed and has no unsettled deliveries.
     pub(super) fn remove_consumer_if_finished(&mut self, key: ConsumerKey) {
-        if let Some(consumer) = self.clients.remove_if_finished(key) {
-            self.attempts.release(&consumer, self.destinations.queue(consumer.queue()));
-            if let Some(queue) = self.destinations.queue_mut(consumer.queue())
-                && queue.dispatcher_mut().remove(key)
-            {
+        let Some(consumer) = self.clients.remove_if_finished(key) else { return };
+        self.attempts.release(&consumer, &self.destinations);
+        for queue_key in consumer.queues() {
+            let Some(queue) = self.destinations.queue_mut(queue_key) else { continue };
+            if queue.dispatcher_mut().remove(key) {
                 self.context.schedule_queue(queue);
             }
-            if let Some(backlog) = self.destinations.unbind(key, consumer.queue()) {
-                self.reap(consumer.queue(), backlog);
+            // The count still includes `consumer`.
+            if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
+                self.delete_queue(queue_key);
             }
         }
     }

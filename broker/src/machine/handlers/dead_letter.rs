@@ -59,7 +59,8 @@ impl Machine {
     fn move_to_dlq(&mut self, at: EntryKey, failure: Option<&Cause>) {
         let Some(queue) = self.destinations.queue_mut(at.queue) else { return };
         let Some(entry) = queue.backlog().get(at.position).expected() else { return };
-        let name = queue.policy().dlq_name(queue.destination(), entry.message().is_persistent());
+        let origin = queue.source_of(entry);
+        let name = queue.policy().dlq_name(&origin, entry.message().is_persistent());
         let Some(dlq) = name.and_then(|name| Destination::queue(&name).ok()) else {
             if failure.is_none() {
                 self.advise_removal(at, true);
@@ -67,8 +68,7 @@ impl Machine {
             return self
                 .delete(at, if failure.is_some() { RemoveReason::Discarded } else { RemoveReason::Expired });
         };
-        let Some(mut message) = to_dead_letter(entry, queue.destination(), failure, self.context.now())
-        else {
+        let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.now()) else {
             let reserved_for = queue.backlog().reserved_for(at.position);
             queue.backlog_mut().await_dead_letter(at.position, failure.cloned());
             queue.backlog_mut().request_dead_letter_load(at.position);

@@ -8,13 +8,13 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Timestamp};
 
+use super::routing::check_physical;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{RequestId, Target};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::store::{StoreOperation, SubscriptionName};
-use crate::unsupported;
 
 const CHECKS_PER_TIMEOUT: u32 = 4;
 const MIN_INTERVAL: Duration = Duration::from_millis(1);
@@ -40,13 +40,14 @@ impl Machine {
                 "only its owner can delete a temporary destination",
             ));
         }
-        unsupported::check_destination(destination)?;
+        check_physical(destination, "deleted")?;
         if let Some(reason) =
             self.destinations.find(destination).and_then(|target| self.reason_in_use(target))
         {
             return Err(invalid_destination(destination, reason));
         }
         self.remove_destination(destination);
+        self.retained.clear(destination);
         Ok(())
     }
 
@@ -72,6 +73,10 @@ impl Machine {
             Some(Target::Queue(key)) => {
                 self.delete_queue(key);
                 self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
+                if destination.virtual_topic().is_some() {
+                    let binding = SubscriptionName::for_virtual_queue(destination);
+                    self.writes.record(StoreOperation::RemoveSubscription(binding));
+                }
             }
             Some(topic) => {
                 let names: Vec<_> =

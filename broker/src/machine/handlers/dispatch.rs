@@ -29,6 +29,7 @@ impl Machine {
                 }
             }
             self.admit_blocked_sends();
+            self.bind_new_queues();
             if self.context.has_due_consumers() {
                 continue;
             }
@@ -49,21 +50,25 @@ impl Machine {
 
     /// Schedules dispatch for a consumer whose credit or pending redeliveries have changed.
     pub(super) fn schedule_consumer(&mut self, key: ConsumerKey) {
-        if self.sync_dispatcher(key).expected().is_some_and(|it| it.first_reserved().is_some()) {
+        if self.sync_dispatcher(key).expected() == Some(true) {
             self.context.schedule_consumer(key);
         }
     }
 
     /// Tells the queue's dispatcher whether the consumer `key` can accept messages and whether it is stalled.
-    /// Returns the consumer, or `None` if it no longer exists.
-    fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<&Consumer> {
+    /// Returns whether the consumer has a pending redelivery, or `None` if it no longer exists.
+    fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
         let consumer = self.clients.consumer_mut(key)?;
-        if let Some(queue) = self.destinations.queue_mut(consumer.queue())
-            && consumer.sync_dispatcher(queue)
-        {
+        let (has_several_queues, mut paged_out) = (consumer.queues().len() > 1, Vec::new());
+        consumer.sync_dispatchers(&mut self.destinations, |queue| {
+            paged_out.extend((has_several_queues && queue.backlog().needs_read_ahead()).then(|| queue.key()));
             self.context.schedule_queue(queue);
-        }
-        Some(consumer)
+        });
+        let has_redelivery = consumer.first_reserved().is_some();
+        // A queue reads ahead only for consumers with credit. If it waited for its turn, a queue whose messages
+        // are in memory could use up the credit every time.
+        paged_out.into_iter().for_each(|queue| self.read_ahead(queue));
+        Some(has_redelivery)
     }
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
@@ -76,7 +81,7 @@ impl Machine {
             && let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some(entry) = queue.backlog().get(position).expected()
         {
-            if entry.was_recovered_exhausted(consumer.policy()) {
+            if consumer.policy(queue_key).is_some_and(|policy| entry.was_recovered_exhausted(policy)) {
                 let cause = Cause::failure("the consumer's process terminated while handling the message");
                 self.dead_letter(queue_key.at(position), &cause);
                 continue;
@@ -84,9 +89,7 @@ impl Machine {
             let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
                 break;
             };
-            if consumer.sync_dispatcher(queue) {
-                self.context.schedule_queue(queue);
-            }
+            consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
             self.clients.push_delivery(key.0, dispatch);
         }
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return };
@@ -111,8 +114,8 @@ impl Machine {
     fn dispatch_reserved(&mut self, key: ConsumerKey) {
         while let Some(consumer) = self.clients.consumer_mut(key)
             && consumer.can_receive()
-            && let Some(position) = consumer.first_reserved()
-            && let Some(queue) = self.destinations.queue_mut(consumer.queue()).expected()
+            && let Some(EntryKey { queue, position }) = consumer.first_reserved()
+            && let Some(queue) = self.destinations.queue_mut(queue).expected()
             && let Some(entry) = queue.backlog().get(position).expected()
             && entry.is_due(self.context.now())
         {

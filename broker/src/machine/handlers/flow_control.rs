@@ -192,7 +192,7 @@ impl Machine {
     fn reject_full(&mut self, blocked: &BlockedSend, resource: Resource) {
         let headers = blocked.send.message.headers();
         let message_id = headers.message_id.as_ref().map_or_else(String::new, ToString::to_string);
-        let destination = blocked.demand.destination.to_string();
+        let destination = self.deciding_demand(&blocked.demand).destination.to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
         let error = match (resource, self.reached_limit(&blocked.demand, true)) {
             (Resource::Store, _) => {

@@ -28,9 +28,39 @@ use crate::policy::FullPolicy;
 use crate::store::RemoveReason;
 
 impl Machine {
+    /// Returns the demand that a send makes on the recipient that decides whether the send is admitted.
+    ///
+    /// A send with several recipients is atomic, so the full recipient with the strictest policy decides. If
+    /// no recipient is full, the recipient that uses the most memory decides.
+    pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
+        let deciding = self.split_demand(demand).into_iter().max_by_key(|part| {
+            let target = self.destinations.find(&part.destination)?;
+            let strictness = match self.destinations.limits(&part.destination, Some(target)).full_policy {
+                FullPolicy::DropOldest => 0,
+                FullPolicy::Block => 1,
+                FullPolicy::Fail => 2,
+            };
+            Some((
+                self.reached_destination_limit(part, target).map(|_| strictness),
+                self.cache.used_by(target),
+            ))
+        });
+        deciding.unwrap_or_else(|| demand.clone())
+    }
+
+    /// Returns the demand on each recipient of a send, or an empty list if the send has only one recipient.
+    fn split_demand(&self, demand: &Demand) -> Vec<Demand> {
+        let to = &demand.destination;
+        if to.is_physical() && self.destinations.forwards(to).is_empty() {
+            return Vec::new();
+        }
+        self.destinations.recipients(to).map(|destination| Demand { destination, ..*demand }).collect()
+    }
+
     /// Pages out messages to make room for a send. Returns the limit that still blocks the send, or `None` if
     /// the send fits.
     pub(super) fn reached_limit(&mut self, demand: &Demand, is_memory_claimed: bool) -> Option<Limit> {
+        let demand = &self.deciding_demand(demand);
         let target = self.destinations.find(&demand.destination);
         if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
             return Some(limit);
@@ -91,7 +121,8 @@ impl Machine {
         let Some(shortage) = self.admission.shortage() else { return false };
         for (number, limit) in std::mem::take(&mut shortage.sends) {
             let Some((blocked, _)) = self.admission.memory_waiters().get(number).expected() else { continue };
-            let demand = blocked.demand.clone();
+            let whole = blocked.demand.clone();
+            let demand = self.deciding_demand(&whole);
             match self.due_policy(&demand, limit) {
                 None => {}
                 Some(FullPolicy::Fail) => {
@@ -99,7 +130,7 @@ impl Machine {
                     self.fail_blocked_send(number);
                     return true;
                 }
-                Some(FullPolicy::DropOldest) if self.evict_for(&demand, limit) => {
+                Some(FullPolicy::DropOldest) if self.evict_for(&whole, limit) => {
                     self.admission.remove(number).into_iter().for_each(|blocked| self.admit(blocked));
                     return true;
                 }
@@ -130,6 +161,20 @@ impl Machine {
     ///
     /// The caller must then admit the send at once, so that other blocked sends do not take that memory.
     pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> bool {
+        let deciding = self.deciding_demand(demand);
+        if !self.evict_from_recipient(&deciding, limit) {
+            return false;
+        }
+        let mut others =
+            self.split_demand(demand).into_iter().filter(|it| it.destination != deciding.destination);
+        others.all(|part| {
+            let target = self.destinations.find(&part.destination);
+            let limit = target.and_then(|target| self.reached_destination_limit(&part, target));
+            limit.is_none_or(|limit| self.evict_from_recipient(&part, limit))
+        })
+    }
+
+    fn evict_from_recipient(&mut self, demand: &Demand, limit: Limit) -> bool {
         if self.due_policy(demand, limit) != Some(FullPolicy::DropOldest)
             || demand.size > self.cache.shared_limit()
         {

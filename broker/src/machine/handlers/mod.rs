@@ -5,7 +5,7 @@
 //! order:
 //!
 //! 1. `flow_control` delays the message if the broker has no space for it.
-//! 2. `send` enqueues the message.
+//! 2. `routing` finds the message's recipients, and `send` enqueues the message.
 //! 3. `dispatch` passes the message to a consumer.
 //! 4. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
 
@@ -23,6 +23,7 @@ mod pages;
 mod paging;
 mod recovery;
 mod requeue;
+mod routing;
 mod send;
 mod spill;
 mod status;

@@ -6,7 +6,7 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::{Selector, Timestamp};
+use corriere_core::{Destination, Selector, Timestamp};
 
 use crate::config::BrokerConfig;
 use crate::machine::cache::{MessageRef, RoutedMessage};
@@ -52,6 +52,12 @@ impl Machine {
             }
         }
         for durable in recovered.subscriptions {
+            if durable.subscription.is_virtual_queue() {
+                if let Ok(queue) = Destination::queue(&durable.subscription.name) {
+                    machine.destinations.find_or_create(&queue);
+                }
+                continue;
+            }
             // Only valid selectors are stored. If one no longer parses, keeping every message is the safe choice.
             let selector = durable.selector.as_deref().and_then(|source| Selector::parse(source).ok());
             let (name, destinations) = (&durable.subscription, &mut machine.destinations);
@@ -73,6 +79,8 @@ impl Machine {
         for prepared in recovered.prepared {
             machine.recover_prepared(prepared, &acks);
         }
+        // The recovered queues are already stored, and no consumer exists yet.
+        while machine.destinations.pop_new_queue().is_some() {}
         machine
     }
 
@@ -123,6 +131,7 @@ impl Machine {
                         target,
                         message,
                         copies: Vec::new(),
+                        forwards: Vec::new(),
                         _usage: self.destinations.add_incoming(target),
                     },
                     id,

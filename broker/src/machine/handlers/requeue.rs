@@ -1,5 +1,9 @@
 //! Handlers that requeue messages, remove messages and delete queues.
 
+use std::sync::Arc;
+
+use corriere_core::RedeliveryPolicy;
+
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -9,6 +13,11 @@ use crate::machine::usage::UsageToken;
 use crate::store::RemoveReason;
 
 impl Machine {
+    /// Returns the redelivery policy for a message that was dispatched to the consumer `key`.
+    pub(super) fn redelivery_policy(&self, key: ConsumerKey, at: EntryKey) -> Arc<RedeliveryPolicy> {
+        self.clients.consumer(key).expected().and_then(|it| it.policy(at.queue)).cloned().unwrap_or_default()
+    }
+
     /// Requeues a message without incrementing its delivery count.
     pub(super) fn requeue(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         if !self.remove_if_obsolete(at) {
@@ -81,7 +90,7 @@ impl Machine {
         entry.start_redelivery_timer(at, &mut self.timers, self.context.now());
         self.pager.mark_idle(at);
         if let Some(consumer) = reserve_for.and_then(|key| self.clients.consumer_mut(key).expected()) {
-            consumer.reserve(at.position, queue.backlog_mut());
+            consumer.reserve(at, queue.backlog_mut());
         } else if queue.backlog_mut().make_available(at.position, self.context.now())
             || queue.backlog().needs_rescan()
         {
@@ -111,7 +120,7 @@ impl Machine {
     pub(super) fn cancel_reservation(&mut self, at: EntryKey, reserved_for: Option<ConsumerKey>) {
         let Some(key) = reserved_for else { return };
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
-        consumer.unreserve(at.position);
+        consumer.unreserve(at);
         self.schedule_consumer(key);
     }
 

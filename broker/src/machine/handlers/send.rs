@@ -11,6 +11,7 @@ use std::sync::Arc;
 use corriere_core::Message;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 
+use super::routing::check_sendable;
 use crate::machine::admission::{Original, SendRequest};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::continuation::OnStored;
@@ -51,6 +52,7 @@ impl Machine {
         }
         let headers = send.message.headers();
         let destination = headers.destination.as_ref().ok_or_else(no_destination)?;
+        check_sendable(destination)?;
         if headers.message_id.is_none() {
             return Err(invalid_destination(destination, "the message has no id"));
         }
@@ -60,13 +62,16 @@ impl Machine {
     /// Returns whether a message from `sender` would be written to the store.
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
-        let has_durable_subscriber = |destination| {
+        let has_durable_subscriber = |destination: &_| {
             let Some(Target::Topic(topic)) = self.destinations.find(destination) else { return false };
             self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
         };
         let destination =
             headers.destination.as_ref().filter(|to| headers.is_persistent() && !to.is_temporary());
-        destination.is_some_and(|to| !to.is_topic() || has_durable_subscriber(to))
+        destination.is_some_and(|to| {
+            !to.is_topic()
+                || self.destinations.recipients(to).any(|to| !to.is_topic() || has_durable_subscriber(&to))
+        })
     }
 
     /// Looks for an earlier send of a message. Only stored messages are deduplicated.
@@ -90,7 +95,9 @@ impl Machine {
                 return true;
             }
         }
-        let target = headers.destination.as_ref().and_then(|to| self.destinations.find_or_create(to));
+        // A duplicate of a composite send is counted once, for the first member.
+        let first = headers.destination.as_ref().and_then(|to| to.members().next());
+        let target = first.and_then(|to| self.destinations.find_or_create(&to));
         if let Some(count) = target.and_then(|target| self.destinations.duplicate_count(target)).expected() {
             *count += 1;
         }
@@ -108,31 +115,34 @@ impl Machine {
     /// Routes a message that has passed flow control. A transacted message is added to its transaction. A
     /// non-transacted message is persisted if necessary and then enqueued.
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
-        let headers = send.message.headers();
-        let target = headers.destination.as_ref().and_then(|to| self.destinations.find_or_create(to));
-        let Some((target, id)) = target.zip(headers.message_id.clone()).expected() else {
+        let message = send.message;
+        let routed = self.route_send(Arc::clone(&message), request.connection);
+        let Some((routed, id)) = routed.zip(message.headers().message_id.as_ref()).expected() else {
             return self.confirm(request.id, Err(no_destination()));
         };
-        let routed = self.route(send.message, target, request.connection);
         if let Some(key) = send.transaction.map(|id| transaction_key(request.connection, &id)) {
             let Some(transaction) = self.transactions.get_mut(&key).expected() else {
                 self.cache.release_routed(routed);
                 return self.confirm(request.id, Err(not_found("transaction", key.1)));
             };
-            let enlist = || Some(transaction.enlist_store());
-            let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist);
-            let stored = routed.message.id();
-            transaction.add_send(routed, append.is_some().then_some(id));
-            if let Some(append) = append {
-                self.writes.record(append);
-                self.writes.on_complete(OnStored::TransactedSend { transaction: key, stored });
+            // The commit makes the copies atomic, so each copy can be written and paged out separately.
+            for routed in routed.split() {
+                let enlist = || Some(transaction.enlist_store());
+                let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist);
+                let stored = routed.message.id();
+                transaction.add_send(routed, append.is_some().then(|| id.clone()));
+                if let Some(append) = append {
+                    self.writes.record(append);
+                    self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
+                }
             }
-        } else if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None)
-        {
-            self.dedup.begin_storing(id);
-            self.writes.record(append);
-            return self.writes.on_complete(OnStored::Send { routed, request });
         } else {
+            let appends = self.destinations.append_operations(&routed, EnqueueReason::Sent, || None);
+            if !appends.is_empty() {
+                self.dedup.begin_storing(id.clone());
+                self.writes.record_atomic(appends);
+                return self.writes.on_complete(OnStored::Send { routed, message, request });
+            }
             self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
         }
         self.confirm(request.id, Ok(Confirmation::Done));
@@ -152,7 +162,13 @@ impl Machine {
             let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
             copies.extend(queues.map(|queue| (queue, self.cache.share(&message))));
         }
-        RoutedMessage { target, message, copies, _usage: self.destinations.add_incoming(target) }
+        RoutedMessage {
+            target,
+            message,
+            copies,
+            forwards: Vec::new(),
+            _usage: self.destinations.add_incoming(target),
+        }
     }
 
     /// Handles the result of storing a non-transacted message. On success, enqueues the message and replies
@@ -160,10 +176,10 @@ impl Machine {
     pub(super) fn on_send_stored(
         &mut self,
         routed: RoutedMessage,
+        message: &Arc<Message>,
         request: SendRequest,
         outcome: &Result<(), StoreError>,
     ) {
-        let Some(message) = routed.message.body().cloned().expected() else { return };
         let Some(id) = message.headers().message_id.as_ref().expected() else { return };
         let resends = self.dedup.end_storing(id);
         let result = match outcome {
@@ -179,7 +195,7 @@ impl Machine {
                 }
                 self.cache.release_routed(routed);
                 for request in std::iter::once(request).chain(resends) {
-                    self.block_rejected_send(request, Arc::clone(&message), reason);
+                    self.block_rejected_send(request, Arc::clone(message), reason);
                 }
                 return;
             }
@@ -210,9 +226,11 @@ impl Machine {
                 for queue in queues.unwrap_or_default() {
                     self.enqueue(queue, Arc::clone(&routed.message), reason);
                 }
+                body.into_iter().for_each(|body| self.retain(routed.target, body));
                 self.cache.release(routed.message);
             }
         }
+        routed.forwards.into_iter().for_each(|forward| self.enqueue_routed(forward, reason, from));
     }
 
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the

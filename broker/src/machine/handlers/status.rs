@@ -23,11 +23,13 @@ impl Machine {
     pub fn status(&self, now: Timestamp) -> BrokerStatus {
         let mut consumers: BTreeMap<QueueKey, Vec<&Consumer>> = BTreeMap::new();
         for consumer in self.clients.all_open_consumers() {
-            consumers.entry(consumer.queue()).or_default().push(consumer);
+            consumer.queues().for_each(|queue| consumers.entry(queue).or_default().push(consumer));
         }
-        let mut blocked: BTreeMap<&Destination, usize> = BTreeMap::new();
+        let mut blocked: BTreeMap<Destination, usize> = BTreeMap::new();
         for send in self.admission.blocked_sends() {
-            *blocked.entry(&send.demand.destination).or_default() += 1;
+            for recipient in self.destinations.recipients(&send.demand.destination) {
+                *blocked.entry(recipient).or_default() += 1;
+            }
         }
         let describe = |destination: Destination| {
             let target = self.destinations.find(&destination)?;
@@ -94,8 +96,7 @@ impl Machine {
     /// Returns the open consumers, ordered by connection.
     #[must_use]
     pub fn consumers(&self) -> Vec<ConsumerStatus> {
-        let status = |consumer: &Consumer| Some(consumer.status(self.destinations.queue(consumer.queue())?));
-        self.clients.all_open_consumers().filter_map(status).collect()
+        self.clients.all_open_consumers().map(Consumer::status).collect()
     }
 }
 

@@ -11,7 +11,7 @@ use crate::machine::io::{Effects, Input};
 use crate::machine::state::Machine;
 use crate::machine::store_writes::WriteMark;
 use crate::machine::timers::Timer;
-use crate::store::StoreError;
+use crate::store::{StoreError, SubscriptionName};
 
 /// When to send the reply to a successful command.
 enum Reply {
@@ -249,6 +249,7 @@ impl Machine {
             Command::Unsubscribe { name } => {
                 self.unsubscribe(self.clients.durable_name(connection, &name)?)?;
             }
+            Command::UnsubscribeShared { name } => self.unsubscribe(SubscriptionName::shared(&name))?,
             Command::Browse { subscription, session, destination, selector } => {
                 self.open_browser((connection, subscription), session, &destination, selector)?;
             }
@@ -286,7 +287,9 @@ impl Machine {
             );
         for continuation in waiters.continuations {
             match continuation {
-                OnStored::Send { routed, request } => self.on_send_stored(routed, request, outcome),
+                OnStored::Send { routed, message, request } => {
+                    self.on_send_stored(routed, &message, request, outcome);
+                }
                 OnStored::DeadLetter { routed, source } => match outcome {
                     Ok(()) => self.complete_transfer(routed, source),
                     Err(_) => self.defer_dead_letter(routed, source),
@@ -311,6 +314,10 @@ impl Machine {
                 }
                 OnStored::Subscribe { consumer, queue, request } => {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
+                }
+                OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
+                OnStored::ConsumerOpened { consumer, request } => {
+                    self.clients.confirm_after_dispatch(consumer, request);
                 }
                 OnStored::Decision { transaction, decision, request } => {
                     self.on_decision_stored(&transaction, decision, request, error.as_ref());

@@ -1,22 +1,23 @@
-//! Handlers that open consumers and manage durable subscriptions.
+//! Handlers that open consumers and manage topic subscriptions.
 //!
-//! A durable subscription has at most one active consumer. It cannot be deleted or replaced while it has a
-//! consumer or in-flight messages. The broker persists each creation or deletion before replying to the
-//! client.
+//! An unshared subscription has at most one active consumer. A durable subscription cannot be deleted or
+//! replaced while it has a consumer or in-flight messages. The broker persists each creation or deletion
+//! before replying to the client.
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use corriere_core::Destination;
-use corriere_core::provider::{Cause, ProviderError, Subscribe};
+use corriere_core::provider::{Cause, ProviderError, Subscribe, SubscriptionKind};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, ConsumerKey, QueueKey, RequestId, Target};
-use crate::machine::queue::Queue;
+use crate::machine::queue::{Policy, Queue};
 use crate::machine::state::Machine;
 use crate::store::{StoreOperation, SubscriptionName};
-use crate::unsupported;
+
+const CONFLICTING_CONSUMER: &str = "a consumer with a different topic or selector";
 
 impl Machine {
     /// Opens a consumer. The reply to `request` is deferred until the messages that are already available
@@ -29,25 +30,66 @@ impl Machine {
     ) -> Result<(), ProviderError> {
         let (key, destination) = ((connection, subscribe.subscription), &subscribe.destination);
         self.clients.check_unused(key)?;
-        unsupported::check_destination(destination)?;
+        check_subscribable(subscribe)?;
         if destination.is_temporary() {
             self.owned_temporary(connection, destination)?;
         }
         self.clients.check_session(connection, subscribe.session)?;
-        let queue = if let Some(name) = &subscribe.durable_name {
-            Some(self.activate_durable(key, request, subscribe, name)?)
-        } else {
-            let queue = self.destinations.bind(key, subscribe);
-            queue.inspect(|_| self.clients.confirm_after_dispatch(key, request))
+        let durable_name = match &subscribe.kind {
+            SubscriptionKind::Durable(name) => Some(self.clients.durable_name(connection, name)?),
+            SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
+            SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
-        let queue = queue
-            .and_then(|it| self.destinations.queue_mut(it))
-            .expected()
-            .ok_or(ProviderError::ConnectionLost)?;
-        self.clients.add_consumer(Consumer::new(key, subscribe, queue))?;
-        queue.add_consumer(key, subscribe);
+        let queues = match durable_name {
+            Some(name) => BTreeSet::from([self.activate_durable(key, request, subscribe, name)?]),
+            None if destination.is_topic() => BTreeSet::from([self.join_non_durable(connection, subscribe)?]),
+            None => self.destinations.bind_consumer(key, destination),
+        };
+        self.clients.add_consumer(Consumer::new(key, subscribe))?;
+        queues.into_iter().for_each(|queue| self.attach(key, queue));
+        if !subscribe.kind.is_durable() {
+            if self.bind_new_queues() {
+                self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
+            } else {
+                self.clients.confirm_after_dispatch(key, request);
+            }
+        }
         self.apply_default_prefetch(key);
         Ok(())
+    }
+
+    /// Lets the consumer `key` receive from `queue`.
+    pub(super) fn attach(&mut self, key: ConsumerKey, queue: QueueKey) {
+        if let Some(consumer) = self.clients.consumer_mut(key).expected()
+            && let Some(queue) = self.destinations.queue_mut(queue).expected()
+            && consumer.attach(queue)
+        {
+            self.context.schedule_queue(queue);
+        }
+    }
+
+    /// Returns the queue of a non-durable subscription. Creates the subscription unless it is shared and
+    /// already exists.
+    fn join_non_durable(
+        &mut self,
+        connection: ConnectionKey,
+        subscribe: &Subscribe,
+    ) -> Result<QueueKey, ProviderError> {
+        if let Some(name) = subscribe.kind.name()
+            && let Some((queue, selector)) = self.destinations.find_shared(name)
+        {
+            if *queue.destination() != subscribe.destination || selector != subscribe.selector.as_ref() {
+                return Err(in_use(&SubscriptionName::shared(name), CONFLICTING_CONSUMER.to_owned()));
+            }
+            return Ok(queue.key());
+        }
+        let queue = self
+            .destinations
+            .subscribe(connection, subscribe)
+            .expected()
+            .ok_or(ProviderError::ConnectionLost)?;
+        self.replay_retained(queue, subscribe);
+        Ok(queue)
     }
 
     pub(super) fn set_default_prefetch(&mut self, destination: &Destination, prefetch: u32) {
@@ -60,8 +102,11 @@ impl Machine {
     /// Applies the queue's default prefetch to a consumer, notifies its client and schedules dispatch.
     fn apply_default_prefetch(&mut self, key: ConsumerKey) {
         if let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some(queue) = self.destinations.queue(consumer.queue()).expected()
-            && let Some(event) = consumer.apply_default_prefetch(queue)
+            && let Some(prefetch) = match self.destinations.find_queue(consumer.destination()) {
+                Some(queue) => queue.policy().prefetch,
+                None => Policy::resolve(self.destinations.config(), consumer.destination()).prefetch,
+            }
+            && let Some(event) = consumer.apply_default_prefetch(prefetch)
         {
             self.context.effects().notifications.push((key.0, event));
         }
@@ -74,14 +119,15 @@ impl Machine {
         consumer: ConsumerKey,
         request: RequestId,
         subscribe: &Subscribe,
-        name: &Arc<str>,
+        name: SubscriptionName,
     ) -> Result<QueueKey, ProviderError> {
-        let name = self.clients.durable_name(consumer.0, name)?;
         let (topic, no_local) = (&subscribe.destination, subscribe.no_local);
         if !topic.is_topic() || topic.is_temporary() {
             return Err(invalid_destination(topic, "a durable subscription requires a non-temporary topic"));
         }
-        self.check_inactive(&name)?;
+        if !name.is_shared() {
+            self.check_inactive(&name)?;
+        }
         let existing = self.durables.get(&name).filter(|durable| {
             durable.no_local == no_local
                 && self.destinations.durable_selector(durable.queue) == subscribe.selector.as_ref()
@@ -93,7 +139,7 @@ impl Machine {
                 durable.queue
             }
             Some(durable) => {
-                // An earlier consumer created the subscription and closed before the write completed.
+                // An earlier consumer created the subscription, and the write has not completed yet.
                 self.writes.join(
                     |other| matches!(other, OnStored::Subscribe { queue, .. } if *queue == durable.queue),
                     OnStored::Subscribe { consumer, queue: durable.queue, request },
@@ -101,6 +147,7 @@ impl Machine {
                 durable.queue
             }
             None => {
+                self.check_inactive(&name).map_err(|_| in_use(&name, CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
                 let queue = self.durables.create(
                     &name,
@@ -116,9 +163,10 @@ impl Machine {
                     topic,
                     no_local,
                     selector: subscribe.selector.as_ref().map(|selector| selector.as_str().into()),
-                    shared: false,
+                    shared: name.is_shared(),
                 });
                 self.writes.on_complete(OnStored::Subscribe { consumer, queue, request });
+                self.replay_retained(queue, subscribe);
                 queue
             }
         };
@@ -144,7 +192,7 @@ impl Machine {
             }
             return self.clients.confirm_after_dispatch(consumer, request);
         };
-        if self.clients.consumer(consumer).is_some_and(|consumer| consumer.queue() == queue) {
+        if self.clients.consumer(consumer).is_some_and(|consumer| consumer.receives_from(queue)) {
             self.abort_consumer(consumer, &Cause::failure("the durable subscription could not be stored"));
         }
         if let Some(name) = name {
@@ -166,7 +214,9 @@ impl Machine {
     }
 
     fn check_inactive(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
-        let Some((connection, _)) = self.durables.get(name).and_then(|it| it.consumer) else { return Ok(()) };
+        let Some(&(connection, _)) = self.durables.get(name).and_then(|it| it.consumers.first()) else {
+            return Ok(());
+        };
         Err(in_use(name, format!("a consumer of {}", self.clients.describe(connection))))
     }
 
@@ -184,6 +234,21 @@ impl Machine {
             format!("{holder}, which has not settled {} of its messages", queue.stats().in_flight),
         ))
     }
+}
+
+fn check_subscribable(
+    Subscribe { destination, kind, no_local, .. }: &Subscribe,
+) -> Result<(), ProviderError> {
+    let reason = if destination.members().any(|member| member.kind() != destination.kind()) {
+        "one consumer cannot receive from both queues and topics"
+    } else if kind.is_shared() && (!destination.is_topic() || destination.is_temporary()) {
+        "a shared subscription requires a non-temporary topic"
+    } else if kind.is_shared() && *no_local {
+        "a shared subscription cannot use `no_local`"
+    } else {
+        return Ok(());
+    };
+    Err(invalid_destination(destination, reason))
 }
 
 fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {

@@ -11,7 +11,7 @@ use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
 
 use crate::machine::errors::{invalid_destination, missing_temporary};
-use crate::machine::ids::{ConnectionKey, Target};
+use crate::machine::ids::ConnectionKey;
 use crate::machine::state::Machine;
 
 impl Machine {
@@ -45,10 +45,9 @@ impl Machine {
         connection: ConnectionKey,
         destination: &Destination,
     ) -> Result<(), ProviderError> {
-        let target = self.owned_temporary(connection, destination)?;
-        let queues =
-            self.clients.open_consumers(connection).filter_map(|it| self.destinations.queue(it.queue()));
-        let consumers = queues.filter(|queue| queue.target() == target).count();
+        self.owned_temporary(connection, destination)?;
+        let consumers =
+            self.clients.open_consumers(connection).filter(|it| it.destination() == destination).count();
         if consumers > 0 {
             let reason = format!("it still has consumers ({consumers}); close them before deleting it");
             return Err(invalid_destination(destination, reason));
@@ -72,20 +71,20 @@ impl Machine {
         }
     }
 
-    /// Resolves a temporary destination. Fails unless it exists and belongs to `connection`.
+    /// Fails unless a temporary destination exists and belongs to `connection`.
     pub(super) fn owned_temporary(
         &mut self,
         connection: ConnectionKey,
         destination: &Destination,
-    ) -> Result<Target, ProviderError> {
+    ) -> Result<(), ProviderError> {
         let temporary = self.destinations.temporaries().get(destination);
-        let (owner, target) = temporary.ok_or_else(|| missing_temporary(destination))?;
+        let (owner, _) = temporary.ok_or_else(|| missing_temporary(destination))?;
         if owner != connection {
             let owner = self.clients.describe(owner);
             let reason =
                 format!("it belongs to {owner}; only its owner can consume from, browse or delete it");
             return Err(invalid_destination(destination, reason));
         }
-        Ok(target)
+        Ok(())
     }
 }

@@ -35,7 +35,7 @@ impl Machine {
                     if let Some(consumer) =
                         delivery.and_then(|(key, _)| self.clients.consumer(key)).expected()
                     {
-                        self.attempts.clear(consumer, at.position);
+                        self.attempts.clear(consumer, *at);
                     }
                 }
             }
@@ -219,7 +219,7 @@ impl Machine {
             return self.attempts.mark_dirty(key);
         }
         if consumer.settle(number) {
-            let policy = Arc::clone(consumer.policy());
+            let policy = self.redelivery_policy(key, at);
             self.requeue_failed(at, &Failure::without_delay(cause, &policy), None);
         } else {
             self.requeue(at, None);

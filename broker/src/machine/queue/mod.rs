@@ -38,10 +38,22 @@ use crate::store::{
 #[derive(Debug)]
 pub(crate) enum QueueKind {
     PointToPoint,
-    /// The queue of a non-durable topic subscription. It is deleted with its consumer.
-    NonDurable(TopicKey),
+    /// The queue of a non-durable topic subscription. It is deleted with its last consumer. Only a shared
+    /// subscription has a name.
+    NonDurable(TopicKey, Option<Arc<str>>),
     /// The queue of a durable topic subscription.
     Durable(TopicKey, SubscriptionName),
+}
+
+impl QueueKind {
+    /// Returns whether several consumers can compete for the queue's messages.
+    pub(crate) fn is_shared(&self) -> bool {
+        match self {
+            Self::PointToPoint => true,
+            Self::NonDurable(_, name) => name.is_some(),
+            Self::Durable(_, name) => name.is_shared(),
+        }
+    }
 }
 
 /// Identifies which queue length limit was exceeded. Each variant holds the configured limit.
@@ -78,7 +90,7 @@ impl Queue {
         config: &BrokerConfig,
     ) -> Self {
         let policy = Policy::resolve(config, &destination);
-        let has_groups = matches!(kind, QueueKind::PointToPoint);
+        let has_groups = kind.is_shared();
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
         Self {
             key,
@@ -108,8 +120,26 @@ impl Queue {
     pub(crate) fn target(&self) -> Target {
         match self.kind {
             QueueKind::PointToPoint => Target::Queue(self.key),
-            QueueKind::NonDurable(topic) | QueueKind::Durable(topic, _) => Target::Topic(topic),
+            QueueKind::NonDurable(topic, _) | QueueKind::Durable(topic, _) => Target::Topic(topic),
         }
+    }
+
+    pub(crate) fn kind(&self) -> &QueueKind {
+        &self.kind
+    }
+
+    /// Returns the physical destination from which the message of `entry` came.
+    ///
+    /// For a wildcard or composite subscription, only the message knows its topic. If the message is paged
+    /// out or was imported without a topic, the result is a substitute name.
+    pub(crate) fn source_of(&self, entry: &Entry) -> Destination {
+        if self.destination.is_physical() {
+            return self.destination.clone();
+        }
+        let topic =
+            entry.body().and_then(|it| it.headers().destination.clone()).filter(Destination::is_physical);
+        let substitute = || Destination::topic(&self.destination.name().replace(['*', '>', ','], "_")).ok();
+        topic.or_else(substitute).unwrap_or_else(|| self.destination.clone())
     }
 
     pub(crate) fn durable_name(&self) -> Option<&SubscriptionName> {
@@ -129,7 +159,7 @@ impl Queue {
     pub(crate) fn overflow(&self) -> Option<Overflow> {
         let limits = &self.policy.limits;
         let is_exceeded = |limit: &u64| self.backlog.deliverable() - self.backlog.in_flight() > *limit;
-        let pending = limits.pending_limit.filter(|_| matches!(self.kind, QueueKind::NonDurable(_)));
+        let pending = limits.pending_limit.filter(|_| matches!(self.kind, QueueKind::NonDurable(..)));
         let length = limits.max_messages.filter(|_| limits.full_policy == FullPolicy::DropOldest);
         pending
             .filter(is_exceeded)
@@ -185,7 +215,7 @@ impl Queue {
 
     /// Returns whether the queue's persistent messages are written to the store.
     pub(crate) fn is_persistent(&self) -> bool {
-        !matches!(self.kind, QueueKind::NonDurable(_)) && !self.destination.is_temporary()
+        !matches!(self.kind, QueueKind::NonDurable(..)) && !self.destination.is_temporary()
     }
 
     pub(crate) fn stores(&self, message: &MessageRef) -> bool {
@@ -262,11 +292,14 @@ impl Queue {
     }
 
     pub(crate) fn add_consumer(&mut self, key: ConsumerKey, subscribe: &Subscribe) {
-        if self.destination.is_topic() {
-            // The topic has already applied the selector.
-            return self.dispatcher.add(key, None, 0, false);
-        }
-        self.dispatcher.add(key, subscribe.selector.as_ref(), subscribe.priority, subscribe.is_exclusive);
+        // A topic has already applied the selector.
+        let selector = subscribe.selector.as_ref().filter(|_| !self.destination.is_topic());
+        self.dispatcher.add(
+            key,
+            selector,
+            subscribe.priority,
+            subscribe.is_exclusive && self.kind.is_shared(),
+        );
         if self.dispatcher.exclusive_consumer() == Some(key) {
             self.backlog.groups.revoke_from(|_| true);
         }

@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::StoreError;
-use corriere_core::provider::{Command, Confirmation, ProviderError, Subscribe};
+use corriere_core::provider::{Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
 
 use super::{prices, transient};
@@ -105,7 +105,7 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
     let client = harness.connect_as(Some("c"));
     let session = harness.session(client);
     let mut request = subscribe(session, SubscriptionId(7), &prices(), window(5));
-    request.durable_name = Some("d".into());
+    request.kind = SubscriptionKind::Durable("d".into());
     harness.store_paused = true;
     let request_id = harness.submit(client, Command::OpenSubscription(Box::new(request.clone())));
     assert_eq!(harness.outcome(request_id), None, "the response should wait for the write");
@@ -129,7 +129,7 @@ fn reopening_a_new_subscription_waits_until_the_subscription_is_persisted() {
     let session = harness.session(client);
     let open = |number| {
         let mut request = subscribe(session, SubscriptionId(number), &prices(), window(5));
-        request.durable_name = Some("d".into());
+        request.kind = SubscriptionKind::Durable("d".into());
         Command::OpenSubscription(Box::new(request))
     };
     harness.store_paused = true;

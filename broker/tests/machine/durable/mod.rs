@@ -7,7 +7,7 @@ mod transactions;
 
 use corriere_broker::DurableSubscription;
 use corriere_broker::machine::{ConnectionKey, RequestId};
-use corriere_core::provider::{Command, Confirmation, Subscribe};
+use corriere_core::provider::{Command, Confirmation, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, Message, SessionId, SubscriptionId};
 
 use super::harness::*;
@@ -32,7 +32,7 @@ impl Harness {
         // The offset avoids collisions with other subscription ids.
         let subscription = SubscriptionId(session.0 + 10_000);
         let mut request = subscribe(session, subscription, &prices(), window(100));
-        request.durable_name = Some(name.into());
+        request.kind = SubscriptionKind::Durable(name.into());
         configure(&mut request);
         let outcome = self.call(connection, Command::OpenSubscription(Box::new(request)));
         (Consumer { connection, session, subscription }, outcome)
@@ -46,7 +46,7 @@ impl Harness {
         configure: impl FnOnce(&mut Subscribe),
     ) -> RequestId {
         let mut request = subscribe(SessionId(1), SubscriptionId(number), &prices(), window(100));
-        request.durable_name = Some("d".into());
+        request.kind = SubscriptionKind::Durable("d".into());
         configure(&mut request);
         self.submit(connection, Command::OpenSubscription(Box::new(request)))
     }
@@ -63,7 +63,7 @@ impl Harness {
         let session = self.session(connection);
         let subscription = SubscriptionId(session.0 + 10_000);
         let mut request = subscribe(session, subscription, &prices(), window(100));
-        request.durable_name = Some(name.into());
+        request.kind = SubscriptionKind::Durable(name.into());
         let request_id = self.submit(connection, Command::OpenSubscription(Box::new(request)));
         self.complete_loads();
         assert_eq!(self.outcome(request_id), Some(&Ok(Confirmation::Done)));

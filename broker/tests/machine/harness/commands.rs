@@ -8,6 +8,7 @@ use corriere_broker::machine::{
 };
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, Credit, Dispatch, SendMessage, Subscribe,
+    SubscriptionKind,
 };
 use corriere_core::{
     ConnectionId, Destination, DestinationKind, Message, ProducerId, RedeliveryPolicy, SessionId,
@@ -270,7 +271,8 @@ pub(crate) fn subscribe(
         priority: 0,
         no_local: false,
         is_default_credit: false,
-        durable_name: None,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
         redelivery: None,
     }
 }

@@ -238,6 +238,7 @@ fn policy(table: &PolicyConfig) -> DestinationPolicy {
                 Some(FullPolicyConfig::Fail) => FullPolicy::Fail,
                 Some(FullPolicyConfig::DropOldest) => FullPolicy::DropOldest,
             },
+            retained_messages: table.retained_messages.unwrap_or(0),
             pending_limit: table.pending_limit.map(u64::from),
             disconnect_slow_subscribers: table.disconnect_slow_subscribers.unwrap_or(false),
         },

@@ -7,13 +7,14 @@ use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::nearest::nearest;
+use corriere_core::provider::SubscriptionKind;
 use corriere_core::{Destination, Selector};
 use corriere_templates::MessageConverter;
 
 use super::beans::{PlannedConverter, converter_dependency};
 use super::converter_stub::ConverterStub;
 use super::factories::NamedFactory;
-use super::subscriptions::DurableSubscription;
+use super::subscriptions::NamedSubscription;
 use super::{ConfigNotice, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
 use crate::config::{
@@ -54,8 +55,15 @@ impl fmt::Display for PlannedListener {
         if let Some(selector) = &settings.selector {
             write!(f, ", selector `{selector}`")?;
         }
-        if let (Some(name), Some(client_id)) = (&settings.subscription, settings.factory.client_id()) {
-            write!(f, ", subscription `{name}` of client `{client_id}`")?;
+        match (&settings.subscription, settings.factory.client_id()) {
+            (SubscriptionKind::Durable(name), Some(client_id)) => {
+                write!(f, ", subscription `{name}` of client `{client_id}`")?;
+            }
+            (SubscriptionKind::Shared(name), _) => write!(f, ", shared subscription `{name}`")?,
+            (SubscriptionKind::SharedDurable(name), _) => {
+                write!(f, ", shared durable subscription `{name}`")?
+            }
+            _ => {}
         }
         if let Some(destination) = &settings.send_to {
             write!(f, ", replies to {destination}")?;
@@ -191,10 +199,9 @@ impl Planner<'_> {
         let (container, _) = container?;
         let NamedFactory { name: connection_factory, factory, .. } = factory?;
         let (subscription, factory) = match subscription? {
-            Some(DurableSubscription { name, client_id }) => {
-                (Some(name.as_str().into()), factory.with_client_id(&client_id))
-            }
-            None => (None, factory),
+            Some(NamedSubscription { kind, client_id: Some(id) }) => (kind, factory.with_client_id(&id)),
+            Some(NamedSubscription { kind, client_id: None }) => (kind, factory),
+            None => (SubscriptionKind::Unnamed, factory),
         };
         let (message_converter, converter): (_, Arc<dyn MessageConverter>) = match converter? {
             PlannedConverter::Instance(converter) => (None, converter),
@@ -379,8 +386,8 @@ impl Planner<'_> {
 
     /// Resolves the listener's concurrency.
     ///
-    /// A topic listener can have only one worker. Setting a higher value on the listener is an error. A
-    /// higher value inherited from the container is capped at one.
+    /// An unshared topic listener can have only one worker. Setting a higher value on the listener is an
+    /// error. A higher value inherited from the container is capped at one.
     fn concurrency(
         &mut self,
         overrides: Option<&ListenerConfig>,
@@ -388,8 +395,10 @@ impl Planner<'_> {
         destination: &Destination,
     ) -> Option<Concurrency> {
         let configured = overrides.and_then(|overrides| overrides.concurrency.clone());
+        let is_shared = overrides.and_then(|it| it.shared.as_ref()).is_some_and(|shared| shared.value);
+        let is_unshared_topic = destination.is_topic() && !is_shared;
         match configured {
-            Some(configured) if destination.is_topic() && configured.value.upper() > 1 => {
+            Some(configured) if is_unshared_topic && configured.value.upper() > 1 => {
                 let topic = destination.name();
                 self.problems.push(ConfigError::Value {
                     found: configured
@@ -398,13 +407,14 @@ impl Planner<'_> {
                         .map_or_else(|| format!("\"{}\"", configured.value), str::to_owned),
                     location: configured.location,
                     expected: format!(
-                        "\"1\", because every worker on topic `{topic}` would receive every message"
+                        "\"1\" or a `shared` subscription, because every worker on topic `{topic}` would \
+                         receive every message"
                     ),
                 });
                 None
             }
             Some(configured) => Some(configured.value),
-            None if destination.is_topic() => Some(Concurrency::ONE),
+            None if is_unshared_topic => Some(Concurrency::ONE),
             None => Some(table.concurrency.unwrap_or_default()),
         }
     }

@@ -1,20 +1,22 @@
-//! Resolves the durable subscriptions and client ids of listeners.
+//! Resolves the named subscriptions and client ids of listeners.
 
 use corriere_core::Destination;
 use corriere_core::client::validate_name;
+use corriere_core::provider::SubscriptionKind;
 
 use super::factories::NamedFactory;
 use super::{PlannedListener, Planner, in_definition};
 use crate::config::{ConfigError, ListenerConfig, Setting};
 use crate::listener::ListenerDef;
 
-pub(super) struct DurableSubscription {
-    pub(super) name: String,
-    pub(super) client_id: String,
+pub(super) struct NamedSubscription {
+    pub(super) kind: SubscriptionKind,
+    /// The client id that owns an unshared subscription.
+    pub(super) client_id: Option<String>,
 }
 
 impl Planner<'_> {
-    /// Resolves the listener's durable subscription. Returns `Some(None)` if the listener is not durable. If
+    /// Resolves the listener's durable or shared subscription. Returns `Some(None)` if it has neither. If
     /// the settings are invalid, reports the error and returns `None`.
     pub(super) fn subscription(
         &mut self,
@@ -22,12 +24,24 @@ impl Planner<'_> {
         overrides: Option<&ListenerConfig>,
         destination: &Destination,
         factory: &NamedFactory,
-    ) -> Option<Option<DurableSubscription>> {
-        let Some(ListenerConfig { durable, subscription, client_id, .. }) = overrides else {
+    ) -> Option<Option<NamedSubscription>> {
+        let Some(ListenerConfig { durable, shared, subscription, client_id, .. }) = overrides else {
             return Some(None);
         };
         let client_id = client_id.clone();
+        let shared = shared.as_ref().filter(|shared| shared.value);
+        // The listener id is not a safe default, because unrelated applications can have the same listener ids.
+        if let Some(shared) = shared.filter(|_| subscription.is_none()) {
+            self.problems.push(ConfigError::Value {
+                location: shared.location.clone(),
+                found: "set without `subscription`".to_owned(),
+                expected: "a `subscription` name, which identifies the listeners that share messages"
+                    .to_owned(),
+            });
+            return None;
+        }
         let name = match durable {
+            _ if shared.is_some() => subscription.clone(),
             Some(Setting { value: false, .. }) => return Some(None),
             Some(Setting { location, .. }) if subscription.is_none() => {
                 Some(Setting { value: listener.id.to_owned(), location: location.clone() })
@@ -56,6 +70,20 @@ impl Planner<'_> {
             self.reject(&name, &expected);
             return None;
         }
+        if shared.is_some() {
+            if let Some(client_id) = client_id {
+                self.reject(
+                    &client_id,
+                    "no `client_id`, because a shared subscription does not belong to a client",
+                );
+                return None;
+            }
+            let kind = match durable {
+                Some(Setting { value: false, .. }) => SubscriptionKind::Shared(name.value.into()),
+                _ => SubscriptionKind::SharedDurable(name.value.into()),
+            };
+            return is_valid.then_some(Some(NamedSubscription { kind, client_id: None }));
+        }
         let factory_client_id = || factory.factory.client_id().map(str::to_owned);
         let Some(client_id) = client_id.map(|configured| configured.value).or_else(factory_client_id) else {
             let (id, factory) = (listener.id, &factory.name);
@@ -66,7 +94,8 @@ impl Planner<'_> {
             self.reject(&name, &expected);
             return None;
         };
-        is_valid.then_some(Some(DurableSubscription { name: name.value, client_id }))
+        let kind = SubscriptionKind::Durable(name.value.into());
+        is_valid.then_some(Some(NamedSubscription { kind, client_id: Some(client_id) }))
     }
 
     /// Checks that listeners with the same client id can share one connection, and that their subscriptions
@@ -85,7 +114,7 @@ impl Planner<'_> {
                         "connection_factory",
                         "the same connection factory for both listeners, or another `client_id`",
                     )
-                } else if settings.subscription.is_some()
+                } else if settings.subscription.durable_name().is_some()
                     && settings.subscription == earlier.settings.subscription
                 {
                     ("subscription", "a unique `subscription`, because a subscription has only one consumer")

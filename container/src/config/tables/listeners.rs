@@ -65,9 +65,16 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .equivalent("`spring.jms.subscription-durable`"),
         KeySchema::new(
+            "shared",
+            Kind::Boolean,
+            "Whether all workers and application instances that use the same `subscription` divide the \
+             topic's messages among them. A shared subscription needs no client id.",
+        )
+        .equivalent("`DefaultJmsListenerContainerFactory.setSubscriptionShared`"),
+        KeySchema::new(
             "subscription",
             Kind::Text("a name"),
-            "The durable subscription name. The broker retains messages published to the topic while \
+            "The name of the durable or shared subscription. A durable subscription retains messages while \
              the application is offline.",
         )
         .equivalent("`@JmsListener(subscription)`"),
@@ -95,7 +102,7 @@ static SCHEMA: TableSchema = TableSchema {
             "concurrency",
             Kind::Concurrency,
             "Minimum and maximum number of workers, such as `\"2-8\"`. Must be `\"1\"` for a topic \
-             listener.",
+             listener that is not `shared`.",
         )
         .equivalent("`@JmsListener(concurrency)`"),
         KeySchema::new(
@@ -183,7 +190,9 @@ pub struct ListenerConfig {
     pub selector: Option<Setting<String>>,
     /// Whether the topic subscription is durable.
     pub durable: Option<Setting<bool>>,
-    /// The name of the durable subscription.
+    /// Whether the topic subscription can have several consumers.
+    pub shared: Option<Setting<bool>>,
+    /// The name of the durable or shared subscription.
     pub subscription: Option<Setting<String>>,
     /// The client id of the listener's connection.
     pub client_id: Option<Setting<String>>,
@@ -222,6 +231,7 @@ impl ListenerConfig {
                     topic: table.setting("topic", value::string),
                     selector: table.setting("selector", value::string),
                     durable: table.setting("durable", value::boolean),
+                    shared: table.setting("shared", value::boolean),
                     subscription: table.setting("subscription", value::string),
                     client_id: table.setting("client_id", value::string),
                     acknowledge: acknowledge(&table),

@@ -47,6 +47,12 @@ pub(super) const KEYS: &[KeySchema] = &[
     )
     .equivalent("`producerFlowControl`, `sendFailIfNoSpace`"),
     KeySchema::new(
+        "retained_messages",
+        Kind::Integer { min: 0, max: u32::MAX as i64 },
+        "Number of recent messages that each matching topic keeps in memory for retroactive consumers.",
+    )
+    .equivalent("`fixedCountSubscriptionRecoveryPolicy`, `lastImageSubscriptionRecoveryPolicy`"),
+    KeySchema::new(
         "pending_limit",
         Kind::Integer { min: 0, max: u32::MAX as i64 },
         "Number of messages kept for a non-durable topic subscriber in addition to its prefetch. \
@@ -91,6 +97,8 @@ pub struct PolicyConfig {
     pub max_messages: Option<u32>,
     /// The action that the broker takes when a producer sends to a full destination.
     pub full_policy: Option<FullPolicyConfig>,
+    /// Number of recent messages that a topic keeps for retroactive consumers.
+    pub retained_messages: Option<u32>,
     /// Number of messages kept for a non-durable subscriber in addition to its prefetch.
     pub pending_limit: Option<u32>,
     /// Whether a subscriber that exceeds `pending_limit` is closed.
@@ -133,6 +141,7 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
             "drop_oldest" => Some(FullPolicyConfig::DropOldest),
             _ => None,
         });
+        let retained_messages = table.value("retained_messages", value::count);
         let pending_limit = table.value("pending_limit", value::count);
         let disconnect_slow_subscribers = table.value("disconnect_slow_subscribers", value::boolean);
         let Some(Setting { value: pattern, location }) = pattern(&table) else { continue };
@@ -150,6 +159,7 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
             memory_limit,
             max_messages,
             full_policy,
+            retained_messages,
             pending_limit,
             disconnect_slow_subscribers,
         };

@@ -7,6 +7,7 @@ mod adaptive_prefetch;
 mod close;
 mod send;
 mod settlement;
+mod shared;
 mod subscribe;
 mod transaction;
 mod xa;

@@ -148,6 +148,9 @@ impl SessionInner {
             let reason = "the XA session is not associated with a branch; call `start` first".to_owned();
             return Err(Error::IllegalState { operation: "send", reason });
         }
+        if destination.is_composite() && !self.connection.supports(Capability::CompositeDestinations) {
+            return Err(Error::Unsupported(Capability::CompositeDestinations));
+        }
         let window_size = self.window_size(state, destination, options);
         let (identity, window_size) = match producer {
             Some(producer) => (Arc::clone(producer), window_size),

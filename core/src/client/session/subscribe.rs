@@ -12,7 +12,7 @@ use super::settlement::DeliveryTracker;
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
-use crate::provider::{Capability, Command, Confirmation, ProviderError, Subscribe};
+use crate::provider::{Capability, Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::text::sanitize;
@@ -92,7 +92,7 @@ impl Session {
         destination: &Destination,
         options: &ConsumerOptions,
     ) -> Result<Consumer, Error> {
-        self.open_consumer("create_consumer", destination, None, options).await
+        self.open_consumer("create_consumer", destination, SubscriptionKind::Unnamed, options).await
     }
 
     /// Creates a consumer on the durable subscription `name`, with a default prefetch of 100.
@@ -137,7 +137,7 @@ impl Session {
             return reject("a temporary topic cannot have durable subscriptions");
         }
         check_name(OPERATION, name)?;
-        self.open_consumer(OPERATION, topic, Some(name.into()), options).await
+        self.open_consumer(OPERATION, topic, SubscriptionKind::Durable(name.into()), options).await
     }
 
     /// Deletes the durable subscription `name` and discards its pending messages. The name is scoped to the
@@ -158,20 +158,24 @@ impl Session {
         Ok(())
     }
 
-    async fn open_consumer(
+    pub(super) async fn open_consumer(
         &self,
         operation: &'static str,
         destination: &Destination,
-        durable_name: Option<Arc<str>>,
+        kind: SubscriptionKind,
         options: &ConsumerOptions,
     ) -> Result<Consumer, Error> {
         let inner = &self.inner;
         inner.check_open(operation)?;
-        if options.selector.is_some() {
-            self.check_supported(Capability::Selectors)?;
-        }
+        let requirements = [
+            options.selector.is_some().then_some(Capability::Selectors),
+            destination.is_wildcard().then_some(Capability::Wildcards),
+            destination.is_composite().then_some(Capability::CompositeDestinations),
+            destination.consumer_retroactive().then_some(Capability::RetroactiveConsumers),
+        ];
+        requirements.into_iter().flatten().try_for_each(|capability| self.check_supported(capability))?;
         let factory = inner.connection.factory();
-        let is_durable = durable_name.is_some();
+        let is_durable = kind.is_durable();
         let configured = options.prefetch.or(destination.consumer_prefetch());
         let limit = factory.configured_prefetch(destination, is_durable);
         let adaptive = (options.adaptive_prefetch && configured.is_none() && limit != Some(0)).then(|| {
@@ -205,7 +209,8 @@ impl Session {
             priority: destination.consumer_priority(),
             no_local: options.no_local,
             is_default_credit: configured.is_none(),
-            durable_name,
+            kind,
+            is_retroactive: destination.consumer_retroactive(),
             redelivery: match (&options.redelivery, factory.redelivery()) {
                 (Some(own), Some(base)) => Some(own.or(base)),
                 (own, base) => own.as_ref().or(base).cloned(),
@@ -294,7 +299,7 @@ impl Session {
         Ok(TemporaryDestination::new(self.connection(), destination))
     }
 
-    fn check_supported(&self, capability: Capability) -> Result<(), Error> {
+    pub(super) fn check_supported(&self, capability: Capability) -> Result<(), Error> {
         if self.connection().capabilities().has(capability) {
             Ok(())
         } else {
@@ -322,9 +327,9 @@ impl Session {
     }
 }
 
-fn check_name(operation: &'static str, name: &str) -> Result<(), Error> {
+pub(super) fn check_name(operation: &'static str, name: &str) -> Result<(), Error> {
     validate_name(name).map_or(Ok(()), |violation| {
-        let reason = format!("invalid durable subscription name `{}`: {violation}", sanitize(name));
+        let reason = format!("invalid subscription name `{}`: {violation}", sanitize(name));
         Err(Error::IllegalState { operation, reason })
     })
 }

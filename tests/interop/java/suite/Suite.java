@@ -34,6 +34,7 @@ public final class Suite {
         Consumers.addTo(this);
         TemporaryDestinations.addTo(this);
         Topics.addTo(this);
+        Routing.addTo(this);
         DurableSubscriptions.addTo(this);
         Connections.addTo(this);
     }

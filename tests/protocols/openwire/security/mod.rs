@@ -2,6 +2,7 @@
 
 mod authentication;
 mod permissions;
+mod routing;
 mod tls;
 
 use corriere::Application;

@@ -4,7 +4,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere_core::provider::{Capabilities, Command, ProviderConnection, ProviderError, Receipt};
+use corriere_core::provider::{
+    Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+};
 use corriere_core::{DeliveryMode, Destination, Message, TransactionId};
 use parking_lot::Mutex;
 
@@ -64,7 +66,7 @@ impl AuthorizedConnection {
             Command::CreateTemporary { .. } => Err(self
                 .principal
                 .denial("may not create temporary destinations (`broker.temporary_destination_groups`)")),
-            // These commands affect only resources of this connection or of its client id.
+            // These commands affect only resources of this connection or of its user.
             Command::OpenSession { .. }
             | Command::CloseSession { .. }
             | Command::OpenProducer { destination: None, .. }
@@ -83,6 +85,7 @@ impl AuthorizedConnection {
             | Command::SetRollbackOnly { .. }
             | Command::DeleteTemporary { .. }
             | Command::Unsubscribe { .. }
+            | Command::UnsubscribeShared { .. }
             | Command::WatchEvents
             | Command::Close => Ok(()),
             // XA commands can complete the transactions of other users.
@@ -124,6 +127,21 @@ impl AuthorizedConnection {
         if destination.is_temporary() { Ok(()) } else { self.principal.check(Permission::Read, destination) }
     }
 
+    /// Prefixes the name of a shared subscription with the user name. Another user who can read the topic could
+    /// otherwise take the subscription's messages, and any user could replace or delete the subscription.
+    fn scope_to_user(&self, mut command: Command) -> Command {
+        let name = match &mut command {
+            Command::UnsubscribeShared { name } => name,
+            Command::OpenSubscription(subscribe) => match &mut subscribe.kind {
+                SubscriptionKind::Shared(name) | SubscriptionKind::SharedDurable(name) => name,
+                SubscriptionKind::Unnamed | SubscriptionKind::Durable(_) => return command,
+            },
+            _ => return command,
+        };
+        *name = format!("{}/{name}", self.principal).into();
+        command
+    }
+
     fn claim(&self, kind: &str, name: &str) -> Result<(), AccessDenied> {
         if self.ownership.lock().claim(name, self.principal.user()) {
             return Ok(());
@@ -163,14 +181,14 @@ impl ProviderConnection for AuthorizedConnection {
 
     fn submit(&self, command: Command) -> Receipt {
         match self.admit(&command) {
-            Ok(()) => self.inner.submit(command),
+            Ok(()) => self.inner.submit(self.scope_to_user(command)),
             Err(error) => Receipt::ready(Err(error)),
         }
     }
 
     fn submit_oneway(&self, command: Command) {
         if self.admit(&command).is_ok() {
-            self.inner.submit_oneway(command);
+            self.inner.submit_oneway(self.scope_to_user(command));
         }
     }
 }

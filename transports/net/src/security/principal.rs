@@ -118,16 +118,12 @@ impl Principal {
 
     /// Returns whether the principal has `permission` on `destination`. Every principal may send to a
     /// temporary destination, so that services can reply to requests.
+    ///
+    /// A wildcard or composite destination requires the permission on every destination that it can include.
+    /// The consumer queue of a virtual topic also requires read permission on the topic.
     #[must_use]
     pub fn may(&self, permission: Permission, destination: &Destination) -> bool {
-        let is_granted = match (self.rule_for(destination), permission) {
-            (Some(rule), Permission::Read) => self.is_in(&rule.read),
-            (Some(rule), Permission::Write) => self.is_in(&rule.write),
-            (Some(rule), Permission::Admin) => self.is_in(&rule.admin),
-            (None, _) if destination.is_temporary() => permission == Permission::Write,
-            (None, _) => self.rules.is_empty() && permission != Permission::Admin,
-        };
-        (is_granted && !self.is_revoked()) || self.is_admin()
+        self.check(permission, destination).is_ok()
     }
 
     /// Checks that the principal has `permission` on `destination`.
@@ -135,12 +131,37 @@ impl Principal {
     /// # Errors
     /// Fails if the principal lacks the permission. The error identifies the rule that denied access.
     pub fn check(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
-        if self.may(permission, destination) {
+        if self.is_admin() {
             return Ok(());
         }
-        let cause = match self.rule_for(destination) {
+        destination.members().try_for_each(|member| {
+            self.check_rules(permission, &member)?;
+            // Any use of a consumer queue creates the queue, which subscribes it to the topic.
+            member.virtual_topic().map_or(Ok(()), |topic| self.check_rules(Permission::Read, &topic))
+        })
+    }
+
+    /// Checks the most specific rule that matches all of `destination`. For a wildcard, also checks the more
+    /// specific rules that match a part of it. The rules must already be sorted by [`sort_by_specificity`].
+    fn check_rules(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
+        let grants = |rule: &Rule| {
+            self.is_in(match permission {
+                Permission::Read => &rule.read,
+                Permission::Write => &rule.write,
+                Permission::Admin => &rule.admin,
+            })
+        };
+        let is_granted_by_default = if destination.is_temporary() {
+            permission == Permission::Write
+        } else {
+            self.rules.is_empty() && permission != Permission::Admin
+        };
+        let mut rules = self.rules.iter().filter(|rule| rule.pattern.overlaps(destination));
+        let cause = match rules.find(|rule| rule.pattern.matches(destination) || !grants(rule)) {
             _ if self.is_revoked() => "the user was removed or changed".to_owned(),
+            Some(rule) if grants(rule) => return Ok(()),
             Some(rule) => format!("rule `{}`", rule.name),
+            None if is_granted_by_default => return Ok(()),
             None => "no rule matches".to_owned(),
         };
         Err(self.denial(format_args!("has no {permission} permission on {destination} ({cause})")))
@@ -161,12 +182,6 @@ impl Principal {
 
     pub(crate) fn is_revoked(&self) -> bool {
         self.is_revoked.load(Ordering::Relaxed)
-    }
-
-    /// Returns the most specific rule that matches `destination`. The rules must already be sorted by
-    /// [`sort_by_specificity`].
-    fn rule_for(&self, destination: &Destination) -> Option<&Rule> {
-        self.rules.iter().find(|rule| rule.pattern.matches(destination))
     }
 }
 

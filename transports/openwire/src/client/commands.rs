@@ -4,7 +4,9 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
-use corriere_core::provider::{Command, Confirmation, Credit, ProviderError, Receipt, Subscribe};
+use corriere_core::provider::{
+    Command, Confirmation, Credit, ProviderError, Receipt, Subscribe, SubscriptionKind,
+};
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::error::RequestContext;
@@ -83,7 +85,8 @@ impl State {
             Command::DeleteTemporary { destination } => self.delete_temporary(&destination),
             Command::WatchEvents => Ok(self.watch_events()),
             Command::Close => Ok(self.close()),
-            Command::Unsubscribe { name } => self.unsubscribe(name),
+            Command::Unsubscribe { name } => Ok(self.unsubscribe(self.client_id_for(&name)?, name)),
+            Command::UnsubscribeShared { name } => Ok(self.unsubscribe(self.shared_client_id()?, name)),
             Command::SetPrefetch { subscription, prefetch, extension } => {
                 self.set_prefetch(subscription, prefetch, extension)
             }
@@ -150,7 +153,11 @@ impl State {
     }
 
     fn open_subscription(&mut self, subscribe: Subscribe) -> Result<Receipt, ProviderError> {
-        let client_id = subscribe.durable_name.as_ref().map(|name| self.client_id_for(name)).transpose()?;
+        let client_id = match subscribe.kind.name() {
+            Some(_) if subscribe.kind.is_shared() => Some(self.shared_client_id()?),
+            Some(name) => Some(self.client_id_for(name)?),
+            None => None,
+        };
         let (prefetch_size, extension) = match subscribe.credit {
             Credit::Window { prefetch, extension } => {
                 (i32::try_from(prefetch).unwrap_or(i32::MAX), extension)
@@ -163,6 +170,8 @@ impl State {
                 extension,
                 is_default_credit: subscribe.is_default_credit,
                 redelivery: overrides,
+                is_shared: subscribe.kind.is_shared(),
+                is_non_durable: matches!(subscribe.kind, SubscriptionKind::Shared(_)),
             };
             let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
             (flow, Redelivery::Broker, Some(extensions.to_structure()))
@@ -182,7 +191,8 @@ impl State {
             exclusive: subscribe.is_exclusive,
             priority: subscribe.priority,
             client_id,
-            subscription_name: subscribe.durable_name,
+            subscription_name: subscribe.kind.name().cloned(),
+            retroactive: subscribe.is_retroactive,
             additional_predicate,
             ..ConsumerInfo::default()
         };

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Confirmation, ProviderError, Receipt};
+use corriere_core::provider::{Capability, Confirmation, ProviderError, Receipt, SHARED_CLIENT_ID};
 
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
@@ -15,8 +15,14 @@ impl State {
         self.peer.client_id.clone().ok_or_else(|| ProviderError::NoClientId { name: name.to_owned() })
     }
 
-    pub(super) fn unsubscribe(&mut self, name: Arc<str>) -> Result<Receipt, ProviderError> {
-        let client_id = self.client_id_for(&name)?;
+    /// Returns the client id that stands for shared subscriptions. Fails unless the broker is Corriere, because
+    /// ActiveMQ would create an unshared subscription instead.
+    pub(super) fn shared_client_id(&self) -> Result<Arc<str>, ProviderError> {
+        let client_id = self.peer.is_corriere.then(|| SHARED_CLIENT_ID.into());
+        client_id.ok_or(ProviderError::Unsupported(Capability::SharedSubscriptions))
+    }
+
+    pub(super) fn unsubscribe(&mut self, client_id: Arc<str>, name: Arc<str>) -> Receipt {
         let info = RemoveSubscriptionInfo {
             response_required: true,
             connection_id: Some(self.peer.connection.clone()),
@@ -25,7 +31,7 @@ impl State {
             ..RemoveSubscriptionInfo::default()
         };
         let context = RequestContext::Durable { name, client_id, destination: None };
-        Ok(self.request(info, context, PendingAction::Confirm(Confirmation::Done)))
+        self.request(info, context, PendingAction::Confirm(Confirmation::Done))
     }
 }
 
@@ -33,7 +39,7 @@ impl State {
 mod tests {
     use corriere_core::Destination;
     use corriere_core::id::{SessionId, SubscriptionId};
-    use corriere_core::provider::{Command, Credit, Subscribe};
+    use corriere_core::provider::{Command, Credit, Subscribe, SubscriptionKind};
 
     use super::*;
     use crate::client::mock_broker::MockBroker;
@@ -52,7 +58,8 @@ mod tests {
             is_exclusive: false,
             priority: 0,
             no_local: true,
-            durable_name: Some("audit".into()),
+            kind: SubscriptionKind::Durable("audit".into()),
+            is_retroactive: false,
             redelivery: None,
         }))
     }

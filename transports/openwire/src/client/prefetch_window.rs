@@ -111,7 +111,7 @@ impl State {
 #[cfg(test)]
 mod tests {
     use corriere_core::id::SessionId;
-    use corriere_core::provider::{Command, Credit, Subscribe};
+    use corriere_core::provider::{Command, Credit, Subscribe, SubscriptionKind};
 
     use super::*;
     use crate::client::mock_broker::{Client, MockBroker, MockPeer};
@@ -140,7 +140,8 @@ mod tests {
             is_exclusive: false,
             priority: 0,
             no_local: false,
-            durable_name: None,
+            kind: SubscriptionKind::Unnamed,
+            is_retroactive: false,
             redelivery: None,
         })));
         let Structure::ConsumerInfo(info) = peer.next().await else { panic!("expected ConsumerInfo") };

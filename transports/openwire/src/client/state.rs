@@ -38,6 +38,10 @@ impl Peer {
             Capability::DupsOkAcknowledge,
             Capability::DistributedTransactions,
             Capability::Browse,
+            Capability::Wildcards,
+            Capability::CompositeDestinations,
+            Capability::VirtualTopics,
+            Capability::RetroactiveConsumers,
             Capability::Selectors,
             Capability::MessageGroups,
             Capability::TemporaryDestinations,
@@ -47,6 +51,7 @@ impl Peer {
             Capability::Authentication,
         ];
         capabilities.extend(self.is_corriere.then_some(Capability::BrokerRedelivery));
+        capabilities.extend(self.is_corriere.then_some(Capability::SharedSubscriptions));
         Capabilities::of(&capabilities)
     }
 }

@@ -3,7 +3,9 @@
 use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
-use corriere_core::provider::{Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe};
+use corriere_core::provider::{
+    Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
+};
 use corriere_core::{Destination, Message as CoreMessage, MessageId as CoreMessageId};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
@@ -147,7 +149,8 @@ async fn consume(client: &Client, peer: &mut MockPeer, credit: Credit) {
         priority: 0,
         no_local: false,
         is_default_credit: false,
-        durable_name: None,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
         redelivery: None,
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));
@@ -397,7 +400,8 @@ async fn opening_a_consumer_fails_immediately_if_the_broker_rejects_it() {
         priority: 0,
         no_local: false,
         is_default_credit: false,
-        durable_name: None,
+        kind: SubscriptionKind::Unnamed,
+        is_retroactive: false,
         redelivery: None,
     };
     let opened = client.connection.submit(Command::OpenSubscription(Box::new(subscribe)));

@@ -2,7 +2,7 @@
 
 use corriere_core::destination::MAXIMUM_PREFETCH;
 use corriere_core::nearest::{did_you_mean, nearest};
-use corriere_core::provider::{Command, Credit, Subscribe};
+use corriere_core::provider::{Command, Credit, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, Selector, SubscriptionId};
 use corriere_net::Upstream;
 use corriere_net::mapping::{MappingError, excerpt};
@@ -20,14 +20,23 @@ const PREFETCH_RANGE: &str = "a number from 1 to 32767";
 const PREFETCH: &str = "activemq.prefetchSize";
 const EXCLUSIVE: &str = "activemq.exclusive";
 const PRIORITY: &str = "activemq.priority";
+const RETROACTIVE: &str = "activemq.retroactive";
 const NO_LOCAL: &str = "activemq.noLocal";
 const DURABLE_NAME: &str = "activemq.subscriptionName";
 /// The misspelling that early versions of ActiveMQ required, and that client libraries still send.
 const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
 /// A header that selects a thread inside ActiveMQ. Its value makes no difference to the client.
 const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
-const EXTENSIONS: &[&str] =
-    &[PREFETCH, EXCLUSIVE, PRIORITY, NO_LOCAL, DURABLE_NAME, LEGACY_DURABLE_NAME, DISPATCH_ASYNC];
+const EXTENSIONS: &[&str] = &[
+    PREFETCH,
+    EXCLUSIVE,
+    PRIORITY,
+    NO_LOCAL,
+    RETROACTIVE,
+    DURABLE_NAME,
+    LEGACY_DURABLE_NAME,
+    DISPATCH_ASYNC,
+];
 
 /// Returns the client's id for a subscription. STOMP 1.0 identifies a subscription by its destination instead.
 pub(super) fn name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
@@ -84,7 +93,9 @@ pub(super) fn translate(
             .parsed(PRIORITY, "a number from -128 to 127")?
             .unwrap_or(destination.consumer_priority()),
         no_local: frame.flag(NO_LOCAL)?,
-        durable_name: durable_name(frame).map(Into::into),
+        kind: durable_name(frame)
+            .map_or(SubscriptionKind::Unnamed, |name| SubscriptionKind::Durable(name.into())),
+        is_retroactive: frame.flag(RETROACTIVE)? || destination.consumer_retroactive(),
         redelivery: None,
         destination,
     };

@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use corriere_core::provider::{Cause, Command, Credit, ProviderError, Subscribe};
+use corriere_core::provider::{Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
 use tokio::time::Instant;
 
@@ -132,9 +132,9 @@ impl Connection {
             ConsumerExtensions::from_structure(info.additional_predicate.as_ref())?
         } else {
             ConsumerExtensions {
-                extension: None,
                 is_default_credit: consumer_info::is_default(info),
                 redelivery: client_side_redelivery(),
+                ..ConsumerExtensions::default()
             }
         };
         let credit = prefetch(info.prefetch_size).map_or(Credit::Explicit, |prefetch| Credit::Window {
@@ -151,7 +151,13 @@ impl Connection {
             priority: info.priority,
             no_local: info.no_local,
             is_default_credit: extensions.is_default_credit,
-            durable_name: durable_name(info).cloned(),
+            kind: match durable_name(info).cloned() {
+                None => SubscriptionKind::Unnamed,
+                Some(name) if !extensions.is_shared => SubscriptionKind::Durable(name),
+                Some(name) if extensions.is_non_durable => SubscriptionKind::Shared(name),
+                Some(name) => SubscriptionKind::SharedDurable(name),
+            },
+            is_retroactive: info.retroactive,
             redelivery: Some(extensions.redelivery),
         })
     }
@@ -379,7 +385,6 @@ fn selector(info: &wire::ConsumerInfo) -> Result<Option<Selector>, Rejection> {
 /// Returns an error if the consumer requests a feature that this broker does not implement.
 fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
     let features = [
-        (info.retroactive, "retroactive consumers (`consumer.retroactive`)"),
         (info.maximum_pending_message_limit > 0, "pending message limits (`maximumPendingMessageLimit`)"),
         (info.network_subscription, "broker networks"),
     ];

@@ -1,6 +1,6 @@
 //! Handles durable subscription commands.
 
-use corriere_core::provider::{Capability, Command};
+use corriere_core::provider::{Capability, Command, SHARED_CLIENT_ID};
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::codec::structures::{self as wire, JavaException};
@@ -15,7 +15,7 @@ impl Connection {
         Err(Rejection::new(JavaException::Jms, reason))
     }
 
-    /// Removes a durable subscription that belongs to this connection's client id.
+    /// Removes a durable subscription that is shared or belongs to this connection's client id.
     pub(crate) fn unsubscribe(
         &mut self,
         info: &wire::RemoveSubscriptionInfo,
@@ -28,6 +28,9 @@ impl Connection {
             return reject(format!("cannot remove `{name}`: durable subscriptions are not supported"));
         }
         let owner = info.client_id.as_deref().unwrap_or_default();
+        if self.is_corriere && owner == SHARED_CLIENT_ID {
+            return self.submit(Command::UnsubscribeShared { name }, PendingAction::Respond(responder));
+        }
         if !owner.is_empty() && self.client_id.as_deref() != Some(owner) {
             return reject(format!(
                 "subscription `{name}` of client `{owner}` cannot be removed by client `{}`",

@@ -140,7 +140,7 @@ impl Destination {
     /// Converts to a core destination.
     ///
     /// # Errors
-    /// Fails for composite destinations, wildcards and invalid names.
+    /// Fails if the name is invalid.
     pub fn to_core(&self) -> Result<corriere_core::Destination, DestinationError> {
         let parse = || match self.kind {
             DestinationKind::Queue => corriere_core::Destination::queue(&self.physical_name),

@@ -255,8 +255,8 @@ fn conversion_reports_content_that_a_core_message_cannot_represent() {
     let plain = Message { content: Some("x".into()), ..Message::default() };
     assert_eq!(conversion_error(plain), ConversionError::UnexpectedBody { length: 1 });
     for (field, message) in [
-        ("reply_to", Message { reply_to: queue("a,b"), ..Message::default() }),
-        ("destination", Message { destination: queue("a.*"), ..Message::default() }),
+        ("reply_to", Message { reply_to: queue("a,,b"), ..Message::default() }),
+        ("destination", Message { destination: queue("a.>.b"), ..Message::default() }),
     ] {
         assert!(
             matches!(conversion_error(message), ConversionError::Destination { field: found, .. } if found == field)

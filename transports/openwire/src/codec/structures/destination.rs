@@ -10,7 +10,7 @@ use crate::codec::loose::{Field, Nested, Reader, Writer};
 
 /// The OpenWire representation of a queue, a topic or a temporary destination.
 ///
-/// Unlike [`corriere_core::Destination`], this type can represent composite and wildcard destinations.
+/// Unlike [`corriere_core::Destination`], this type does not validate its name.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub struct Destination {
     /// The kind of destination, which determines the type code.

@@ -1,0 +1,120 @@
+//! The binding table, which connects destination names to wildcard, composite and virtual-topic recipients.
+//!
+//! The table is a trie of name segments. A lookup follows only the branches that match the name, so its cost
+//! does not depend on the number of other bindings.
+
+use std::collections::{BTreeSet, HashMap};
+use std::str::Split;
+use std::sync::Arc;
+
+use corriere_core::Destination;
+use hashlink::DefaultHashBuilder;
+
+use crate::machine::ids::ConsumerKey;
+
+/// The effect that a binding has on the destinations that match its pattern.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Binding {
+    /// Copies a topic's messages to the consumer queue of a virtual topic, or to the subscriptions of a
+    /// wildcard or composite topic.
+    Forward(Destination),
+    /// Copies a virtual topic's messages to the queue of the named consumer group, and creates the queue if
+    /// necessary. A consumer of `Consumer.<group>.VirtualTopic.>` owns this binding.
+    Group(Arc<str>, ConsumerKey),
+    /// Attaches a wildcard consumer to each new queue.
+    Consumer(ConsumerKey),
+}
+
+#[derive(Debug, Default)]
+pub(super) struct Bindings {
+    queues: Node,
+    topics: Node,
+}
+
+#[derive(Debug, Default)]
+struct Node {
+    /// The bindings whose pattern ends at this node.
+    bindings: BTreeSet<Binding>,
+    /// The subtrees, keyed by the next segment of the pattern, which can be `*` or `>`.
+    children: HashMap<Box<str>, Node, DefaultHashBuilder>,
+}
+
+impl Bindings {
+    pub(super) fn insert(&mut self, pattern: &Destination, binding: &Binding) {
+        for member in pattern.members() {
+            let segments = member.name().split('.');
+            let node =
+                segments.fold(self.root(&member), |node, it| node.children.entry(it.into()).or_default());
+            node.bindings.insert(binding.clone());
+        }
+    }
+
+    pub(super) fn remove(&mut self, pattern: &Destination, binding: &Binding) {
+        for member in pattern.members() {
+            self.root(&member).remove(member.name().split('.'), binding);
+        }
+    }
+
+    fn root(&mut self, destination: &Destination) -> &mut Node {
+        if destination.is_topic() { &mut self.topics } else { &mut self.queues }
+    }
+
+    /// Calls `visit` for each binding that matches a physical destination. A binding with several matching
+    /// patterns is visited once per pattern. Temporary destinations never match.
+    pub(super) fn for_each_match(&self, destination: &Destination, mut visit: impl FnMut(&Binding)) {
+        let root = if destination.is_topic() { &self.topics } else { &self.queues };
+        if !root.children.is_empty() && !destination.is_temporary() {
+            root.visit(destination.name().split('.'), &mut visit);
+        }
+    }
+}
+
+impl Node {
+    fn visit(&self, mut segments: Split<'_, char>, visit: &mut impl FnMut(&Binding)) {
+        self.children.get(">").into_iter().flat_map(|rest| &rest.bindings).for_each(&mut *visit);
+        let Some(segment) = segments.next() else { return self.bindings.iter().for_each(visit) };
+        for child in [segment, "*"].into_iter().filter_map(|key| self.children.get(key)) {
+            child.visit(segments.clone(), visit);
+        }
+    }
+
+    /// Removes a binding and the nodes that only this binding needed.
+    fn remove(&mut self, mut segments: Split<'_, char>, binding: &Binding) {
+        let Some(segment) = segments.next() else {
+            self.bindings.remove(binding);
+            return;
+        };
+        let Some(child) = self.children.get_mut(segment) else { return };
+        child.remove(segments, binding);
+        if child.bindings.is_empty() && child.children.is_empty() {
+            self.children.remove(segment);
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use proptest::prelude::*;
+
+    use super::*;
+
+    proptest! {
+        #[test]
+        fn lookup_agrees_with_a_linear_search_and_removal_frees_every_node(
+            patterns in prop::collection::btree_set(r"([ab*]\.){0,3}[ab*>](,[ab]\.[ab*>])?", 0..20),
+            name in r"([ab]\.){0,3}[ab]",
+        ) {
+            let mut patterns: BTreeSet<_> = patterns.iter().map(|it| Destination::topic(it).unwrap()).collect();
+            let (topic, mut table) = (Destination::topic(&name).unwrap(), Bindings::default());
+            patterns.iter().for_each(|it| table.insert(it, &Binding::Forward(it.clone())));
+            while let Some(pattern) = patterns.pop_first() {
+                table.remove(&pattern, &Binding::Forward(pattern.clone()));
+                let mut found = BTreeSet::new();
+                table.for_each_match(&topic, |binding| _ = found.insert(binding.clone()));
+                let expected = patterns.iter().filter(|it| it.includes(&topic)).cloned().map(Binding::Forward);
+                prop_assert_eq!(found, expected.collect::<BTreeSet<_>>());
+            }
+            prop_assert!(table.topics.children.is_empty());
+        }
+    }
+}

@@ -1,0 +1,104 @@
+//! The messages that topics retain for retroactive consumers.
+//!
+//! Consumers cannot free retained messages, so these messages must not count towards the limit that blocks
+//! producers. They have a separate budget, and the oldest messages are dropped when it is exceeded.
+
+use std::collections::{BTreeMap, VecDeque};
+use std::sync::Arc;
+
+use corriere_core::message::{RETAIN, RETAINED};
+use corriere_core::{Destination, Message, Value};
+
+/// The budget for retained messages is `memory_limit / BUDGET_DIVISOR` bytes.
+const BUDGET_DIVISOR: u64 = 8;
+
+#[derive(Debug, Default)]
+pub(crate) struct RetainedMessages {
+    /// The messages of all topics, keyed by a number that reflects the order of publication.
+    messages: BTreeMap<u64, (Destination, Arc<Message>)>,
+    topics: BTreeMap<Destination, History>,
+    last_number: u64,
+    used_bytes: u64,
+    budget_bytes: u64,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// The latest message whose publisher set the [`RETAIN`] property.
+    flagged: Option<u64>,
+    /// The latest other messages, oldest first.
+    recent: VecDeque<u64>,
+}
+
+impl RetainedMessages {
+    pub(crate) fn new(memory_limit: u64) -> Self {
+        Self { budget_bytes: memory_limit / BUDGET_DIVISOR, ..Self::default() }
+    }
+
+    /// Records a message that was published to `topic`, whose policy retains `count` messages. Returns
+    /// `false` if a message had to be dropped to stay within the budget.
+    pub(crate) fn record(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
+        // Text protocols can send the property only as a string.
+        let is_flagged = matches!(message.property::<bool>(RETAIN), Ok(Some(true)));
+        if !is_flagged && count == 0 {
+            return true;
+        }
+        self.last_number += 1;
+        let (number, mut message) = (self.last_number, Arc::clone(message));
+        let history = self.topics.entry(topic.clone()).or_default();
+        let replaced = if is_flagged {
+            let properties = Arc::make_mut(&mut message).properties_mut_unchecked();
+            properties.remove(RETAIN);
+            properties.set_unchecked(RETAINED, Value::Boolean(true));
+            history.flagged.replace(number)
+        } else {
+            history.recent.push_back(number);
+            history.recent.front().copied().filter(|_| history.recent.len() > count as usize)
+        };
+        let (size, is_deletion) = (message.size() as u64, is_flagged && message.body().size() == 0);
+        self.used_bytes += size;
+        self.messages.insert(number, (topic.clone(), message));
+        replaced.into_iter().for_each(|replaced| self.remove(replaced));
+        let fits = self.used_bytes <= self.budget_bytes;
+        if is_deletion || size > self.budget_bytes {
+            self.remove(number);
+        }
+        while self.used_bytes > self.budget_bytes
+            && let Some((&oldest, _)) = self.messages.first_key_value()
+        {
+            self.remove(oldest);
+        }
+        fits
+    }
+
+    /// Returns the messages of the topics that `destination` includes, in the order of publication.
+    pub(crate) fn matching(&self, destination: &Destination) -> Vec<Arc<Message>> {
+        let numbers = self.numbers(destination);
+        numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()
+    }
+
+    pub(crate) fn clear(&mut self, topic: &Destination) {
+        self.numbers(topic).into_iter().for_each(|number| self.remove(number));
+    }
+
+    fn numbers(&self, destination: &Destination) -> Vec<u64> {
+        let topics = self.topics.iter().filter(|(topic, _)| destination.includes(topic));
+        let mut numbers: Vec<_> =
+            topics.flat_map(|(_, it)| it.recent.iter().chain(&it.flagged)).copied().collect();
+        numbers.sort_unstable();
+        numbers
+    }
+
+    fn remove(&mut self, number: u64) {
+        let Some((topic, message)) = self.messages.remove(&number) else { return };
+        self.used_bytes -= message.size() as u64;
+        let Some(history) = self.topics.get_mut(&topic) else { return };
+        history.flagged.take_if(|flagged| *flagged == number);
+        if let Ok(index) = history.recent.binary_search(&number) {
+            history.recent.remove(index);
+        }
+        if history.flagged.is_none() && history.recent.is_empty() {
+            self.topics.remove(&topic);
+        }
+    }
+}

@@ -1,0 +1,95 @@
+//! Maintains the binding table and resolves sends and consumers through it.
+//!
+//! The subscriptions of a wildcard or composite topic belong to a topic entry that has the pattern as its
+//! name. The entry exists only while it has subscriptions. It receives a copy of each matching message, as
+//! the consumer queue of a virtual topic does, so it has its own statistics and limits.
+
+use std::collections::BTreeSet;
+
+use corriere_core::Destination;
+
+use super::bindings::Binding;
+use super::registry::Destinations;
+use crate::machine::ids::{ConsumerKey, QueueKey, Target};
+
+impl Destinations {
+    /// Returns the additional destinations that receive a copy of each message sent to the physical
+    /// destination `source`.
+    pub(crate) fn forwards(&self, source: &Destination) -> Vec<Destination> {
+        let mut forwards = Vec::new();
+        if source.is_topic() {
+            self.bindings.for_each_match(source, |binding| match binding {
+                Binding::Forward(to) => forwards.push(to.clone()),
+                Binding::Group(group, _) => {
+                    let queue = Destination::queue(&format!("Consumer.{group}.{}", source.name()));
+                    forwards.extend(queue.ok().filter(|queue| queue.virtual_topic().is_some()));
+                }
+                Binding::Consumer(_) => {}
+            });
+            forwards.sort_unstable();
+            forwards.dedup();
+        }
+        forwards
+    }
+
+    /// Returns every destination that receives a message sent to `destination`. They need not exist yet.
+    pub(crate) fn recipients(&self, destination: &Destination) -> impl Iterator<Item = Destination> {
+        destination.members().flat_map(|member| {
+            let forwards = self.forwards(&member);
+            std::iter::once(member).chain(forwards)
+        })
+    }
+
+    /// Returns the existing queues or the topic entry that a consumer of `destination` receives from.
+    pub(crate) fn find_all(&self, destination: &Destination) -> impl Iterator<Item = Target> {
+        let spans_queues = !destination.is_physical() && !destination.is_topic();
+        let queues = spans_queues.then(|| self.matching_queues(destination)).into_iter().flatten();
+        queues.map(Target::Queue).chain(self.find(destination))
+    }
+
+    /// Returns the queues from which a new queue consumer receives, and creates those that it names
+    /// explicitly. A wildcard consumer is also bound to the matching queues that are created later.
+    pub(crate) fn bind_consumer(
+        &mut self,
+        key: ConsumerKey,
+        destination: &Destination,
+    ) -> BTreeSet<QueueKey> {
+        let mut queues = BTreeSet::new();
+        for member in destination.members() {
+            match self.find_or_create(&member) {
+                Some(Target::Queue(queue)) => _ = queues.insert(queue),
+                _ => queues.extend(self.matching_queues(&member)),
+            }
+        }
+        consumer_bindings(key, destination).for_each(|(pattern, it)| self.bindings.insert(&pattern, &it));
+        queues
+    }
+
+    pub(crate) fn unbind_consumer(&mut self, key: ConsumerKey, destination: &Destination) {
+        consumer_bindings(key, destination).for_each(|(pattern, it)| self.bindings.remove(&pattern, &it));
+    }
+
+    /// Returns the wildcard consumers that match a queue.
+    pub(crate) fn bound_consumers(&self, queue: &Destination) -> BTreeSet<ConsumerKey> {
+        let mut consumers = BTreeSet::new();
+        self.bindings.for_each_match(queue, |binding| {
+            if let Binding::Consumer(key) = binding {
+                consumers.insert(*key);
+            }
+        });
+        consumers
+    }
+}
+
+/// Returns the patterns and bindings that a consumer of `destination` needs.
+fn consumer_bindings(
+    key: ConsumerKey,
+    destination: &Destination,
+) -> impl Iterator<Item = (Destination, Binding)> {
+    destination.members().filter(|it| it.is_wildcard() && !it.is_topic()).flat_map(move |pattern| {
+        let parts = pattern.name().strip_prefix("Consumer.").and_then(|rest| rest.split_once('.'));
+        let group = parts.filter(|(group, topic)| *group != "*" && topic.starts_with("VirtualTopic."));
+        let group = pattern.virtual_topic().zip(group.map(|(group, _)| Binding::Group(group.into(), key)));
+        group.into_iter().chain([(pattern, Binding::Consumer(key))])
+    })
+}

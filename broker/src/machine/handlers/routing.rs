@@ -1,0 +1,136 @@
+//! Fan-out of sends, binding of new queues, and retained messages.
+//!
+//! All copies of a send are written in one store batch, so a crash keeps either all of them or none.
+
+use std::sync::Arc;
+
+use corriere_core::provider::{ProviderError, Subscribe};
+use corriere_core::{DeliveryMode, Destination, Message};
+
+use crate::machine::cache::RoutedMessage;
+use crate::machine::continuation::OnStored;
+use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::ids::{ConnectionKey, QueueKey, Target};
+use crate::machine::state::Machine;
+use crate::machine::warnings::WarningKind;
+use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
+
+impl Machine {
+    /// Routes a message to every recipient of its destination header. Returns `None` if the destination is a
+    /// wildcard or a temporary destination that does not exist.
+    pub(super) fn route_send(
+        &mut self,
+        message: Arc<Message>,
+        sender: ConnectionKey,
+    ) -> Option<RoutedMessage> {
+        let destination = message.headers().destination.as_ref()?;
+        if destination.is_composite() {
+            let copies = destination.members().map(|member| readdress(&message, member));
+            return copies.filter_map(|copy| self.route_send(copy, sender)).reduce(RoutedMessage::merge);
+        }
+        let target = self.destinations.find_or_create(destination)?;
+        let forwards = self.destinations.forwards(destination);
+        let mut routed = self.route(message, target, sender);
+        for to in forwards {
+            let message = routed.message.body().expected()?;
+            // A wildcard subscriber needs to know the topic to which the message was published.
+            let (target, copy) = if to.is_topic() {
+                (self.destinations.find(&to), Arc::clone(message))
+            } else {
+                (self.destinations.find_or_create(&to), readdress(message, to))
+            };
+            routed.forwards.extend(target.expected().map(|target| self.route(copy, target, sender)));
+        }
+        Some(routed)
+    }
+
+    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the
+    /// new consumer queues of virtual topics. Returns `true` if it recorded a store operation.
+    ///
+    /// A store learns of a queue only with its first message. A consumer queue must collect messages after a
+    /// restart even if it was always empty, so its binding is stored as a subscription without messages.
+    pub(super) fn bind_new_queues(&mut self) -> bool {
+        let mut is_storing = false;
+        while let Some(key) = self.destinations.pop_new_queue() {
+            let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
+            self.destinations
+                .bound_consumers(&queue)
+                .into_iter()
+                .for_each(|consumer| self.attach(consumer, key));
+            if let Some(topic) = queue.virtual_topic() {
+                self.writes.record(StoreOperation::CreateSubscription {
+                    subscription: SubscriptionName::for_virtual_queue(&queue),
+                    topic,
+                    no_local: false,
+                    selector: None,
+                    shared: true,
+                });
+                self.writes.on_complete(OnStored::VirtualQueue(queue));
+                is_storing = true;
+            }
+        }
+        is_storing
+    }
+
+    pub(super) fn on_virtual_queue_stored(&mut self, queue: Destination, outcome: &Result<(), StoreError>) {
+        if let Err(error) = outcome {
+            let text = format!("the queue will not survive a restart until it has stored a message: {error}");
+            self.warn(queue, None, text);
+        }
+    }
+
+    /// Retains a published message if the publisher or the topic's policy requests it.
+    pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>) {
+        let topic = self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary());
+        let Some(topic) = topic else { return };
+        let count = self.destinations.limits(topic, Some(target)).retained_messages;
+        if !self.retained.record(topic, message, count)
+            && self.warnings.is_due(topic, WarningKind::Eviction, self.context.now())
+        {
+            let text = "dropping retained messages: they exceed one eighth of `broker.memory_limit`";
+            self.warn(topic.clone(), None, text.to_owned());
+        }
+    }
+
+    /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
+    pub(super) fn replay_retained(&mut self, key: QueueKey, subscribe: &Subscribe) {
+        let Some(queue) = self.destinations.queue(key).filter(|_| subscribe.is_retroactive) else { return };
+        let (target, is_persistent) = (queue.target(), queue.is_persistent());
+        for mut message in self.retained.matching(&subscribe.destination) {
+            let is_selected = subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1));
+            if is_selected && !message.headers().is_expired(self.context.now()) {
+                if is_persistent {
+                    // A durable subscription expects every persistent message to be in the store.
+                    Arc::make_mut(&mut message).headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+                }
+                let message = self.cache.insert(message, target);
+                self.enqueue(key, message, EnqueueReason::Sent);
+            }
+        }
+    }
+}
+
+/// Copies a message and sets the destination of the copy. The copy shares the body and properties.
+fn readdress(message: &Message, destination: Destination) -> Arc<Message> {
+    let mut copy = message.clone();
+    copy.headers_mut().destination = Some(destination);
+    Arc::new(copy)
+}
+
+/// Fails if messages cannot be sent to `destination`.
+pub(super) fn check_sendable(destination: &Destination) -> Result<(), ProviderError> {
+    if destination.is_wildcard() {
+        let reason =
+            "only consumers can use wildcards; to send to several destinations, list them as in `a,b`";
+        return Err(invalid_destination(destination, reason));
+    }
+    Ok(())
+}
+
+/// Fails unless `destination` names exactly one queue or topic. `action` is a past participle.
+pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<(), ProviderError> {
+    if destination.is_physical() {
+        return Ok(());
+    }
+    Err(invalid_destination(destination, format!("a wildcard or composite destination cannot be {action}")))
+}

@@ -1,0 +1,193 @@
+//! Tests of wildcards, composite destinations, virtual topics and retained messages.
+
+use std::time::Duration;
+
+use corriere_broker::machine::{AdminAction, Input};
+use corriere_broker::store::StoreError;
+use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
+use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
+use corriere_core::{Destination, DestinationPattern};
+
+use super::harness::*;
+
+fn topic(name: &str) -> Destination {
+    Destination::topic(name).unwrap()
+}
+
+fn limited(pattern: &Destination, limits: DestinationLimits) -> BrokerConfig {
+    let parse = if pattern.is_topic() { DestinationPattern::topic } else { DestinationPattern::queue };
+    let policy = DestinationPolicy { limits, ..DestinationPolicy::new(parse(pattern.name()).unwrap()) };
+    BrokerConfig { policies: vec![policy], ..BrokerConfig::default() }
+}
+
+#[test]
+fn queues_of_a_wildcard_consumer_take_turns_to_fill_one_window() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &queue("q.*,q.a"), window(1));
+    for (sequence, name) in (1..).zip(["q.a", "q.a", "q.a", "q.b", "q.b", "q.c"]) {
+        harness.send(connection, message(&queue(name), sequence));
+    }
+    for (number, expected) in (1..).zip([1, 4, 6, 2, 5, 3]) {
+        assert_eq!(sequences(&harness.received(consumer)), [expected]);
+        harness.ack(consumer, number, number, AckKind::Standard);
+    }
+    harness.close(consumer, 6);
+    harness.send(connection, message(&queue("q.d"), 7));
+    assert_eq!(harness.stats(&queue("q.d")).in_flight, 0);
+}
+
+#[test]
+fn queue_in_memory_does_not_starve_a_paged_out_queue_of_the_same_consumer() {
+    let limits = DestinationLimits { memory_limit: Some(600), ..DestinationLimits::default() };
+    let mut harness = Harness::with_paging(limited(&queue("q.cold"), limits));
+    let connection = harness.connect();
+    (1..=10).for_each(|sequence| _ = harness.send(connection, message(&queue("q.hot"), sequence)));
+    (11..=13).for_each(|sequence| _ = harness.send(connection, message(&queue("q.cold"), sequence)));
+    let consumer = harness.consumer(connection, &queue("q.*"), window(1));
+    let mut loads = 0;
+    for number in 1..=10 {
+        loads += harness.complete_loads();
+        harness.ack(consumer, number, number, AckKind::Standard);
+    }
+    assert!(loads > 0);
+    assert_eq!(harness.stats(&queue("q.cold")).acknowledged, 3);
+}
+
+#[test]
+fn wildcard_consumer_applies_the_redelivery_policy_of_each_queue() {
+    let mut config = limited(&queue("q.strict"), DestinationLimits::default());
+    config.policies[0].redelivery.maximum_redeliveries = Some(Some(0));
+    let mut harness = Harness::with_config(config);
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &queue("q.*"), window(10));
+    harness.send(connection, message(&queue("q.strict"), 1));
+    harness.send(connection, message(&queue("q.lenient"), 2));
+    harness.ack(consumer, 1, 2, failed());
+    harness.advance(Duration::from_secs(60));
+    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 1), (2, 1), (2, 2)]);
+    assert_eq!(harness.pending(&queue("DLQ.q.strict")), [1]);
+}
+
+#[test]
+fn dead_letter_of_a_wildcard_subscriber_belongs_to_its_physical_topic() {
+    let mut harness = Harness::new();
+    let (connection, gold, dead) = (harness.connect(), topic("prices.gold"), queue("DLQ.topic.prices.gold"));
+    let consumer = harness.consumer(connection, &topic("prices.*,prices.>"), window(10));
+    harness.send(connection, message(&gold, 1));
+    harness.ack(consumer, 1, 1, poison());
+    assert_eq!(harness.run_admin(&dead, AdminAction::Retry, |_| true).done, 1);
+    assert_eq!(sequences(&harness.received(consumer)), [1, 1]);
+    harness.close_session(consumer);
+    assert_eq!((harness.machine.destinations(), harness.machine.memory_used()), (vec![dead, gold], 0));
+}
+
+#[test]
+fn composite_send_is_retried_and_deduplicated_as_a_whole() {
+    let mut harness = Harness::new();
+    let (connection, sent) = (harness.connect(), message(&topic("t,queue://a,queue://b"), 1));
+    harness.store_paused = true;
+    let request = harness.send(connection, sent.clone());
+    harness.complete_batch(Err(StoreError::Full { reason: "disk".into() }));
+    assert_eq!((harness.outcome(request), harness.machine.memory_used()), (None, 0));
+    harness.store_paused = false;
+    harness.step(Input::StoreSpaceAvailable);
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+    harness.send(connection, sent);
+    assert_eq!([harness.pending(&queue("a")), harness.pending(&queue("b"))], [[1], [1]]);
+}
+
+#[test]
+fn full_recipient_blocks_or_fails_the_whole_send() {
+    let (full, other) = (queue("Consumer.full.VirtualTopic.t"), queue("Consumer.other.VirtualTopic.t"));
+    for full_policy in [FullPolicy::Block, FullPolicy::Fail] {
+        let limits = DestinationLimits { max_messages: Some(1), full_policy, ..DestinationLimits::default() };
+        let mut harness = Harness::with_config(limited(&full, limits));
+        let connection = harness.connect();
+        let [consumer, _] = [&full, &other].map(|it| harness.consumer(connection, it, window(1)));
+        let [_, second] = [1, 2].map(|it| harness.send(connection, message(&topic("VirtualTopic.t"), it)));
+        assert_eq!(harness.pending(&other), [1]);
+        harness.ack(consumer, 1, 1, AckKind::Standard);
+        let outcome = harness.outcome(second).cloned().unwrap();
+        if full_policy == FullPolicy::Block {
+            assert_eq!((outcome, harness.pending(&other)), (Ok(Confirmation::Done), vec![1, 2]));
+        } else {
+            assert!(outcome.unwrap_err().to_string().contains(full.name()));
+        }
+    }
+}
+
+#[test]
+fn every_full_recipient_drops_its_oldest_message() {
+    let full_policy = FullPolicy::DropOldest;
+    let limits = DestinationLimits { memory_limit: Some(1), full_policy, ..DestinationLimits::default() };
+    let mut harness = Harness::with_config(limited(&queue(">"), limits));
+    let connection = harness.connect();
+    (1..=3).for_each(|sequence| _ = harness.send(connection, non_persistent(&queue("a,b"), sequence)));
+    assert_eq!([harness.pending(&queue("a")), harness.pending(&queue("b"))], [[3], [3]]);
+}
+
+#[test]
+fn virtual_topic_queue_collects_messages_until_it_is_deleted() {
+    let mut harness = Harness::new();
+    harness.step(Input::StartCleanup);
+    let (connection, billing) = (harness.connect(), queue("Consumer.billing.VirtualTopic.t"));
+    let consumer = harness.consumer(connection, &billing, window(1));
+    harness.close(consumer, 0);
+    harness.advance(Duration::from_secs(3_600));
+    harness.send(connection, message(&topic("VirtualTopic.t"), 1));
+    assert_eq!(harness.pending(&billing), [1]);
+    harness.call_ok(connection, Command::DeleteDestination { destination: billing.clone() });
+    harness.send(connection, message(&topic("VirtualTopic.t"), 2));
+    assert_eq!(harness.machine.stats(&billing), None);
+}
+
+#[test]
+fn new_retroactive_subscription_receives_the_latest_unexpired_messages_of_each_topic() {
+    let limits = DestinationLimits { retained_messages: 2, ..DestinationLimits::default() };
+    let mut harness = Harness::with_config(limited(&topic("t.>"), limits));
+    let connection = harness.connect();
+    for (sequence, name) in (1..).zip(["t.a", "t.a", "t.b", "t.a", "other"]) {
+        harness.send(connection, message(&topic(name), sequence));
+    }
+    harness.send(connection, with_expiration(&topic("t.c"), 6, NOW.0 + 1));
+    harness.advance(Duration::from_secs(1));
+    for (kind, is_retroactive, expected) in [
+        (SubscriptionKind::Unnamed, false, &[][..]),
+        (SubscriptionKind::Unnamed, true, &[2, 3, 4]),
+        (SubscriptionKind::SharedDurable("s".into()), true, &[2, 3, 4]),
+        (SubscriptionKind::SharedDurable("s".into()), true, &[]),
+    ] {
+        let consumer = harness.custom_consumer(connection, &topic(">"), window(10), |it| {
+            (it.kind, it.is_retroactive) = (kind, is_retroactive);
+        });
+        assert_eq!(sequences(&harness.received(consumer)), expected);
+    }
+    assert_eq!(harness.stats(&topic(">")).enqueued, 6);
+}
+
+#[test]
+fn retained_messages_stay_within_their_budget() {
+    let limits = DestinationLimits { retained_messages: 100, ..DestinationLimits::default() };
+    let memory_limit = 8 * 2 * message(&topic("t"), 1).size() as u64;
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..limited(&topic("t"), limits) });
+    let connection = harness.connect();
+    (1..=5).for_each(|sequence| _ = harness.send(connection, message(&topic("t"), sequence)));
+    let consumer =
+        harness.custom_consumer(connection, &topic("t"), window(10), |it| it.is_retroactive = true);
+    assert_eq!((sequences(&harness.received(consumer)), harness.warnings.len()), (vec![4, 5], 1));
+}
+
+#[test]
+fn failure_to_store_a_shared_subscription_closes_all_of_its_consumers() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.store_paused = true;
+    for _ in 0..2 {
+        harness.custom_consumer(connection, &topic("t.*"), Credit::Explicit, |it| {
+            it.kind = SubscriptionKind::SharedDurable("s".into());
+        });
+    }
+    harness.complete_batch(Err(StoreError::Full { reason: "disk".into() }));
+    assert_eq!((harness.machine.consumers().len(), harness.machine.destinations()), (0, vec![]));
+}

@@ -1,0 +1,56 @@
+//! Tests of listeners with shared subscriptions, wildcards and retained messages.
+
+use corriere::prelude::*;
+
+#[jms_listener(id = "one", topic = "t.*", subscription = "s", shared, concurrency = "2-2", send_to = "out")]
+#[jms_listener(id = "two", topic = "t.*", subscription = "s", shared, concurrency = "2-2", send_to = "out")]
+#[jms_listener(
+    id = "live",
+    topic = "t.*",
+    subscription = "s",
+    shared,
+    durable = false,
+    concurrency = "2-4",
+    send_to = "live"
+)]
+async fn share(number: u32) -> u32 {
+    number
+}
+
+#[corriere::test]
+async fn workers_of_a_shared_subscription_handle_each_message_once(app: TestApp) {
+    let app = app.listeners(share::DEFS).start().await;
+    let (template, registry) = (app.application().template().unwrap(), app.application().listener_registry());
+    for number in 0..4 {
+        template.convert_and_send_to("topic://t.a", &number).await.unwrap();
+        assert_eq!([app.take_one::<u32>("out").await, app.take_one::<u32>("live").await], [number; 2]);
+    }
+    for listener in share::DEFS {
+        registry.stop(listener.id).await.unwrap();
+    }
+    template.convert_and_send_to("topic://t.b", &9).await.unwrap();
+    registry.start("two").await.unwrap();
+    registry.start("live").await.unwrap();
+    assert_eq!(app.take_one::<u32>("out").await, 9);
+    app.settled(share::LIVE).await;
+    app.is_empty("out");
+    app.is_empty("live");
+}
+
+#[jms_listener(id = "late", topic = "t.>?consumer.retroactive=true", auto_start = false, send_to = "q.a,q.b")]
+#[jms_listener(id = "merge", queue = "q.*", send_to = "merged")]
+async fn relay(number: u32) -> u32 {
+    number
+}
+
+#[corriere::test]
+async fn retained_message_passes_through_composite_and_wildcard_listeners(app: TestApp) {
+    let config = "[broker.policies.t]\ntopic = 't.>'\nretained_messages = 1";
+    let app = app.config(config).listeners(relay::DEFS).start().await;
+    for number in [1, 2] {
+        app.application().template().unwrap().convert_and_send_to("topic://t.a", &number).await.unwrap();
+    }
+    app.application().listener_registry().start("late").await.unwrap();
+    app.settled(relay::LATE).await.acked().times(1);
+    app.settled(relay::MERGE).await.acked().times(2);
+}
