@@ -55,7 +55,7 @@ pub mod prelude {
     };
     #[cfg(feature = "testing")]
     pub use corriere_container::testing::TestApp;
-    pub use corriere_core::{Delivery, Headers, Message, Properties, Selector, Session};
+    pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
     pub use corriere_macros::{jms_listener, jms_listeners};
     pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
     pub use serde::{Deserialize, Serialize};

@@ -10,6 +10,7 @@ import { connectionListPage, connectionPage, consumerListPage, listenerListPage 
 import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
 import { overviewPage } from "./pages/overview.js";
+import { scheduledListPage, scheduledPage } from "./pages/scheduled.js";
 import { subscriptionListPage, subscriptionPage } from "./pages/subscriptions.js";
 import { transactionListPage } from "./pages/transactions.js";
 import { closeDialogs, field, form, heading, link, notice } from "./widgets.js";
@@ -21,6 +22,7 @@ const SECTIONS = [
   { id: "queues", title: "Queues", list: () => destinationListPage("queue"), detail: (it) => destinationPage("queue", it) },
   { id: "topics", title: "Topics", list: () => destinationListPage("topic"), detail: (it) => destinationPage("topic", it) },
   { id: "subscriptions", title: "Subscriptions", list: subscriptionListPage, detail: subscriptionPage },
+  { id: "scheduled", title: "Scheduled", list: scheduledListPage, detail: scheduledPage },
   { id: "dead-letters", title: "Dead letters", list: deadLetterPage, detail: deadLetterGroupPage },
   { id: "consumers", title: "Consumers", list: consumerListPage },
   { id: "connections", title: "Connections", list: connectionListPage, detail: connectionPage, isShown: (it) => it.is_monitor },

@@ -16,6 +16,19 @@ const STATES = {
 };
 
 const isQueue = (source) => source.startsWith("queues/");
+const property = ({ message }, name) => typedValue(message.properties[name] ?? "")[1];
+
+function recurrence(entry) {
+  const [cron, repeats, period] = ["CRON", "REPEAT", "PERIOD"].map((name) => property(entry, `AMQ_SCHEDULED_${name}`));
+  const parts = [cron && `cron ${cron}`, repeats > 0 && `${Number(repeats) + 1} times`, Number(repeats) && `every ${period / 1000} s`];
+  return parts.filter(Boolean).join(", ") || "once";
+}
+
+const SCHEDULE_COLUMNS = [
+  column("Next delivery", (it) => h("time", dateTime(Number(property(it, "scheduledNextTime"))))),
+  column("Schedule", recurrence),
+  numberColumn("Deliveries", (it) => Number(property(it, "scheduledDeliveries"))),
+];
 
 function showMessage(source, name, { message, state, size, failed_deliveries }) {
   const filter = { ids: [message.id] };
@@ -67,7 +80,7 @@ export function messageBrowser(source, name, cause) {
   const preview = ({ message }) => decodeBody(message.body).text?.slice(0, 200) ?? "(binary)";
   const columns = [
     column("Body", (it) => button(preview(it).trim() || "(empty)", () => showMessage(source, name, it), "preview")),
-    column("State", (it) => badge(...STATES[it.state])),
+    ...(source.startsWith("scheduled/") ? SCHEDULE_COLUMNS : [column("State", (it) => badge(...STATES[it.state]))]),
     column("Sent", (it) => h("time", dateTime(it.message.timestamp))),
     numberColumn("Priority", (it) => it.message.priority),
     numberColumn("Size", (it) => it.size, bytes),

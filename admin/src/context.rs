@@ -19,7 +19,7 @@ use crate::audit::AuditDetails;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
-use crate::model::ListenerInfo;
+use crate::model::{ListenerInfo, ScheduleInfo};
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -90,6 +90,14 @@ impl Caller {
 
     pub(crate) fn subscriptions(&self) -> Vec<DurableSubscription> {
         self.broker().durable_subscriptions().into_iter().filter(|it| self.may_see(&it.topic)).collect()
+    }
+
+    pub(crate) fn schedules(&self) -> Vec<ScheduleInfo> {
+        let visible =
+            self.broker().schedules().into_iter().filter(|(destination, _)| self.may_see(destination));
+        visible
+            .map(|(destination, messages)| ScheduleInfo { destination: destination.to_string(), messages })
+            .collect()
     }
 
     pub(crate) fn listeners(&self) -> Vec<ListenerInfo> {

@@ -81,7 +81,7 @@ impl IntoResponse for ApiError {
 impl From<ProviderError> for ApiError {
     fn from(error: ProviderError) -> Self {
         let status = match &error {
-            ProviderError::Unsupported(_) => StatusCode::BAD_REQUEST,
+            ProviderError::Unsupported(_) | ProviderError::InvalidMessage(_) => StatusCode::BAD_REQUEST,
             ProviderError::UnknownSubscription { .. } => StatusCode::NOT_FOUND,
             ProviderError::InvalidDestination { .. }
             | ProviderError::Xa { .. }

@@ -13,12 +13,13 @@ use tokio::runtime::Handle;
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
-use crate::runtime::vm::VmConnection;
 use crate::runtime::{BrokerRuntime, registry};
 use crate::stats::DestinationStats;
 use crate::status::{BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, Resolution};
 use crate::store::{LifetimeStats, MessageStore, Recipient, StoreError, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
+use crate::validation::InvalidSetting;
+use crate::vm::VmConnection;
 
 /// A handle to a running broker, which is reachable in this process at `vm://<name>`.
 ///
@@ -33,7 +34,7 @@ impl Broker {
     ///
     /// # Errors
     /// Fails if another broker in this process has the same name, two destination policies have the same
-    /// pattern, there is no tokio runtime, or the store cannot be opened.
+    /// pattern, a setting is invalid, there is no tokio runtime, or the store cannot be opened.
     pub fn start(
         name: &str,
         config: BrokerConfig,
@@ -42,6 +43,7 @@ impl Broker {
     ) -> Result<Self, StartError> {
         let handle = Handle::try_current().map_err(|_| StartError::NoRuntime { name: name.to_owned() })?;
         check_policies(name, &config)?;
+        config.validate().map_err(|error| StartError::Setting { name: name.to_owned(), error })?;
         let name_in_use = || StartError::NameInUse { name: name.to_owned() };
         if registry::find(name).is_ok() {
             return Err(name_in_use());
@@ -123,7 +125,7 @@ impl Broker {
         self.0.query(|machine| machine.stats(destination))
     }
 
-    /// Returns the number of messages in `destination` whose delivery delay has not yet elapsed.
+    /// Returns the number of messages in `destination` whose redelivery delay has not yet elapsed.
     #[must_use]
     pub fn delayed(&self, destination: &Destination) -> u64 {
         let now = self.0.now();
@@ -198,6 +200,33 @@ impl Broker {
         let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
         let topic = self.0.query(|machine| machine.subscribed_topic(&name))?;
         Ok(QueueHandle::new(Arc::clone(&self.0), Recipient::Subscription(name), topic))
+    }
+
+    /// Returns each destination that has scheduled messages, with their number, sorted by kind and name.
+    #[must_use]
+    pub fn schedules(&self) -> Vec<(Destination, u64)> {
+        self.0.query(crate::machine::Machine::schedules)
+    }
+
+    /// Returns an admin handle for the messages that are scheduled for `destination`, which need not exist.
+    ///
+    /// The handle lists the messages with the properties `scheduledJobId`, `scheduledNextTime` and
+    /// `scheduledDeliveries`. Purging cancels messages, and importing restores listed messages. Scheduled
+    /// messages cannot be moved, copied or retried.
+    ///
+    /// # Errors
+    /// Fails if the name of the destination is reserved, or too long for scheduled delivery.
+    pub fn scheduled(&self, destination: &Destination) -> Result<QueueHandle, ProviderError> {
+        QueueHandle::scheduled(Arc::clone(&self.0), destination.clone())
+    }
+
+    /// Starts delivering the due messages of `destination` without waiting for the timer task. Returns `true`
+    /// while a delivery is waiting for the store. Tests poll this method after advancing a manual clock.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn fire_scheduled(&self, destination: &Destination) -> bool {
+        self.0.post(crate::machine::Input::Tick);
+        self.0.query(|machine| machine.is_firing(destination))
     }
 
     /// Deletes a durable subscription and its messages. The deletion is durable when this method returns.
@@ -318,6 +347,14 @@ pub enum StartError {
         name: String,
         /// The duplicated pattern.
         pattern: String,
+    },
+    /// A setting is invalid.
+    #[error("broker `{name}` has an {error}")]
+    Setting {
+        /// The broker name.
+        name: String,
+        /// The setting and its fault.
+        error: InvalidSetting,
     },
     /// The message store could not be opened.
     #[error("broker `{name}` cannot open its message store: {error}")]

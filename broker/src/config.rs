@@ -54,6 +54,18 @@ pub struct BrokerConfig {
     /// Whether undeliverable non-persistent messages are dead-lettered instead of discarded. Default:
     /// `false`.
     pub dead_letter_non_persistent: bool,
+    /// The name of the dead-letter queue, which replaces the name that `dead_letter_strategy` would choose.
+    /// `{name}` stands for the source queue, or for `topic.<topic>`. Default: `None`.
+    pub dead_letter_queue: Option<String>,
+    /// How long a message stays in its dead-letter queue before it expires. Default: zero, which means no expiry.
+    pub dead_letter_expiration: Duration,
+    /// The number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination. Each id
+    /// takes about 100 bytes plus its length, in addition to `memory_limit`. Default: 20,000.
+    pub duplicate_id_cache_size: usize,
+    /// How long the broker remembers a duplicate id. Default: 24 hours.
+    pub duplicate_id_window: Duration,
+    /// The time zone of cron expressions: `UTC`, `system`, or an IANA name such as `Europe/Rome`. Default: `UTC`.
+    pub scheduler_time_zone: String,
     /// Policies that override these settings for matching destinations. No two policies may have the same
     /// destination pattern.
     pub policies: Vec<DestinationPolicy>,
@@ -73,6 +85,11 @@ impl Default for BrokerConfig {
             redelivery: RedeliveryPolicy::default(),
             dead_letter_strategy: DeadLetterStrategy::default(),
             dead_letter_non_persistent: false,
+            dead_letter_queue: None,
+            dead_letter_expiration: Duration::ZERO,
+            duplicate_id_cache_size: 20_000,
+            duplicate_id_window: Duration::from_hours(24),
+            scheduler_time_zone: "UTC".to_owned(),
             policies: Vec::new(),
         }
     }

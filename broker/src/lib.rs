@@ -8,6 +8,7 @@ mod broker;
 mod config;
 #[doc(hidden)]
 pub mod fs;
+mod internal;
 pub mod journal;
 #[doc(hidden)]
 pub mod machine;
@@ -20,7 +21,8 @@ mod stats;
 mod status;
 pub mod store;
 mod subscriptions;
-mod unsupported;
+mod validation;
+mod vm;
 
 pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
 pub use broker::{Broker, StartError};
@@ -33,3 +35,4 @@ pub use status::{
     MessageState, Resolution, WaitReason,
 };
 pub use subscriptions::DurableSubscription;
+pub use validation::InvalidSetting;

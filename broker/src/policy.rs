@@ -1,6 +1,11 @@
 //! Per-destination policies.
 
+use std::time::Duration;
+
 use corriere_core::{DestinationPattern, RedeliveryOverrides};
+
+/// The text that stands for the source destination in the name of a dead-letter queue.
+pub(crate) const SOURCE_PLACEHOLDER: &str = "{name}";
 
 /// Settings for the queues or topics that match a pattern. Unset fields fall back to the broker's
 /// configuration.
@@ -20,6 +25,14 @@ pub struct DestinationPolicy {
     pub dead_letter_strategy: Option<DeadLetterStrategy>,
     /// Whether non-persistent messages are also dead-lettered.
     pub dead_letter_non_persistent: Option<bool>,
+    /// The name of the dead-letter queue, in which `{name}` stands for the source. A name without `{name}` also
+    /// applies to the other dead-letter queues that the policy matches, so dead-letter queues can form a chain.
+    pub dead_letter_queue: Option<String>,
+    /// How long a message stays in its dead-letter queue before it expires. Zero means no expiry.
+    pub dead_letter_expiration: Option<Duration>,
+    /// The property that makes each matching queue or subscription a last-value queue. A message replaces the
+    /// waiting message that has the same value of this property.
+    pub last_value_key: Option<String>,
     /// Limits that apply to each matching destination separately.
     pub limits: DestinationLimits,
 }
@@ -72,6 +85,9 @@ impl DestinationPolicy {
             prefetch: None,
             dead_letter_strategy: None,
             dead_letter_non_persistent: None,
+            dead_letter_queue: None,
+            dead_letter_expiration: None,
+            last_value_key: None,
             limits: DestinationLimits::default(),
         }
     }

@@ -156,7 +156,7 @@ pub enum MessageState {
     Ready,
     /// The message has been dispatched but not acknowledged.
     InFlight,
-    /// The message is awaiting redelivery or dead-lettering.
+    /// The message is awaiting its scheduled time, redelivery or dead-lettering.
     Delayed,
     /// The broker does not dispatch the message. Either its delivery failed when it was already in a
     /// dead-letter queue, or it was quarantined because it could not be loaded.

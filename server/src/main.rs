@@ -12,7 +12,7 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
-    Incomplete, backup, broker, messages, operations, perf, resources, store, transactions, user,
+    Incomplete, backup, broker, messages, operations, perf, resources, scheduled, store, transactions, user,
 };
 use crate::terminal::Terminal;
 
@@ -58,6 +58,8 @@ enum Command {
     Move(operations::Move),
     /// Return dead letters to their original destinations.
     Retry(operations::Selection),
+    /// List or cancel scheduled messages.
+    Scheduled(scheduled::Options),
     /// Write the queues and durable subscriptions of a running broker to a file.
     Export(backup::Export),
     /// Add the contents of an exported file to a running broker.
@@ -98,6 +100,7 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
         Command::Purge(selection) => selection.purge(terminal),
         Command::Move(command) => command.run(terminal),
         Command::Retry(selection) => selection.retry(terminal),
+        Command::Scheduled(options) => options.run(terminal),
         Command::Export(command) => command.run(terminal),
         Command::Import(command) => command.run(terminal),
         Command::Store(command) => command.run(terminal),

@@ -37,7 +37,7 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     (SEND, r#"{"messages": [{"body": {"bytes": "!"}}]}"#, 400, "Base64"),
     (SEND, r#"{"messages": [{"properties": {"a b": 1}}]}"#, 400, "a b"),
     (SEND, r#"{"messages": [{"properties": {"a": {"byte": 128}}}]}"#, 422, "range of its type"),
-    (SEND, r#"{"messages": [{}, {"properties": {"AMQ_SCHEDULED_DELAY": 1}}]}"#, 400, "does not support"),
+    (SEND, r#"{"messages": [{}, {"properties": {"AMQ_SCHEDULED_DELAY": -1}}]}"#, 400, "is negative"),
     ("POST import", "\nnonsense", 400, "line 2: invalid record"),
     ("POST import", r#"{"queue": {"name": "a"}}"#, 400, "must start with one `header`"),
     ("POST import", r#"{"header": {"version": 9, "broker": "", "time": 0}}"#, 400, "version 9"),

@@ -6,6 +6,7 @@ mod backup;
 mod invalid;
 mod messages;
 mod monitoring;
+mod scheduled;
 mod security;
 
 use corriere::Application;

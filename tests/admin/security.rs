@@ -67,6 +67,8 @@ async fn each_operation_requires_its_permissions() {
         ("GET queues/USERS.SEALED/messages", "", ""),
         ("POST queues/GUEST.A/receive", "{}", "guest"),
         ("POST queues/GUEST.A/purge", "{}", ""),
+        ("GET scheduled/GUEST.A/messages", "", "guest"),
+        ("POST scheduled/GUEST.A/purge", "{}", ""),
         ("POST queues/GUEST.A/retry", "{}", ""),
         ("POST queues/USERS.A/move", r#"{"to": "SECRET"}"#, ""),
         ("POST queues/USERS.A/move", r#"{"to": "GUEST.A"}"#, "user"),

@@ -34,6 +34,9 @@ pub(crate) const DESCRIPTIONS: &[(&str, &str)] = &[
     ("C-41", "Shutdown neither hangs nor requeues a message that was already handled."),
     ("C-43", "Unusual destination names work unchanged or are rejected, and only consumers use wildcards."),
     ("C-46", "A full or failing store rejects sends without hanging, and loses no confirmed message."),
+    ("C-49", "A delayed message is delivered once and never early, across restarts and crashes."),
+    ("C-50", "Schedules are transactional and independent, and an invalid schedule fails the send."),
+    ("C-51", "A cron schedule fires once per slot across daylight saving changes and clock jumps."),
     ("C-52", "STOMP escapes headers, identifies acknowledgements and reports errors as each version specifies."),
     ("C-53", "Credentials and permissions are enforced, and dead-lettering needs no permission."),
     ("C-54", "Priority order holds across prefetch, rollbacks and restarts."),
@@ -344,6 +347,22 @@ pub(crate) const CASES: &[Case] = &[
         "durability::full_store::blocked_send_resumes_when_space_is_freed",
         "durability::full_disk::all_messages_can_be_consumed_when_a_real_disk_is_full",
         "durability::failing_disk::send_fails_on_an_io_error_but_earlier_messages_survive_a_restart",
+    ]),
+    covered("C-49", "", &[
+        "durability::scheduling::delayed_messages_arrive_once_and_in_time_order_across_restarts",
+        "durability::scheduling::each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation",
+        "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
+        "durability::scheduling::schedule_outlives_its_destination_unless_the_destination_is_temporary",
+    ]),
+    covered("C-50", "", &[
+        "durability::scheduling::schedule_takes_effect_on_commit_and_counts_from_the_send",
+        "durability::scheduling::recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps",
+        "durability::scheduling::invalid_schedule_fails_the_send",
+        "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
+    ]),
+    // The unit tests of the broker's calendar cover the daylight saving changes.
+    covered("C-51", "", &[
+        "durability::scheduling::recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps",
     ]),
     covered("C-52", "", &[
         "acceptors::stomp::delivery::one_unsubscribe_deletes_an_active_durable_subscription",

@@ -73,12 +73,11 @@ fn destination_policy(pattern: DestinationPattern) -> impl Strategy<Value = Dest
             };
             let pattern = pattern.clone();
             DestinationPolicy {
-                pattern,
-                limits: corriere_broker::DestinationLimits::default(),
                 redelivery,
                 prefetch,
                 dead_letter_strategy: dead_letters,
                 dead_letter_non_persistent,
+                ..DestinationPolicy::new(pattern)
             }
         },
     )

@@ -30,6 +30,12 @@ mod routing {}
 #[doc = include_str!("../../docs/guide/ordering.md")]
 mod ordering {}
 
+#[doc = include_str!("../../docs/guide/scheduling.md")]
+mod scheduling {}
+
+#[doc = include_str!("../../docs/guide/policies.md")]
+mod policies {}
+
 #[doc = include_str!("../../docs/guide/errors.md")]
 mod errors {}
 

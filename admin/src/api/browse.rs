@@ -46,7 +46,7 @@ pub(super) async fn browse_subscription(
     browse(&subscription, query).await.map(Json)
 }
 
-async fn browse(queue: &QueueHandle, query: BrowseQuery) -> ApiResult<BrowsePage> {
+pub(super) async fn browse(queue: &QueueHandle, query: BrowseQuery) -> ApiResult<BrowsePage> {
     let BrowseQuery { selector, cause, limit, cursor } = query;
     let limit = in_range("limit", limit.unwrap_or(50), 1..=1000)? as usize;
     let matches = compile_filter(MessageFilter { selector, cause, ..MessageFilter::default() })?;

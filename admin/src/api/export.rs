@@ -30,12 +30,14 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     caller.audit.add("destination", &query.destination);
     let broker = caller.broker();
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
+    let schedules = broker.schedules();
     if let Some(destination) = &only {
         caller.principal.check(Permission::Read, destination)?;
-        broker
-            .counts(destination)
-            .filter(|_| !destination.is_temporary())
-            .ok_or_else(|| missing(destination))?;
+        let exists =
+            broker.counts(destination).is_some() || schedules.iter().any(|(it, _)| it == destination);
+        if !exists || destination.is_temporary() {
+            return Err(missing(destination));
+        }
     } else {
         caller.require_admin()?;
     }
@@ -47,6 +49,13 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
         let cursor = caller.subscription(&subscription.client_id, &subscription.name)?.browse();
         sections.push_back((Record::Subscription(definition(subscription)), cursor));
+    }
+    for (destination, _) in schedules.iter().filter(|(destination, _)| is_included(destination)) {
+        // A message that fires before its section is read is missing from the export, so these sections come first.
+        sections.push_front((
+            Record::Scheduled { destination: destination.to_string() },
+            broker.scheduled(destination)?.browse(),
+        ));
     }
     let header = Record::Header {
         version: EXPORT_VERSION,

@@ -112,6 +112,9 @@ impl Importer {
                     Some(caller.broker().subscription(&subscription.client_id, &subscription.name)?);
                 self.result.subscriptions += 1;
             }
+            Record::Scheduled { destination } => {
+                self.target = Some(caller.broker().scheduled(&destination.parse()?)?);
+            }
             Record::Message(data) if self.target.is_none() || data.id.is_none() => {
                 return Err(ApiError::bad_request(
                     "a `message` needs an `id` and a preceding `queue` or `subscription`",

@@ -11,6 +11,7 @@ mod messaging;
 mod metrics;
 mod monitoring;
 mod operations;
+mod schedules;
 mod transactions;
 
 use std::sync::Arc;
@@ -57,6 +58,9 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(operations::move_messages))
         .routes(routes!(operations::retry))
         .routes(routes!(dead_letters::causes))
+        .routes(routes!(schedules::list_scheduled))
+        .routes(routes!(schedules::browse_scheduled))
+        .routes(routes!(schedules::purge_scheduled))
         .routes(routes!(clients::list_connections))
         .routes(routes!(clients::close_connection))
         .routes(routes!(clients::list_consumers))

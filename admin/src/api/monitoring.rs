@@ -64,6 +64,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         memory_limit: status.memory_limit,
         problems,
         subscriptions: caller.subscriptions().len(),
+        scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,
         listeners: listeners.len(),
         ..Overview::default()

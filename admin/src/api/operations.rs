@@ -42,7 +42,7 @@ pub(super) async fn purge_subscription(
     purge(&caller, caller.subscription(&client_id, &name)?, filter).await
 }
 
-async fn purge(
+pub(super) async fn purge(
     caller: &Caller,
     queue: QueueHandle,
     filter: MessageFilter,

@@ -11,7 +11,7 @@ pub const EXPORT_VERSION: u32 = 1;
 /// One line of an export.
 ///
 /// An export starts with a `header` record and ends with an `end` record. Each `message` record belongs to
-/// the nearest preceding `queue` or `subscription` record.
+/// the nearest preceding `queue`, `subscription` or `scheduled` record.
 #[derive(Clone, Debug, PartialEq, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "snake_case", deny_unknown_fields)]
 pub enum Record {
@@ -31,6 +31,11 @@ pub enum Record {
     },
     /// Declares a durable subscription. The `message` records that follow belong to this subscription.
     Subscription(SubscriptionDefinition),
+    /// Declares that the `message` records that follow are scheduled for a destination.
+    Scheduled {
+        /// The destination, such as `queue://reminders`.
+        destination: String,
+    },
     /// A pending message.
     Message(Box<MessageData>),
     /// The last record. An export without this record is incomplete.

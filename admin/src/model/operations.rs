@@ -100,7 +100,7 @@ pub enum MessageState {
     Ready,
     /// The message has been dispatched but not acknowledged.
     InFlight,
-    /// The message is awaiting redelivery or dead-lettering.
+    /// The message is awaiting its scheduled time, redelivery or dead-lettering.
     Delayed,
     /// The message is withheld from consumers until an operator intervenes.
     Parked,

@@ -50,8 +50,19 @@ pub struct Overview {
     pub in_flight: u64,
     /// The number of messages in dead-letter queues.
     pub dead_letters: u64,
+    /// The number of scheduled messages. They are not included in `pending`.
+    pub scheduled: u64,
     /// The message rates, summed over all destinations.
     pub rates: Rates,
+}
+
+/// A destination that has scheduled messages.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct ScheduleInfo {
+    /// The destination, such as `queue://reminders`.
+    pub destination: String,
+    /// The number of scheduled messages. A recurring message counts once.
+    pub messages: u64,
 }
 
 /// The message counters of a destination or subscription. Cumulative counters start at zero when the broker

@@ -24,8 +24,12 @@ pub(super) struct BenchBroker {
 
 impl BenchBroker {
     pub(super) async fn start(directory: &Path) -> Result<Self> {
+        Self::start_with_clock(directory, Clock::system()).await
+    }
+
+    pub(super) async fn start_with_clock(directory: &Path, clock: Clock) -> Result<Self> {
         let store = JournalStore::open(Arc::new(Disk), JournalOptions::new(directory.join(NAME)))?;
-        let broker = Broker::start(NAME, BrokerConfig::default(), Arc::new(store), Clock::system())?;
+        let broker = Broker::start(NAME, BrokerConfig::default(), Arc::new(store), clock)?;
         let connection = ConnectionFactory::from_url(&format!("vm://{NAME}"))?.create_connection().await?;
         connection.start()?;
         Ok(Self { broker, connection })

@@ -6,6 +6,7 @@ mod framework;
 mod load;
 mod options;
 mod programs;
+mod scheduled;
 mod server;
 mod start;
 mod stomp;
@@ -45,6 +46,8 @@ pub(crate) enum Workload {
     Fsync(Shape),
     /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
     Backlog { messages: u32 },
+    /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are delivered.
+    Scheduled { messages: u64 },
     /// Measure a consumer whose selector matches none of the messages in a backlog.
     Selective { backlog: u32 },
     /// Measure publishing to a broker with many wildcard subscriptions, of which one matches.
@@ -100,6 +103,7 @@ impl Workload {
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
+            Self::Scheduled { messages } => scheduled::measure(directory, messages).await,
             Self::Selective { backlog } => backlog::selective(directory, backlog).await,
             Self::Wildcards { bindings, shape } => wildcards::measure(&shape, directory, bindings).await,
             Self::QueueAlone => backlog::isolation(directory, false).await,

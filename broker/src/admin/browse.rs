@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::Message;
 use tokio::sync::oneshot;
 
-use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, Location};
+use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, Location, job_listing};
 use crate::runtime::BrokerRuntime;
 use crate::status::MessageState;
 use crate::store::{Recipient, StoreError, StoredId};
@@ -45,6 +45,15 @@ pub struct PendingMessage {
 
 impl PendingMessage {
     fn new(entry: &BrowsedMessage, message: Arc<Message>) -> Self {
+        if let Some((target, due)) = &entry.job {
+            let message = Arc::new(job_listing(&message, target, *due, entry.failed_deliveries));
+            return Self {
+                message,
+                state: MessageState::Delayed,
+                failed_deliveries: 0,
+                location: entry.location,
+            };
+        }
         Self {
             message,
             state: entry.state,

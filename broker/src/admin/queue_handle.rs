@@ -7,6 +7,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message};
 
 use super::browse::{PendingMessage, QueueCursor};
+use crate::internal;
 use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation};
 use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
@@ -54,6 +55,10 @@ pub fn all(_: &Message) -> bool {
 impl QueueHandle {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
         Self { runtime, source, destination, limit: u64::MAX }
+    }
+
+    pub(crate) fn scheduled(runtime: Arc<BrokerRuntime>, target: Destination) -> Result<Self, ProviderError> {
+        Ok(Self::new(runtime, internal::job_queue(&target)?.into(), target))
     }
 
     /// Returns a handle whose operations stop after `limit` messages have matched the filter.
@@ -200,8 +205,16 @@ impl QueueHandle {
         action: AdminAction,
         filter: impl Fn(&Message) -> bool,
     ) -> Result<OperationCounts, QueueError> {
+        self.apply_from(self.browse(), action, filter).await
+    }
+
+    pub(super) async fn apply_from(
+        &self,
+        mut cursor: QueueCursor,
+        action: AdminAction,
+        filter: impl Fn(&Message) -> bool,
+    ) -> Result<OperationCounts, QueueError> {
         let mut outcome = OperationCounts::default();
-        let mut cursor = self.browse();
         let mut exhausted = self.limit == 0;
         while !exhausted {
             let (mut messages, mut bytes) = (Vec::new(), 0);

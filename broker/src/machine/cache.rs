@@ -315,7 +315,7 @@ impl MessageCache {
         }
     }
 
-    fn next_id(&mut self) -> StoredId {
+    pub(crate) fn next_id(&mut self) -> StoredId {
         self.last_id += 1;
         StoredId(self.last_id)
     }

@@ -4,9 +4,10 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Message};
 
-use super::admission::SendRequest;
+use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
+use super::scheduler::Firing;
 use super::store_writes::Continuation;
 use super::transactions::Decision;
 use super::transfers::RemovedEntry;
@@ -25,6 +26,10 @@ pub(crate) enum OnStored {
     AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
     /// Enqueue a message that an admin request imported.
     Import { request: RequestId, routed: RoutedMessage },
+    /// Enqueue a scheduled message, and remove or advance its job.
+    Firing(Box<Firing>),
+    /// Accept or release the duplicate id of a non-transacted send.
+    DuplicateId(DuplicateKey),
     /// Mark a transacted message as stored, so that its body can be paged out.
     TransactedSend { transaction: TransactionKey, stored: StoredId },
     /// Mark the transaction rollback-only if its acknowledgements could not be written.
@@ -51,6 +56,7 @@ impl Continuation for OnStored {
                 | Self::TransactedSend { .. }
                 | Self::AdminTransfer { .. }
                 | Self::Import { .. }
+                | Self::Firing(_)
         )
     }
 }

@@ -263,4 +263,6 @@ pub struct BrowsedMessage {
     pub state: MessageState,
     /// The number of failed delivery attempts.
     pub failed_deliveries: u32,
+    /// The destination and the next delivery time of a scheduled message.
+    pub job: Option<(Destination, Timestamp)>,
 }

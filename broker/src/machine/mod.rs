@@ -21,6 +21,7 @@ mod ids;
 mod io;
 mod paging;
 mod queue;
+mod scheduler;
 mod state;
 mod store_writes;
 mod timers;
@@ -35,4 +36,6 @@ pub use io::{
     QuarantinedMessage, SlotUpdate,
 };
 pub use queue::BrowseCursor;
+pub(crate) use scheduler::job::listing as job_listing;
+pub(crate) use scheduler::time_zone;
 pub use state::Machine;

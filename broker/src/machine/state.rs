@@ -3,7 +3,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp};
 
-use super::admission::{Admission, DuplicateDetector};
+use super::admission::{Admission, DuplicateDetector, DuplicateIds};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
 use super::cache::MessageCache;
@@ -16,12 +16,14 @@ use super::ids::Location;
 use super::io::BrowsedMessage;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, Queue};
+use super::scheduler::Scheduler;
 use super::store_writes::StoreWrites;
 use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
 use super::warnings::Warnings;
 use crate::config::BrokerConfig;
+use crate::internal::is_internal;
 use crate::stats::DestinationStats;
 use crate::store::{LifetimeStats, Recipient, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
@@ -64,6 +66,8 @@ pub struct Machine {
     pub(super) reaper: Reaper,
     pub(super) admission: Admission,
     pub(super) dedup: DuplicateDetector,
+    pub(super) duplicate_ids: DuplicateIds,
+    pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
     pub(super) warnings: Warnings,
@@ -88,6 +92,8 @@ impl Machine {
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
             dedup: DuplicateDetector::default(),
+            duplicate_ids: DuplicateIds::default(),
+            scheduler: Scheduler::new(&config),
             cache: MessageCache::new(config.memory_limit),
             pager: Pager::new(false, &config),
             warnings: Warnings::default(),
@@ -103,12 +109,14 @@ impl Machine {
     /// subscriptions. For a wildcard or composite queue, they are summed over the matching queues.
     #[must_use]
     pub fn stats(&self, destination: &Destination) -> Option<DestinationStats> {
-        self.destinations.find_all(destination).map(|target| self.destinations.stats(target)).reduce(
-            |mut sum, stats| {
+        self.destinations
+            .find_all(destination)
+            .filter(|_| !is_internal(destination))
+            .map(|target| self.destinations.stats(target))
+            .reduce(|mut sum, stats| {
                 sum.add(&stats);
                 sum
-            },
-        )
+            })
     }
 
     /// Returns a queue's statistics for persistent messages, accumulated across restarts.
@@ -216,6 +224,7 @@ impl Machine {
                 size: entry.message().size(),
                 state: entry.public_state(),
                 failed_deliveries: entry.failed_deliveries(),
+                job: queue.policy().job_target.clone().map(|target| (target, entry.job_time())),
             })
             .collect();
         Some((messages, cursor))

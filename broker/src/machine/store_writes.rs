@@ -121,6 +121,13 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
+    /// Returns the last batch after the `since` mark that appends a message.
+    pub(crate) fn append_since(&mut self, since: WriteMark) -> Option<&mut Unsubmitted<C>> {
+        self.batches[since.batches..]
+            .iter_mut()
+            .rfind(|(_, it)| it.continuations.first().is_some_and(C::is_append))
+    }
+
     /// Attaches `continuation` to the in-flight batch that already has a continuation matching `predicate`.
     pub(crate) fn join(&mut self, predicate: impl Fn(&C) -> bool, continuation: C) {
         let mut lists = self.in_flight.values_mut().map(|waiters| &mut waiters.continuations);

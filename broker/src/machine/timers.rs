@@ -14,7 +14,7 @@ pub(crate) enum Timer {
     Expiry(EntryKey),
     /// Checks the queue for expired messages whose entries are not in memory.
     PageExpiry(QueueKey),
-    /// A message's redelivery delay ends.
+    /// A message's redelivery delay ends, or a recurring job is due again.
     Redelivery(EntryKey),
     /// Retries moving messages to a dead-letter queue after the store rejected the earlier write.
     RetryDeadLetters,
@@ -30,6 +30,8 @@ pub(crate) enum Timer {
     ResumeBrowse(ConsumerKey),
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
+    /// Forgets the duplicate ids that are older than `duplicate_id_window`.
+    ExpireDuplicateIds,
 }
 
 #[derive(Debug, Default)]

@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Timestamp, Value};
 
@@ -97,7 +98,7 @@ impl Transfers {
 
 /// Copies a message and adds the dead-letter properties. Returns `None` if the message is paged out.
 ///
-/// `failure` is `None` for an expired message. The copy never expires.
+/// `failure` is `None` for an expired message. The copy has no expiration.
 pub(crate) fn to_dead_letter(
     entry: &Entry,
     source: &Destination,
@@ -118,6 +119,8 @@ pub(crate) fn to_dead_letter(
     // A dead letter that was resent still has the properties of its previous failure.
     remove_dead_letter_properties(&mut copy);
     let properties = copy.properties_mut_unchecked();
+    // An application that resends the dead letter must not have it dropped as a duplicate.
+    properties.remove(DUPLICATE_ID);
     properties.set_unchecked("dlqDeliveryFailureCause", Value::String(cause));
     properties.set_unchecked("dlqOriginalDestination", Value::String(source.to_string().into()));
     properties.set_unchecked("dlqTime", millis(now));

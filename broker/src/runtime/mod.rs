@@ -6,13 +6,13 @@
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
+mod duplicate_ids;
 mod effect_queue;
 mod effects;
 mod executor;
 pub(crate) mod registry;
 mod state;
 mod timer;
-pub(crate) mod vm;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Weak, mpsc};
@@ -22,9 +22,11 @@ use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Command, ConnectOptions, DeliverySink, ProviderError, Receipt};
 use corriere_core::{Clock, Destination, Timestamp};
 use parking_lot::{Condvar, Mutex, MutexGuard};
+use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 
 use crate::config::BrokerConfig;
+use crate::internal::DUPLICATE_ID_QUEUE;
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::operation_counts::OperationCounts;
 use crate::spill::SpillStore;
@@ -44,6 +46,8 @@ pub(crate) struct BrokerRuntime {
     store: Arc<dyn MessageStore>,
     opened: OpenedStore,
     spill: Option<SpillStore>,
+    /// The tokio runtime in which the broker was started. Clients can submit commands from other threads.
+    tasks: Option<Handle>,
     state: Mutex<State>,
     /// Wakes the I/O thread when the next effect writes to a file.
     io_wakeup: mpsc::SyncSender<()>,
@@ -76,9 +80,14 @@ impl BrokerRuntime {
                 runtime.on_store_event(event);
             }
         }))?;
-        let recovered = std::mem::take(&mut opened.recovered);
+        let mut recovered = std::mem::take(&mut opened.recovered);
+        let records =
+            recovered.queues.extract_if(.., |it| it.destination.name() == DUPLICATE_ID_QUEUE).next();
         let spill = start_spill_store(&mut config);
-        let machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
+        let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
+        if let Some(records) = records {
+            duplicate_ids::recover(&*store, &records, &mut machine)?;
+        }
         let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
         let runtime = Arc::new_cyclic(|weak_self| Self {
@@ -87,6 +96,7 @@ impl BrokerRuntime {
             store,
             opened,
             spill,
+            tasks: Handle::try_current().ok(),
             io_wakeup,
             state: Mutex::new(State::new(machine, records_deliveries)),
             timer_wakeup: Arc::new(Notify::new()),
@@ -148,7 +158,7 @@ impl BrokerRuntime {
     }
 
     /// Applies an input to the state machine and executes its effects.
-    fn post(&self, input: Input) {
+    pub(crate) fn post(&self, input: Input) {
         let mut state = self.lock();
         self.step(&mut state, input);
         self.run_effects(&mut state);
@@ -205,6 +215,17 @@ impl BrokerRuntime {
         self.step(&mut state, input);
         self.run_effects(&mut state);
         Ok(connection)
+    }
+
+    /// Checks that the broker is running and that `connection` is open.
+    pub(crate) fn admit(&self, connection: ConnectionKey, command: &Command) -> Result<(), ProviderError> {
+        self.lock().admit(connection, command)
+    }
+
+    pub(crate) fn spawn(&self, task: impl Future<Output = ()> + Send + 'static) {
+        if let Some(tasks) = &self.tasks {
+            tasks.spawn(task);
+        }
     }
 
     /// Submits a command and returns a receipt that resolves to the command's result.

@@ -89,12 +89,13 @@ impl RunningTestApp {
         let mut stable_polls = 0;
         let mut previous = (DestinationStats::default(), 0);
         loop {
+            let is_firing = broker.fire_scheduled(destination);
             let counts = broker.counts(destination).unwrap_or_default();
             let delayed = broker.delayed(destination);
             let (is_receiving, status) = (container.is_receiving(), container.status());
             let has_work = is_receiving && (counts.in_flight > 0 || status.subscribed == 0);
             // Wait for pending writes, which a crash would otherwise lose.
-            let is_idle = !has_work && status.busy == 0 && broker.pending_writes() == 0;
+            let is_idle = !has_work && !is_firing && status.busy == 0 && broker.pending_writes() == 0;
             if is_idle
                 && (counts.pending == delayed || self.has_no_match(selector.as_ref(), destination).await)
                 && broker.counts(destination).unwrap_or_default() == counts

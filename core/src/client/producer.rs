@@ -9,8 +9,9 @@ use super::producer_window::ProducerWindow;
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId};
-use crate::message::{DELIVERY_COUNT, DeliveryMode, Message, Priority};
+use crate::message::{DELIVERY_COUNT, DELIVERY_TIME, DeliveryMode, Message, Priority};
 use crate::provider::{Command, ProviderError};
+use crate::schedule::long;
 use crate::time::Timestamp;
 
 /// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
@@ -32,6 +33,9 @@ pub struct SendOptions {
     pub priority: Option<Priority>,
     /// Time until the message expires. Default: zero, which means no expiry.
     pub time_to_live: Option<Duration>,
+    /// Minimum time between the send and the delivery (JMS delivery delay). The time to live includes the
+    /// delay. Default: zero.
+    pub delivery_delay: Option<Duration>,
     /// Maximum time that the send may block while the broker is at its memory limit. Default:
     /// `jms.sendTimeout`.
     pub timeout: Option<Duration>,
@@ -48,6 +52,7 @@ impl SendOptions {
             delivery_mode: self.delivery_mode.or(defaults.delivery_mode),
             priority: self.priority.or(defaults.priority),
             time_to_live: self.time_to_live.or(defaults.time_to_live),
+            delivery_delay: self.delivery_delay.or(defaults.delivery_delay),
             timeout: self.timeout.or(defaults.timeout),
             synchronous: self.synchronous.or(defaults.synchronous),
         }
@@ -211,4 +216,7 @@ pub(super) fn set_send_headers(
     headers.delivery_count = 0;
     // A resent dead letter is a new message and must not inherit the old delivery count.
     message.properties_mut_unchecked().remove(DELIVERY_COUNT);
+    if let Some(delay) = options.delivery_delay.filter(|delay| !delay.is_zero()) {
+        message.properties_mut_unchecked().set_unchecked(DELIVERY_TIME, long(now.saturating_add(delay).0));
+    }
 }

@@ -46,6 +46,14 @@ pub enum MessageError {
         /// The allowed types.
         expected: &'static str,
     },
+    /// A property that the broker interprets, such as a schedule, is invalid (`MessageFormatException`).
+    #[error("invalid property `{name}`: {reason}")]
+    PropertyValue {
+        /// The property name, possibly truncated.
+        name: String,
+        /// The rule that the property violates.
+        reason: String,
+    },
     /// The next stream item was requested while a `byte[]` item was only partially read
     /// (`MessageFormatException`). Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]
@@ -85,6 +93,12 @@ pub enum MessageError {
 }
 
 impl MessageError {
+    /// Creates a [`MessageError::PropertyValue`].
+    #[must_use]
+    pub fn property_value(name: &str, reason: impl std::fmt::Display) -> Self {
+        Self::PropertyValue { name: sanitize(name), reason: reason.to_string() }
+    }
+
     /// Creates an error for a value that cannot be read as the `expected` type. Callers use
     /// [`MessageError::at`] to name the property, map entry or stream item.
     pub(super) fn conversion(value: &Value, expected: &'static str) -> Self {

@@ -44,6 +44,12 @@ pub const RETAIN: &str = "ActiveMQ.Retain";
 /// Name of the boolean property that replaces [`RETAIN`] when the broker replays the message to a retroactive
 /// consumer.
 pub const RETAINED: &str = "ActiveMQ.Retained";
+/// Name of the `long` property that holds `JMSDeliveryTime`, in milliseconds since 1970. The broker does not
+/// deliver the message before that time.
+pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
+/// Name of the string property that holds an application's id for duplicate detection. The broker drops a
+/// message if its destination has recently received the same id.
+pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
 
 /// A JMS message. Cloning is cheap because the body and properties are copy-on-write.
 ///

@@ -6,6 +6,7 @@ use std::time::Duration;
 use thiserror::Error;
 
 use super::Capability;
+use crate::message::MessageError;
 use crate::nearest::did_you_mean;
 use crate::text::sanitize;
 use crate::xa::XaCode;
@@ -26,6 +27,9 @@ pub enum ProviderError {
     /// The provider does not support a required capability.
     #[error("the provider does not support {0}")]
     Unsupported(Capability),
+    /// The broker rejected a message because of an invalid property, such as a negative delay.
+    #[error(transparent)]
+    InvalidMessage(#[from] MessageError),
     /// The connection was closed or the peer disconnected.
     #[error("connection to the broker lost")]
     ConnectionLost,
@@ -89,7 +93,7 @@ pub enum ProviderError {
     },
     /// A message was resent while the outcome of the original send is still unknown.
     #[error(
-        "message {message_id} is in doubt: the transaction that sent it is prepared or committing; \
+        "message {message_id} is in doubt: an earlier send of it has not been committed or stored yet; \
          retry later"
     )]
     InDoubt {

@@ -5,14 +5,16 @@ use std::path::PathBuf;
 
 use anyhow::{Context, Result, ensure};
 use base64::prelude::{BASE64_STANDARD, Engine};
+use corriere::core::schedule::{CRON, DELAY};
 use corriere_admin::model::{
-    BodyData, BrowsePage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse, TypedValue,
+    BodyData, BrowsePage, BrowsedMessage, MessageData, ReceiveRequest, ReceiveResponse, SendRequest,
+    SendResponse, TypedValue,
 };
 use serde_json::json;
 use ureq::http::Method;
 
 use super::Incomplete;
-use crate::api::{Endpoint, encode, query, queue_path};
+use crate::api::{Api, Endpoint, encode, query, queue_path};
 use crate::terminal::{Terminal, progress};
 
 /// The maximum number of messages in one request.
@@ -49,6 +51,12 @@ pub(crate) struct Send {
     /// Lifetime of the message in seconds. Default: unlimited.
     #[arg(long, value_name = "SECONDS")]
     ttl: Option<u32>,
+    /// Deliver the message after this many seconds.
+    #[arg(long, value_name = "SECONDS")]
+    delay: Option<u32>,
+    /// Deliver the message at each time that matches this five-field cron expression.
+    #[arg(long, value_name = "EXPRESSION")]
+    cron: Option<String>,
     /// Do not write the message to disk.
     #[arg(long)]
     non_persistent: bool,
@@ -136,12 +144,15 @@ impl Send {
     }
 
     fn message(&self, body: String) -> MessageData {
+        let delay =
+            self.delay.map(|seconds| (DELAY.to_owned(), TypedValue((i64::from(seconds) * 1_000).into())));
+        let cron = self.cron.as_deref().map(|cron| (CRON.to_owned(), TypedValue(cron.into())));
         MessageData {
             persistent: Some(!self.non_persistent),
             priority: self.priority,
             correlation_id: self.correlation_id.clone(),
             reply_to: self.reply_to.clone(),
-            properties: self.properties.iter().cloned().collect(),
+            properties: self.properties.iter().cloned().chain(delay).chain(cron).collect(),
             body: if self.bytes { BodyData::Bytes(body) } else { BodyData::Text(Some(body)) },
             ..MessageData::default()
         }
@@ -206,34 +217,51 @@ pub(crate) struct Browse {
 impl Browse {
     pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
         let (api, path) = (self.endpoint.client()?, queue_path(&self.queue)?);
-        let (mut messages, mut unreadable, mut cursor) = (Vec::new(), 0, None);
-        let spinner = progress("Browsing", None);
-        while let remaining @ 1.. = self.limit.saturating_sub(messages.len() as u64) {
-            let query = query(&[
-                ("limit", Some(&remaining.min(BATCH_MESSAGES).to_string())),
-                ("selector", self.selector.as_deref()),
-                ("cursor", cursor.as_deref()),
-            ]);
-            let page: BrowsePage = api.get(&format!("{path}/messages?{query}"))?;
-            messages.extend(page.messages);
-            unreadable += page.unreadable;
-            let Some(next) = page.next else { break };
-            cursor = Some(next);
-        }
-        drop(spinner);
-        terminal.table(&messages, &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"], |entry| {
-            vec![
-                entry.message.id.clone().unwrap_or_default(),
-                json!(entry.state).as_str().unwrap_or_default().to_owned(),
-                entry.message.priority.unwrap_or_default().to_string(),
-                entry.failed_deliveries.to_string(),
-                entry.size.to_string(),
-                format!("{:.PREVIEW_CHARS$}", body_text(&entry.message)).replace(char::is_whitespace, " "),
-            ]
-        })?;
-        ensure!(unreadable == 0, Incomplete(format!("the store could not read {unreadable} message(s)")));
-        Ok(())
+        browse(&api, &path, self.selector.as_deref(), self.limit, |messages| {
+            terminal.table(messages, &["ID", "STATE", "PRIORITY", "FAILURES", "BYTES", "BODY"], |entry| {
+                vec![
+                    entry.message.id.clone().unwrap_or_default(),
+                    json!(entry.state).as_str().unwrap_or_default().to_owned(),
+                    entry.message.priority.unwrap_or_default().to_string(),
+                    entry.failed_deliveries.to_string(),
+                    entry.size.to_string(),
+                    preview(&entry.message),
+                ]
+            })
+        })
     }
+}
+
+/// Reads up to `limit` messages from the API resource at `path`, and passes them to `print`.
+pub(super) fn browse(
+    api: &Api,
+    path: &str,
+    selector: Option<&str>,
+    limit: u64,
+    print: impl FnOnce(&[BrowsedMessage]) -> Result<()>,
+) -> Result<()> {
+    let (mut messages, mut unreadable, mut cursor) = (Vec::new(), 0, None);
+    let spinner = progress("Browsing", None);
+    while let remaining @ 1.. = limit.saturating_sub(messages.len() as u64) {
+        let query = query(&[
+            ("limit", Some(&remaining.min(BATCH_MESSAGES).to_string())),
+            ("selector", selector),
+            ("cursor", cursor.as_deref()),
+        ]);
+        let page: BrowsePage = api.get(&format!("{path}/messages?{query}"))?;
+        messages.extend(page.messages);
+        unreadable += page.unreadable;
+        let Some(next) = page.next else { break };
+        cursor = Some(next);
+    }
+    drop(spinner);
+    print(&messages)?;
+    ensure!(unreadable == 0, Incomplete(format!("the store could not read {unreadable} message(s)")));
+    Ok(())
+}
+
+pub(super) fn preview(message: &MessageData) -> String {
+    format!("{:.PREVIEW_CHARS$}", body_text(message)).replace(char::is_whitespace, " ")
 }
 
 /// Returns the text of a text message, or the JSON representation of any other body.

@@ -6,6 +6,7 @@ pub(crate) mod messages;
 pub(crate) mod operations;
 pub(crate) mod perf;
 pub(crate) mod resources;
+pub(crate) mod scheduled;
 pub(crate) mod store;
 pub(crate) mod transactions;
 pub(crate) mod user;

@@ -5,13 +5,11 @@ use corriere_admin::model::{MessageFilter, MoveRequest, OperationResult};
 use serde::Serialize;
 
 use super::Incomplete;
-use crate::api::{Endpoint, queue_path};
+use crate::api::{Api, Endpoint, queue_path};
 use crate::terminal::{Terminal, progress};
 
 #[derive(Debug, clap::Args)]
-pub(crate) struct Selection {
-    /// The queue to select messages from.
-    queue: String,
+pub(crate) struct Filter {
     /// Include only the messages that match this JMS selector.
     #[arg(long, short, value_parser = clap::builder::NonEmptyStringValueParser::new())]
     selector: Option<String>,
@@ -21,21 +19,10 @@ pub(crate) struct Selection {
     /// Include at most this many messages.
     #[arg(long, short = 'n')]
     limit: Option<u64>,
-    #[command(flatten)]
-    endpoint: Endpoint,
 }
 
-impl Selection {
-    pub(crate) fn purge(self, terminal: Terminal) -> Result<()> {
-        terminal.confirm(&format!("delete {}", self.describe()))?;
-        self.execute("purge", &self.filter(), "Deleted", terminal)
-    }
-
-    pub(crate) fn retry(self, terminal: Terminal) -> Result<()> {
-        self.execute("retry", &self.filter(), "Retried", terminal)
-    }
-
-    fn filter(&self) -> MessageFilter {
+impl Filter {
+    pub(super) fn to_request(&self) -> MessageFilter {
         MessageFilter {
             selector: self.selector.clone(),
             ids: self.ids.clone(),
@@ -44,9 +31,34 @@ impl Selection {
         }
     }
 
+    /// Returns the words that precede "messages" in a confirmation prompt.
+    pub(super) fn scope(&self) -> &'static str {
+        if self.to_request() == MessageFilter::default() { "all" } else { "the selected" }
+    }
+}
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Selection {
+    /// The queue to select messages from.
+    queue: String,
+    #[command(flatten)]
+    filter: Filter,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+impl Selection {
+    pub(crate) fn purge(self, terminal: Terminal) -> Result<()> {
+        terminal.confirm(&format!("delete {}", self.describe()))?;
+        self.execute("purge", &self.filter.to_request(), "Deleted", terminal)
+    }
+
+    pub(crate) fn retry(self, terminal: Terminal) -> Result<()> {
+        self.execute("retry", &self.filter.to_request(), "Retried", terminal)
+    }
+
     fn describe(&self) -> String {
-        let scope = if self.filter() == MessageFilter::default() { "all" } else { "the selected" };
-        format!("{scope} messages in queue {}", self.queue)
+        format!("{} messages in queue {}", self.filter.scope(), self.queue)
     }
 
     fn execute(
@@ -57,25 +69,7 @@ impl Selection {
         terminal: Terminal,
     ) -> Result<()> {
         let api = self.endpoint.client()?;
-        let spinner = progress("Waiting for the broker", None);
-        let result: OperationResult =
-            api.post(&format!("{}/{operation}", queue_path(&self.queue)?), request)?;
-        drop(spinner);
-        terminal
-            .print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
-        let reasons: Vec<_> = [
-            (result.skipped, "were in flight or already consumed"),
-            (result.without_destination, "had no original destination or no subscriber"),
-            (result.rejected_full, "were rejected because the destination or the store is full"),
-            (result.denied, "were rejected because you lack write permission on their destination"),
-            (result.unreadable, "could not be read from the store"),
-        ]
-        .iter()
-        .filter(|(count, _)| *count > 0)
-        .map(|(count, reason)| format!("{count} message(s) {reason}"))
-        .collect();
-        ensure!(reasons.is_empty(), Incomplete(reasons.join("; ")));
-        Ok(())
+        execute(&api, &format!("{}/{operation}", queue_path(&self.queue)?), request, verb, terminal)
     }
 }
 
@@ -96,7 +90,34 @@ impl Move {
         if !copy {
             terminal.confirm(&format!("move {} to {to}", selection.describe()))?;
         }
-        let request = MoveRequest { to, copy, filter: selection.filter() };
+        let request = MoveRequest { to, copy, filter: selection.filter.to_request() };
         selection.execute("move", &request, if copy { "Copied" } else { "Moved" }, terminal)
     }
+}
+
+/// Posts an operation to `path` and prints its result.
+pub(super) fn execute(
+    api: &Api,
+    path: &str,
+    request: &impl Serialize,
+    verb: &str,
+    terminal: Terminal,
+) -> Result<()> {
+    let spinner = progress("Waiting for the broker", None);
+    let result: OperationResult = api.post(path, request)?;
+    drop(spinner);
+    terminal.print(&result, format!("{verb} {} of {} matching message(s).", result.done, result.matched))?;
+    let reasons: Vec<_> = [
+        (result.skipped, "were in flight or already consumed"),
+        (result.without_destination, "had no original destination or no subscriber"),
+        (result.rejected_full, "were rejected because the destination or the store is full"),
+        (result.denied, "were rejected because you lack write permission on their destination"),
+        (result.unreadable, "could not be read from the store"),
+    ]
+    .iter()
+    .filter(|(count, _)| *count > 0)
+    .map(|(count, reason)| format!("{count} message(s) {reason}"))
+    .collect();
+    ensure!(reasons.is_empty(), Incomplete(reasons.join("; ")));
+    Ok(())
 }

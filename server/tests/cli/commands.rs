@@ -21,6 +21,18 @@ fn messages_can_be_sent_browsed_moved_and_received() {
 }
 
 #[test]
+fn scheduled_messages_can_be_listed_and_cancelled() {
+    let directory = tempdir().unwrap();
+    let server = Server::start(directory.path(), "--in-memory");
+    server.run("send topic://news later --delay 3600 -p region=eu", 0);
+    server.run("send topic://news greetings --cron @yearly", 0);
+    assert_eq!(server.json("scheduled"), json!([{ "destination": "topic://news", "messages": 2 }]));
+    assert_eq!(server.json("scheduled cancel topic://news -s region='eu' --yes")["done"], 1);
+    let table = server.run("scheduled browse topic://news", 0);
+    assert!(table.contains("-01-01T00:00:00Z") && table.contains("cron @yearly"), "{table}");
+}
+
+#[test]
 fn destructive_commands_require_confirmation() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");

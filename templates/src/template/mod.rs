@@ -6,6 +6,7 @@ mod pipelining;
 mod receive;
 mod replies;
 mod request;
+mod scheduled;
 mod send;
 mod session_pool;
 mod settings;
@@ -23,6 +24,7 @@ pub use self::destination::{DestinationRef, DestinationResolver, DynamicDestinat
 pub use self::error::TemplateError;
 pub use self::pipelining::SendCompletion;
 use self::replies::ReplyRouter;
+pub use self::scheduled::ScheduledMessage;
 pub use self::send::SendBuilder;
 use self::session_pool::{Purpose, SessionPool};
 use self::settings::Settings;

@@ -5,9 +5,9 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{
-    DeliveryMode, Destination, Error, Message, MessageId, Priority, SendOptions, Session, Value,
+    DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions, Session, Value,
 };
 use serde::Serialize;
 
@@ -47,6 +47,7 @@ pub struct SendBuilder<'a, D = DestinationRef> {
     options: SendOptions,
     priority: Option<u8>,
     properties: Vec<(&'a str, Value)>,
+    schedule: Option<Box<Schedule>>,
     correlation_id: Option<Arc<str>>,
     message_type: Option<Arc<str>>,
     pub(super) reply_to: Option<DestinationRef>,
@@ -62,6 +63,7 @@ impl<'a, D> SendBuilder<'a, D> {
             options: template.settings.send_options.clone(),
             priority: None,
             properties: Vec::new(),
+            schedule: None,
             correlation_id: None,
             message_type: None,
             reply_to: None,
@@ -118,6 +120,28 @@ impl<'a, D> SendBuilder<'a, D> {
     /// broker unassigns the group from its consumer.
     pub fn close_group(self) -> Self {
         self.property(GROUP_SEQUENCE, -1)
+    }
+
+    /// Makes the broker deliver the message after `delay`. This is short for [`Schedule::after`].
+    pub fn delay(self, delay: Duration) -> Self {
+        self.schedule(Schedule::after(delay))
+    }
+
+    /// Makes the broker deliver the message according to `schedule`, which overrides the template's delivery
+    /// delay. An invalid schedule fails the send. To stop the deliveries, pass the returned message id to
+    /// [`JmsTemplate::cancel_scheduled`].
+    pub fn schedule(mut self, schedule: Schedule) -> Self {
+        self.schedule = Some(Box::new(schedule));
+        self.options.delivery_delay = Some(Duration::ZERO);
+        self.options.synchronous = Some(true);
+        self
+    }
+
+    /// Sets an id of 1 to 512 bytes that makes the send safe to repeat. If the destination has recently received
+    /// the same id, the send succeeds but the broker drops the message. Brokers other than Corriere treat the
+    /// id as an ordinary property.
+    pub fn duplicate_id(self, id: impl Into<Arc<str>>) -> Self {
+        self.property(DUPLICATE_ID, Value::String(id.into()))
     }
 
     /// Sets the correlation id.
@@ -220,6 +244,9 @@ impl<'a, D> SendBuilder<'a, D> {
     pub(super) fn prepare(&mut self, mut message: Message) -> Result<Message, TemplateError> {
         for (name, value) in &self.properties {
             message.set_property(name, value.clone())?;
+        }
+        if let Some(schedule) = &self.schedule {
+            schedule.apply_to(&mut message);
         }
         if let Some(id) = &self.correlation_id {
             message.headers_mut().correlation_id = Some(Arc::clone(id));

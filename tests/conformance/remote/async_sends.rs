@@ -26,6 +26,7 @@ const NON_PERSISTENT: SendOptions = SendOptions {
     delivery_mode: Some(DeliveryMode::NonPersistent),
     priority: None,
     time_to_live: None,
+    delivery_delay: None,
     timeout: None,
     synchronous: None,
 };
@@ -37,10 +38,10 @@ async fn send_numbered(session: &Session, destination: &Destination, count: usiz
     }
 }
 
-/// Returns a message that Corriere rejects, because scheduled delivery is not supported.
+/// Returns a message that Corriere rejects, because its delay is negative.
 fn rejected_message() -> Message {
     let mut message = Message::text("later");
-    message.set_property("AMQ_SCHEDULED_DELAY", 1_000_i64).unwrap();
+    message.set_property("AMQ_SCHEDULED_DELAY", -1_i64).unwrap();
     message
 }
 
@@ -60,7 +61,7 @@ async fn rejected_asynchronous_send_is_reported_to_the_exception_listener() {
     send_numbered(&session, &q, 1).await;
     session.send(&q, &rejected_message(), &NON_PERSISTENT).await.unwrap();
     let error = or_timeout(errors.recv()).await.unwrap();
-    assert!(error.to_string().contains("scheduled delivery"), "{error}");
+    assert!(error.to_string().contains("is negative"), "{error}");
 }
 
 #[tokio::test]

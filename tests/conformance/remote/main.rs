@@ -62,6 +62,7 @@ mod reconnect;
 mod redelivery;
 mod redelivery_policy;
 mod routing;
+mod scheduling;
 mod selection;
 mod spi;
 mod temporary;

@@ -13,6 +13,7 @@ public final class Broker {
         BrokerService broker = new BrokerService();
         broker.setBrokerName("activemq");
         broker.setPersistent(false);
+        broker.setSchedulerSupport(true);
         broker.setUseJmx(false);
         broker.setUseShutdownHook(false);
         broker.setDestinationPolicy(individualDeadLetters("remote.>"));

@@ -89,6 +89,13 @@ async function visitEveryPage() {
   await check("subscriptions", "price-archive");
   await follow("price-archive");
   await check("subscription", "Ada Rossi");
+  await api("queues/reports/messages", { messages: [{ body: { text: "leap day" }, properties: { AMQ_SCHEDULED_CRON: "0 8 29 2 *" } }] });
+  await open("Scheduled");
+  await follow("queue://reports");
+  await check("scheduled", "cron 0 8 29 2 *");
+  await click("Purge");
+  await click("Delete permanently");
+  await see("No messages.");
   await open("Consumers");
   await check("consumers", "region = 'us'");
   await open("Connections");

@@ -29,10 +29,9 @@ async fn broker_rejects_and_logs_sends_that_use_unsupported_features() {
     let mut peer = server.client().await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    for (destination, property, feature) in [
-        (topic("orders.*"), "region", "wildcards"),
-        (queue("q"), "AMQ_SCHEDULED_DELAY", "scheduled delivery"),
-    ] {
+    for (destination, property, feature) in
+        [(topic("orders.*"), "region", "wildcards"), (queue("q"), "AMQ_SCHEDULED_TIME", "invalid property")]
+    {
         let mut message = Message::text("m");
         message.set_property(property, "1").unwrap();
         let message = peer.message(&destination, &message, true);

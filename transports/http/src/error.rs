@@ -36,6 +36,7 @@ impl From<ProviderError> for Error {
         let status = match &error {
             ProviderError::Security { .. } => StatusCode::FORBIDDEN,
             ProviderError::Store { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+            ProviderError::InDoubt { .. } => StatusCode::CONFLICT,
             _ if error.is_resource_exhausted() || error.ends_connection() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };

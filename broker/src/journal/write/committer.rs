@@ -302,7 +302,8 @@ impl Committer {
             return false;
         }
         let (state, mut has_discarded) = (self.context.index.lock_current(), false);
-        for part in parts {
+        // The update of a recurring job must stay atomic with the message that the job delivers.
+        for part in parts.iter_mut().filter(|part| !part.has_message()) {
             has_discarded |= part.discard_page_ins(|stored| state.index.find(stored).is_some());
         }
         drop(state);

@@ -10,6 +10,7 @@
 
 mod blocked_sends;
 mod dedup;
+mod duplicate_ids;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -21,6 +22,7 @@ use corriere_core::{Destination, Timestamp};
 use blocked_sends::BlockedSends;
 pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
+pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey};
 
 use super::ids::{ConnectionKey, RequestId};
 

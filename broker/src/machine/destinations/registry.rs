@@ -11,6 +11,7 @@ use super::bindings::{Binding, Bindings};
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
+use crate::internal::is_internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
@@ -53,6 +54,15 @@ impl Destinations {
 
     pub(crate) fn queue_mut(&mut self, key: QueueKey) -> Option<&mut Queue> {
         self.queues.get_mut(&key)
+    }
+
+    pub(crate) fn all_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values()
+    }
+
+    /// Returns a key that no existing queue exceeds and that every later queue exceeds.
+    pub(crate) fn last_key(&self) -> QueueKey {
+        QueueKey(self.last_key)
     }
 
     pub(crate) fn backlog(&self, key: QueueKey) -> Option<&Backlog> {
@@ -129,7 +139,10 @@ impl Destinations {
     }
 
     pub(super) fn matching_queues(&self, pattern: &Destination) -> impl Iterator<Item = QueueKey> {
-        self.queues.values().filter(|queue| pattern.includes(queue.destination())).map(Queue::key)
+        self.queues
+            .values()
+            .filter(|queue| pattern.includes(queue.destination()) && !is_internal(queue.destination()))
+            .map(Queue::key)
     }
 
     /// Creates the queue of a subscription to `topic`, which can be a wildcard or composite.
@@ -420,7 +433,11 @@ impl Destinations {
     /// Returns all queues and topics in sorted order. The internal queues that back topic subscriptions are
     /// not included.
     pub(crate) fn list(&self) -> Vec<Destination> {
-        let queues = self.queues.values().map(Queue::destination).filter(|name| !name.is_topic());
+        let queues = self
+            .queues
+            .values()
+            .map(Queue::destination)
+            .filter(|name| !name.is_topic() && !is_internal(name));
         let mut all: Vec<_> = queues.chain(self.topics.values().map(|it| &it.destination)).cloned().collect();
         all.sort();
         all

@@ -10,6 +10,7 @@ use corriere_core::Destination;
 
 use super::bindings::Binding;
 use super::registry::Destinations;
+use crate::internal::is_internal;
 use crate::machine::ids::{ConsumerKey, QueueKey, Target};
 
 impl Destinations {
@@ -73,7 +74,9 @@ impl Destinations {
     pub(crate) fn bound_consumers(&self, queue: &Destination) -> BTreeSet<ConsumerKey> {
         let mut consumers = BTreeSet::new();
         self.bindings.for_each_match(queue, |binding| {
-            if let Binding::Consumer(key) = binding {
+            if let Binding::Consumer(key) = binding
+                && !is_internal(queue)
+            {
                 consumers.insert(*key);
             }
         });

@@ -12,6 +12,7 @@ use corriere_core::provider::{Cause, Event, ProviderError};
 use corriere_core::{Destination, Message};
 
 use super::routing::{check_physical, check_sendable};
+use crate::internal;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
@@ -20,6 +21,7 @@ use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, Requ
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::{Entry, EntryState, Queue};
+use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transfers::{RemovedEntry, remove_dead_letter_properties};
@@ -41,7 +43,9 @@ impl Machine {
                 Ok(())
             }
             AdminRequest::Import(recipient, messages) => self.import(id, &recipient, messages),
-            AdminRequest::CreateDestination(destination) => self.create_destination(&destination).map(drop),
+            AdminRequest::CreateDestination(destination) => {
+                internal::check(&destination).and_then(|()| self.create_destination(&destination)).map(drop)
+            }
             AdminRequest::DeleteSubscription(name) => self.unsubscribe(name),
             AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),
             AdminRequest::CloseConnection(connection) => {
@@ -92,7 +96,12 @@ impl Machine {
                 (queue.target(), Some(queue.key()))
             }
         };
-        for message in messages {
+        for mut message in messages {
+            if let Recipient::Queue(queue) = recipient
+                && internal::is_internal(queue)
+            {
+                job::restore(Arc::make_mut(&mut message), queue.clone(), self.context.now());
+            }
             if !self.has_space_for_copy(&message) {
                 // Free memory for the caller's next attempt.
                 self.spill_excess(Some(message.size() as u64));
@@ -136,6 +145,14 @@ impl Machine {
         let MessageOperation { source, action, messages } = operation;
         if let AdminAction::Move(to) | AdminAction::Copy(to) = &action {
             check_sendable(to)?;
+        }
+        if let Some(target) = self.queue_of(&source).and_then(|queue| queue.policy().job_target.as_ref())
+            && !matches!(action, AdminAction::Purge)
+        {
+            return Err(invalid_destination(
+                target,
+                "its scheduled messages can be cancelled, but not moved",
+            ));
         }
         self.transfers.count(request, |counts| counts.matched = messages.len() as u64);
         let queue = self.queue_of(&source).map(Queue::key);
@@ -182,12 +199,17 @@ impl Machine {
             }),
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
         };
+        let destination = destination.filter(|to| !internal::is_internal(to));
         if let Some(destination) = &destination {
             self.destinations.find_or_create(destination);
         }
         let mut message = message.clone();
         message.headers_mut().destination = destination;
         if matches!(action, AdminAction::Retry) {
+            if message.original_destination().is_some() {
+                // The expiration of a dead letter applies only to its stay in the dead-letter queue.
+                message.headers_mut().expiration = None;
+            }
             remove_dead_letter_properties(&mut message);
         }
         let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());

@@ -7,6 +7,7 @@ use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
 
+use crate::internal::{is_internal, job_target};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, QueueKey};
@@ -91,6 +92,7 @@ impl Machine {
     }
 
     pub(super) fn advise_full(&mut self, destination: &Destination, limit: &str) {
+        let destination = &job_target(destination).unwrap_or_else(|| destination.clone());
         let advisory = || Advisory::Full { destination: destination.clone(), limit: limit.into() };
         self.advisories.publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
     }
@@ -117,7 +119,8 @@ impl Machine {
     /// Enqueues the pending advisories. Returns whether there were any.
     pub(super) fn flush_advisories(&mut self) -> bool {
         while let Some((destination, exists)) = self.destinations.pop_change() {
-            self.advisories.publish(|| Notice::destination(&destination, exists));
+            self.advisories
+                .publish(|| Notice::destination(&destination, exists).filter(|_| !is_internal(&destination)));
         }
         let mut has_published = false;
         while let Some(notice) = self.advisories.pop_pending() {

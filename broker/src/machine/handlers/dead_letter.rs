@@ -37,7 +37,7 @@ impl Machine {
 
     /// Returns the given queue entry if it belongs to a dead-letter queue, or `None` otherwise.
     fn dlq_entry(&mut self, at: EntryKey) -> Option<&mut Entry> {
-        self.destinations.queue(at.queue).filter(|queue| queue.policy().is_dlq)?;
+        self.destinations.queue(at.queue).filter(|queue| queue.policy().is_final_dlq())?;
         self.destinations.entry_mut(at)
     }
 
@@ -51,7 +51,10 @@ impl Machine {
     }
 
     pub(super) fn expire(&mut self, at: EntryKey) {
-        self.move_to_dlq(at, None);
+        // The expiration of a scheduled job is the time of its first delivery.
+        if !self.wake_job(at, EntryState::Ready) {
+            self.move_to_dlq(at, None);
+        }
     }
 
     /// Moves a message to its dead-letter queue, or discards the message if the policy says so. `failure` is
@@ -75,6 +78,8 @@ impl Machine {
             self.context.schedule_queue(queue);
             return self.cancel_reservation(at, reserved_for);
         };
+        message.headers_mut().expiration =
+            queue.policy().dead_letter_expiration.map(|time| self.context.now().saturating_add(time));
         let is_stored = queue.stores(entry.message());
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
         message.headers_mut().destination = Some(dlq);

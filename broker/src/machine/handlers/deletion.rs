@@ -3,12 +3,14 @@
 //! A destination is never deleted while a pending operation could still enqueue or requeue a message there.
 //! If a send races with a deletion, either the deletion is refused or the send recreates the destination.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Timestamp};
 
 use super::routing::check_physical;
+use crate::internal;
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{RequestId, Target};
 use crate::machine::queue::Queue;
@@ -34,6 +36,7 @@ impl Machine {
     }
 
     pub(super) fn delete_destination(&mut self, destination: &Destination) -> Result<(), ProviderError> {
+        internal::check(destination)?;
         if destination.is_temporary() {
             return Err(invalid_destination(
                 destination,
@@ -111,7 +114,15 @@ impl Machine {
 
     pub(super) fn clean_up(&mut self) {
         let now = self.context.now();
-        let idle: Vec<_> = self.destinations.idle(now).take(MAX_CHANGES).cloned().collect();
+        let scheduled: BTreeSet<_> =
+            self.schedules().iter().flat_map(|(target, _)| target.members()).collect();
+        let idle: Vec<_> = self
+            .destinations
+            .idle(now)
+            .filter(|it| !scheduled.contains(it))
+            .take(MAX_CHANGES)
+            .cloned()
+            .collect();
         idle.iter().for_each(|destination| self.remove_destination(destination));
         if self.clean_up_subscriptions().max(idle.len()) == MAX_CHANGES {
             self.timers.insert(now.saturating_add(MIN_INTERVAL), Timer::Cleanup);

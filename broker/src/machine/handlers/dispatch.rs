@@ -76,6 +76,12 @@ impl Machine {
     fn dispatch_ready(&mut self, queue_key: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
         queue.dispatcher_mut().clear_scheduled();
+        if let Some(target) = queue.policy().job_target.clone() {
+            return self.fire_due_jobs(queue_key, &target);
+        }
+        if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
+            return;
+        }
         while let Some(queue) = self.destinations.queue_mut(queue_key).expected()
             && let Some((position, key)) = queue.select()
             && let Some(consumer) = self.clients.consumer_mut(key).expected()

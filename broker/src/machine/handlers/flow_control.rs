@@ -151,7 +151,7 @@ impl Machine {
     pub(super) fn admit(&mut self, blocked: BlockedSend) {
         let transaction = self.unblock(&blocked);
         if !self.handle_duplicate(blocked.request, &blocked.send) {
-            self.accept_send(blocked.request, blocked.send);
+            self.accept_original(blocked.request, blocked.send);
         }
         if let Some(transaction) = transaction {
             self.advance_transaction(&transaction);

@@ -142,7 +142,7 @@ impl Machine {
 
     /// Returns the policy to apply to a send that is blocked by `limit`. Returns `None` if no action is
     /// needed yet, because a pending store write is about to free memory.
-    fn due_policy(&self, demand: &Demand, limit: Limit) -> Option<FullPolicy> {
+    pub(super) fn due_policy(&self, demand: &Demand, limit: Limit) -> Option<FullPolicy> {
         let target = self.destinations.find(&demand.destination);
         let policy = self.destinations.limits(&demand.destination, target).full_policy;
         let is_spilling = self.pager.spills().is_some_and(|spills| !spills.writing.is_empty());
@@ -288,7 +288,7 @@ impl Machine {
         }
     }
 
-    fn warn_full(&mut self, destination: &Destination, limit: Limit, action: &str) {
+    pub(super) fn warn_full(&mut self, destination: &Destination, limit: Limit, action: &str) {
         if self.warnings.is_due(destination, WarningKind::Full, self.context.now()) {
             let cause = match limit {
                 Limit::BrokerMemory => self.cache.largest_users(1).next().map(|(target, _)| target),

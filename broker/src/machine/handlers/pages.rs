@@ -115,7 +115,9 @@ impl Machine {
     pub(super) fn restore_unloaded(&mut self, at: EntryKey, message: &RecoveredMessage) {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
         queue.restore_unloaded(at.position, message, self.context.now());
-        self.pager.mark_unloadable(at);
+        if !self.is_imminent_job(at) {
+            self.pager.mark_unloadable(at);
+        }
         match message.expiration {
             Some(expiration) if expiration <= self.context.now() => self.expire(at),
             Some(expiration) => self.timers.insert(expiration, Timer::Expiry(at)),

@@ -24,7 +24,7 @@ use crate::policy::FullPolicy;
 use crate::store::{StoreError, StoredId};
 
 /// Each queue's read-ahead is limited to `memory_limit / READ_AHEAD_DIVISOR` bytes.
-const READ_AHEAD_DIVISOR: u64 = 8;
+pub(super) const READ_AHEAD_DIVISOR: u64 = 8;
 
 impl Machine {
     /// Pages out messages until memory usage is at most half of the limit. Returns `true` if memory was freed

@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::{Destination, Selector, Timestamp};
+use corriere_core::{Destination, Selector, Timestamp, TransactionId};
 
 use crate::config::BrokerConfig;
+use crate::internal::DUPLICATE_ID_QUEUE;
+use crate::machine::admission::{Claim, DuplicateKey};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
-use crate::machine::ids::{EntryKey, QueueKey, Target};
+use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, Target};
 use crate::machine::paging::Pager;
 use crate::machine::queue::EntryState;
 use crate::machine::state::Machine;
@@ -81,6 +83,7 @@ impl Machine {
         }
         // The recovered queues are already stored, and no consumer exists yet.
         while machine.destinations.pop_new_queue().is_some() {}
+        machine.scheduler.end_recovery(recovered.last_id, machine.destinations.last_key());
         machine
     }
 
@@ -120,6 +123,14 @@ impl Machine {
         let mut work = Work::default();
         for ((recipient, message), id) in prepared.sends.iter().zip(prepared.ids) {
             let target = match recipient {
+                Recipient::Queue(queue) if queue.name() == DUPLICATE_ID_QUEUE => {
+                    if let Some(key) = id.as_ref().and_then(DuplicateKey::from_record) {
+                        let claim =
+                            Claim::Transaction((NO_CONNECTION, TransactionId::Xa(prepared.xid.clone())));
+                        self.duplicate_ids.claim(key, claim, Some(message.stored));
+                    }
+                    None
+                }
                 Recipient::Queue(queue) => self.destinations.find_or_create(queue),
                 Recipient::Subscription(name) => self.durables.get(name).map(|it| Target::Queue(it.queue)),
             };

@@ -69,14 +69,14 @@ impl Machine {
         }
     }
 
-    /// Removes a message if it has expired or its subscription is closed. Returns `true` if the message was
-    /// removed.
+    /// Removes a message if it has expired, a newer value has replaced it, or its subscription is closed.
+    /// Returns `true` if the message was removed.
     fn remove_if_obsolete(&mut self, at: EntryKey) -> bool {
         let Some(queue) = self.destinations.queue(at.queue) else { return true };
         let Some(entry) = queue.backlog().get(at.position).expected() else { return true };
         if entry.message().is_expired(self.context.now()) {
             self.expire(at);
-        } else if queue.is_closed() {
+        } else if queue.is_closed() || queue.backlog().is_superseded(at.position) {
             self.delete(at, RemoveReason::Discarded);
         } else {
             return false;
@@ -99,6 +99,9 @@ impl Machine {
     }
 
     pub(super) fn on_redelivery_due(&mut self, at: EntryKey) {
+        if self.wake_job(at, EntryState::Delayed) {
+            return;
+        }
         let Some(backlog) = self.destinations.backlog_mut(at.queue) else { return };
         if let Some(consumer) = backlog.reserved_for(at.position) {
             self.schedule_consumer(consumer);

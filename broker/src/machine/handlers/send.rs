@@ -12,32 +12,34 @@ use corriere_core::Message;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 
 use super::routing::check_sendable;
-use crate::machine::admission::{Original, SendRequest};
+use crate::internal;
+use crate::machine::admission::{DuplicateKey, Original, SendRequest};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, transaction_key};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::{EnqueueReason, StoreError};
-use crate::unsupported;
+use crate::store::{EnqueueReason, RemoveReason, StoreError};
 
 impl Machine {
     pub(super) fn send(
         &mut self,
         connection: ConnectionKey,
         request: RequestId,
-        send: SendMessage,
+        mut send: SendMessage,
     ) -> Result<(), ProviderError> {
         self.validate_send(connection, &send)
             .inspect_err(|error| self.transactions.fail(connection, send.transaction.as_ref(), error))?;
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
+        self.divert_if_scheduled(&mut send.message)
+            .inspect_err(|error| self.transactions.fail(connection, send.transaction.as_ref(), error))?;
         let request = self.admission.register(connection, request, &send, self.context.now());
         if !self.handle_duplicate(request, &send) {
             match self.missing_resource(&request, &send) {
                 Some(resource) => self.block_send(request, send, resource),
-                None => self.accept_send(request, send),
+                None => self.accept_original(request, send),
             }
         }
         Ok(())
@@ -56,7 +58,9 @@ impl Machine {
         if headers.message_id.is_none() {
             return Err(invalid_destination(destination, "the message has no id"));
         }
-        unsupported::check_message(&send.message)
+        internal::check(destination)?;
+        DuplicateKey::of(&send.message)?;
+        Ok(())
     }
 
     /// Returns whether a message from `sender` would be written to the store.
@@ -85,7 +89,9 @@ impl Machine {
     /// original is part of an in-doubt transaction, the duplicate fails with `ProviderError::InDoubt`.
     pub(super) fn handle_duplicate(&mut self, request: SendRequest, send: &SendMessage) -> bool {
         let headers = send.message.headers();
-        let Some(original) = self.find_original(request.connection, &send.message) else { return false };
+        let Some(original) = self.find_original(request.connection, &send.message) else {
+            return self.handle_duplicate_id(request, send);
+        };
         let Some(id) = headers.message_id.as_ref().expected() else { return false };
         match original {
             Original::Stored => self.confirm(request.id, Ok(Confirmation::Done)),
@@ -191,7 +197,7 @@ impl Machine {
             Err(StoreError::Full { reason }) => {
                 // The original was not stored, so the resends no longer count as duplicates.
                 if let Some(count) = self.destinations.duplicate_count(routed.target).expected() {
-                    *count -= resends.len() as u64;
+                    *count = count.saturating_sub(resends.len() as u64);
                 }
                 self.cache.release_routed(routed);
                 for request in std::iter::once(request).chain(resends) {
@@ -240,6 +246,9 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release(message) };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let at = key.at(queue.push(message, reason));
+        if self.scheduler.excludes(key) && queue.destination().is_topic() {
+            return self.delete(at, RemoveReason::Discarded);
+        }
         if is_paged_out {
             self.pager.mark_unloadable(at);
         }

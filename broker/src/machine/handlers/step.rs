@@ -3,6 +3,7 @@
 use corriere_core::Timestamp;
 use corriere_core::provider::{Cause, Command, Confirmation, ProviderError};
 
+use crate::internal;
 use crate::machine::advisories::{self, EndpointKey};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::not_found;
@@ -105,6 +106,7 @@ impl Machine {
                 Timer::RetrySpill => self.resume_spilling(),
                 Timer::CheckSlowConsumers => self.check_slow_consumers(),
                 Timer::Cleanup => self.clean_up(),
+                Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
                 Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
             }
         }
@@ -155,6 +157,7 @@ impl Machine {
         command: Command,
     ) -> Result<Reply, ProviderError> {
         let connection_id = self.clients.connection_id(connection)?;
+        internal::check_command(&command)?;
         match command {
             Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
             Command::Acknowledge(ack) => {
@@ -302,6 +305,8 @@ impl Machine {
                     Ok(()) => self.complete_import(request, routed),
                     Err(_) => self.revert_admin_transfer(request, routed, None),
                 },
+                OnStored::Firing(firing) => self.on_firing_stored(*firing, outcome.is_ok()),
+                OnStored::DuplicateId(key) => self.settle_duplicate_id(key, outcome.is_ok()),
                 OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
                     if self.pager.is_enabled() {
                         self.transactions.allow_page_out(transaction, stored);

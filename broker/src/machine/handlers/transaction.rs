@@ -86,6 +86,7 @@ impl Machine {
             return self.confirm(request, Ok(Confirmation::Prepared { must_commit: true }));
         }
         let Some(transaction) = self.remove_transaction(key, true).expected() else { return };
+        self.settle_duplicate_ids(key, true);
         let work = transaction.into_work();
         for TransactedAck { at, delivery } in work.acks {
             if let Some(removed) = self.remove_entry(at, RemoveReason::Acknowledged) {
@@ -182,6 +183,7 @@ impl Machine {
     /// `reason`. If the rollback dead-letters a message, `cause` is recorded as that message's failure cause.
     fn roll_back(&mut self, key: &TransactionKey, cause: Option<&Cause>, reason: &str) {
         let Some(transaction) = self.remove_transaction(key, false).expected() else { return };
+        self.settle_duplicate_ids(key, false);
         for &number in transaction.blocked_sends() {
             self.cancel_blocked_send(number, rolled_back(key, reason));
         }

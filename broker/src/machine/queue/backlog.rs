@@ -15,6 +15,7 @@ use corriere_core::{Message, Timestamp};
 
 use super::entry::{Entry, EntryState};
 use super::groups::{Groups, Skipped};
+use super::last_values::LastValues;
 use super::pages::Pages;
 use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
@@ -22,7 +23,7 @@ use crate::machine::ids::{ConsumerKey, Location, Position};
 use crate::store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 /// The maximum number of messages that a queue reads ahead at a time.
-pub(super) const MAX_LOADS: usize = 256;
+pub(crate) const MAX_LOADS: usize = 256;
 
 /// A cursor for browsing a queue. It returns only the messages that were in the queue when the cursor was
 /// created and have not been removed since.
@@ -70,6 +71,10 @@ pub(crate) struct Backlog {
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
     /// which redelivery is due.
     scheduled: BTreeSet<(Timestamp, Position)>,
+    /// The scheduled jobs that are due, ordered by delivery time.
+    due_jobs: BTreeSet<(Timestamp, Position)>,
+    /// The key index of a last-value queue. Such a queue never unloads its entries.
+    last_values: Option<Box<LastValues>>,
     /// Messages whose bodies must be loaded from the store before they can be dead-lettered. Some of these
     /// messages may already have left the queue.
     dead_letter_loads: VecDeque<Position>,
@@ -86,6 +91,44 @@ pub(crate) struct Backlog {
 impl Backlog {
     pub(super) fn new(is_prioritized: bool, has_groups: bool, drops_oldest: bool) -> Self {
         Self { is_prioritized, has_groups, evictable: drops_oldest.then(BTreeSet::new), ..Self::default() }
+    }
+
+    pub(super) fn with_last_value_key(self, property: Option<String>) -> Self {
+        Self { last_values: property.map(|property| Box::new(LastValues::new(property))), ..self }
+    }
+
+    pub(crate) fn last_values_mut(&mut self) -> Option<&mut LastValues> {
+        self.last_values.as_deref_mut()
+    }
+
+    /// Returns whether a last-value queue has received a newer message with the same key.
+    pub(crate) fn is_superseded(&self, position: Position) -> bool {
+        self.last_values.as_ref().is_some_and(|index| index.is_superseded(position))
+    }
+
+    /// Returns whether the store is reading a body or an index page for this queue.
+    pub(crate) fn is_reading(&self) -> bool {
+        self.loading + self.pages.scans_in_flight() > 0
+    }
+
+    pub(crate) fn due_jobs(&self) -> &BTreeSet<(Timestamp, Position)> {
+        &self.due_jobs
+    }
+
+    /// Sets the state, the delivery time and the number of firings of a scheduled job.
+    pub(crate) fn update_job(
+        &mut self,
+        position: Position,
+        state: EntryState,
+        time: Timestamp,
+        firings: u32,
+    ) {
+        // The time is an index key in the other states of a job.
+        self.set_state(position, EntryState::InFlight);
+        if let Some(entry) = self.get_mut(position) {
+            (entry.not_before, entry.failed_deliveries) = (time, firings);
+        }
+        self.set_state(position, state);
     }
 
     pub(crate) fn len(&self) -> u64 {
@@ -247,7 +290,7 @@ impl Backlog {
     }
 
     pub(crate) fn can_unload(&self, position: Position) -> bool {
-        self.get(position).is_some_and(Entry::can_unload)
+        self.last_values.is_none() && self.get(position).is_some_and(Entry::can_unload)
     }
 
     /// Evicts a message's entry from memory and records the message in the summary of its index page. Returns
@@ -269,6 +312,9 @@ impl Backlog {
     pub(super) fn remove(&mut self, position: Position) -> Option<Entry> {
         let mut entry = self.entries.remove(&position)?;
         self.unindex(position, entry.state, entry.not_before);
+        if let Some(index) = &mut self.last_values {
+            index.remove(position);
+        }
         self.update_evictable(position);
         entry.group_hold().into_iter().for_each(|hold| self.groups.remove_hold(hold));
         self.paged_out -= u64::from(entry.is_paged_out());
@@ -284,6 +330,9 @@ impl Backlog {
         entry.state = EntryState::Ready;
         entry.group.take_if(|_| !self.has_groups);
         self.paged_out += u64::from(entry.is_paged_out());
+        if let Some(index) = &mut self.last_values {
+            index.insert(position, entry.body());
+        }
         self.entries.insert(position, entry);
         self.ready.insert(position);
         self.update_evictable(position);
@@ -325,6 +374,7 @@ impl Backlog {
                 self.requeued.push(position);
             }
             EntryState::Delayed | EntryState::Reserved => _ = self.scheduled.insert((not_before, position)),
+            EntryState::Due => _ = self.due_jobs.insert((not_before, position)),
             EntryState::InFlight => self.in_flight += 1,
             EntryState::AwaitingDeadLetter => self.awaiting_dead_letter += 1,
             EntryState::Quarantined => self.quarantined += 1,
@@ -338,6 +388,7 @@ impl Backlog {
                 self.scheduled.remove(&(not_before, position));
                 self.reserved.remove(&position);
             }
+            EntryState::Due => _ = self.due_jobs.remove(&(not_before, position)),
             EntryState::InFlight => self.in_flight -= 1,
             EntryState::AwaitingDeadLetter => {
                 self.awaiting_dead_letter -= 1;
@@ -396,7 +447,7 @@ impl Backlog {
 
     /// Returns `true` if the ready message at `position` needs a store read. This is the case if its entry is
     /// not in memory, or if its body is paged out and no load has started.
-    pub(super) fn needs_load(&self, position: Position) -> bool {
+    pub(crate) fn needs_load(&self, position: Position) -> bool {
         self.get(position).is_none_or(|entry| entry.is_paged_out() && !entry.is_loading)
     }
 
@@ -458,6 +509,9 @@ impl Backlog {
         entry.is_loading = false;
         self.loading -= 1;
         self.loading_bytes -= entry.message.size();
+        if let Some(index) = &mut self.last_values {
+            index.on_loaded(position, body.as_ref());
+        }
         if let Some(body) = body {
             // A transacted send can be paged out before it is enqueued, so its group may be unknown.
             if self.has_groups && entry.state == EntryState::Ready {

@@ -28,6 +28,8 @@ pub(crate) enum EntryState {
     Reserved,
     /// Dispatched and unacknowledged, or acknowledged in an uncommitted transaction.
     InFlight,
+    /// A scheduled job whose delivery time has come. It fires once its destination has space.
+    Due,
     /// To be dead-lettered once its body is paged in and the store has space.
     AwaitingDeadLetter,
     /// The message could not be read from the store. It stays in the store but is not delivered until the
@@ -67,8 +69,9 @@ pub(crate) struct Entry {
     pub(super) is_recovered: bool,
     /// Whether the current delivery has been written to the network, so that its body is no longer needed.
     pub(super) is_written: bool,
-    /// The number of deliveries that reached the application and were not acknowledged.
-    failed_deliveries: u32,
+    /// The number of deliveries that reached the application and were not acknowledged. For a scheduled job,
+    /// this is the number of firings.
+    pub(super) failed_deliveries: u32,
     /// Whether a listener has already failed to convert the message. The first conversion failure does not
     /// increment `failed_deliveries`.
     conversion_failed: bool,
@@ -197,6 +200,16 @@ impl Entry {
 
     pub(crate) fn failed_deliveries(&self) -> u32 {
         self.failed_deliveries
+    }
+
+    /// Returns how often a scheduled job has fired.
+    pub(crate) fn firings(&self) -> u32 {
+        self.failed_deliveries
+    }
+
+    /// Returns the next delivery time of a scheduled job.
+    pub(crate) fn job_time(&self) -> Timestamp {
+        self.message.expiration().unwrap_or_default().max(self.not_before)
     }
 
     /// Returns `JMSXDeliveryCount` for the next delivery. JMS requires at least 2 when `JMSRedelivered` is set.

@@ -8,6 +8,7 @@ mod cursor;
 mod dispatcher;
 mod entry;
 mod groups;
+mod last_values;
 mod pages;
 mod policy;
 
@@ -16,8 +17,8 @@ use std::sync::Arc;
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, Message, Timestamp};
 
-pub(crate) use backlog::Backlog;
 pub use backlog::BrowseCursor;
+pub(crate) use backlog::{Backlog, MAX_LOADS};
 pub(crate) use dispatcher::{Dispatcher, SCAN_BUDGET};
 pub(crate) use entry::{Entry, EntryState, Failure};
 pub(crate) use pages::MAX_PAGE_SPAN;
@@ -92,11 +93,13 @@ impl Queue {
         let policy = Policy::resolve(config, &destination);
         let has_groups = kind.is_shared();
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
+        let last_value_key = policy.last_value_key.clone();
         Self {
             key,
             policy,
             destination,
-            backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest),
+            backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest)
+                .with_last_value_key(last_value_key),
             kind,
             usage: Usage::default(),
             is_closed: false,

@@ -119,6 +119,10 @@ impl Pages {
         self.count
     }
 
+    pub(crate) fn first(&self) -> Option<Position> {
+        self.pages.keys().next().copied()
+    }
+
     /// Returns the key of the page that covers `position`.
     pub(crate) fn key_of(&self, position: Position) -> Option<Position> {
         self.pages.range(..=position).next_back().filter(|(_, page)| position < page.end).map(|(key, _)| *key)

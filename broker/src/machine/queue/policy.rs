@@ -4,25 +4,33 @@
 //! queue, only the most specific policy applies.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use crate::config::BrokerConfig;
-use crate::policy::{DeadLetterStrategy, DestinationLimits};
+use crate::internal;
+use crate::policy::{DeadLetterStrategy, DestinationLimits, SOURCE_PLACEHOLDER};
 
 /// The queue used by ActiveMQ's shared dead-letter strategy.
 const SHARED_DLQ: &str = "ActiveMQ.DLQ";
-const INDIVIDUAL_DLQ_PREFIX: &str = "DLQ.";
+const INDIVIDUAL_DLQ: &str = "DLQ.{name}";
 
 #[derive(Debug)]
 pub(crate) struct Policy {
     pub(crate) redelivery: Arc<RedeliveryPolicy>,
     /// The default prefetch limit, used for consumers that do not specify a limit.
     pub(crate) prefetch: Option<u32>,
-    /// Whether the queue is a dead-letter queue. Its messages are never dead-lettered again.
+    /// Whether the queue is a dead-letter queue.
     pub(crate) is_dlq: bool,
     pub(crate) limits: DestinationLimits,
-    strategy: DeadLetterStrategy,
+    /// The destination to which a job queue delivers. `None` for any other queue.
+    pub(crate) job_target: Option<Destination>,
+    pub(crate) last_value_key: Option<String>,
+    /// The time to live of the queue's dead letters, or `None` if they never expire.
+    pub(crate) dead_letter_expiration: Option<Duration>,
+    /// The name of the dead-letter queue, which may contain [`SOURCE_PLACEHOLDER`].
+    dlq_template: Option<String>,
     dead_letter_non_persistent: bool,
 }
 
@@ -30,35 +38,58 @@ impl Policy {
     pub(crate) fn resolve(config: &BrokerConfig, destination: &Destination) -> Self {
         let matching = config.policies.iter().filter(|policy| policy.pattern.matches(destination));
         let policy = matching.reduce(|a, b| if b.pattern.is_more_specific_than(&a.pattern) { b } else { a });
+        let job_target = internal::job_target(destination);
+        let policy = policy.filter(|_| job_target.is_none());
+        let is_dlq =
+            !destination.is_topic() && !destination.is_temporary() && is_dlq(config, destination.name());
+        let dlq_template = match policy
+            .map(|it| (it.dead_letter_queue.as_deref(), it.dead_letter_strategy))
+            .unwrap_or_default()
+        {
+            // Only a fixed name continues a chain of dead-letter queues, so every chain can be checked for cycles.
+            (name, _) if is_dlq => {
+                name.filter(|name| !name.contains(SOURCE_PLACEHOLDER) && *name != destination.name())
+            }
+            (Some(name), _) => Some(name),
+            (None, Some(strategy)) => template_of(strategy),
+            (None, None) => config.dead_letter_queue.as_deref().or(template_of(config.dead_letter_strategy)),
+        };
+        let expiration =
+            policy.and_then(|it| it.dead_letter_expiration).unwrap_or(config.dead_letter_expiration);
         let redelivery = policy.map(|policy| policy.redelivery.apply_to(&config.redelivery));
         Self {
             redelivery: Arc::new(redelivery.unwrap_or_else(|| config.redelivery.clone())),
             prefetch: policy.and_then(|policy| policy.prefetch),
             limits: policy.map(|policy| policy.limits).unwrap_or_default(),
-            is_dlq: !destination.is_topic()
-                && !destination.is_temporary()
-                && is_dlq(config, destination.name()),
-            strategy: policy
-                .and_then(|policy| policy.dead_letter_strategy)
-                .unwrap_or(config.dead_letter_strategy),
+            is_dlq,
+            job_target,
+            last_value_key: policy.filter(|_| !is_dlq).and_then(|policy| policy.last_value_key.clone()),
+            dead_letter_expiration: Some(expiration).filter(|it| !it.is_zero()),
+            dlq_template: dlq_template.map(str::to_owned),
             dead_letter_non_persistent: policy
                 .and_then(|policy| policy.dead_letter_non_persistent)
                 .unwrap_or(config.dead_letter_non_persistent),
         }
     }
 
+    /// Returns whether the queue is a dead-letter queue whose messages are never dead-lettered again.
+    pub(crate) fn is_final_dlq(&self) -> bool {
+        self.is_dlq && self.dlq_template.is_none()
+    }
+
     /// Returns the name of the dead-letter queue for a message from `source`, or `None` to discard the message.
     pub(crate) fn dlq_name(&self, source: &Destination, is_persistent: bool) -> Option<String> {
-        if self.is_dlq || source.is_temporary() || !(is_persistent || self.dead_letter_non_persistent) {
+        if source.is_temporary() || !(is_persistent || self.dead_letter_non_persistent) {
             return None;
         }
-        // These prefixes do not count towards the name length limit, so every destination can have its own DLQ.
-        let kind = if source.is_topic() { "topic." } else { "" };
-        match self.strategy {
-            DeadLetterStrategy::Individual => Some(format!("{INDIVIDUAL_DLQ_PREFIX}{kind}{}", source.name())),
-            DeadLetterStrategy::Shared => Some(SHARED_DLQ.to_owned()),
-            DeadLetterStrategy::Discard => None,
-        }
+        let source = format!("{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
+        let name = self.dlq_template.as_ref()?.replace(SOURCE_PLACEHOLDER, &source);
+        // The default prefixes do not count towards the name length limit, so every destination can have a DLQ.
+        Some(if name.len() > Destination::MAXIMUM_NAME_BYTES {
+            INDIVIDUAL_DLQ.replace(SOURCE_PLACEHOLDER, &source)
+        } else {
+            name
+        })
     }
 }
 
@@ -71,12 +102,26 @@ impl BrokerConfig {
     }
 }
 
-/// Returns whether any configured strategy treats `name` as a dead-letter queue.
+fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
+    match strategy {
+        DeadLetterStrategy::Individual => Some(INDIVIDUAL_DLQ),
+        DeadLetterStrategy::Shared => Some(SHARED_DLQ),
+        DeadLetterStrategy::Discard => None,
+    }
+}
+
+/// Returns whether any configured strategy or name makes `name` a dead-letter queue.
 fn is_dlq(config: &BrokerConfig, name: &str) -> bool {
-    let overrides = config.policies.iter().filter_map(|policy| policy.dead_letter_strategy);
-    overrides.chain([config.dead_letter_strategy]).any(|strategy| match strategy {
-        DeadLetterStrategy::Individual => name.starts_with(INDIVIDUAL_DLQ_PREFIX) || name == SHARED_DLQ,
-        DeadLetterStrategy::Shared => name == SHARED_DLQ,
-        DeadLetterStrategy::Discard => false,
-    })
+    let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
+        Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
+        None => name == template,
+    };
+    let strategies = config.policies.iter().filter_map(|policy| policy.dead_letter_strategy);
+    let names =
+        config.policies.iter().map(|policy| &policy.dead_letter_queue).chain([&config.dead_letter_queue]);
+    strategies
+        .chain([config.dead_letter_strategy])
+        .filter_map(template_of)
+        .any(|it| matches(it) || name == SHARED_DLQ)
+        || names.flatten().any(|template| matches(template))
 }

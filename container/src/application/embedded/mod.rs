@@ -68,6 +68,15 @@ impl EmbeddedBroker {
                 expected: "a store that is shared with the master (`broker.data_directory`)".to_owned(),
             });
         }
+        if let Err(error) = settings(table).validate() {
+            let names = table.policies.iter().map(|policy| &policy.dead_letter_queue);
+            let mut checked =
+                [&table.scheduler_time_zone, &table.dead_letter_queue].into_iter().chain(names).flatten();
+            if let Some(setting) = checked.find(|setting| setting.value == error.value) {
+                let (location, reason) = (setting.location.clone(), error.reason);
+                problems.push(crate::config::ConfigError::BrokerSetting { location, reason });
+            }
+        }
         #[cfg(not(feature = "admin"))]
         if let Some(setting) = &table.admin {
             let reason = "requires the `admin` feature, which is not enabled in this build".to_owned();
@@ -219,6 +228,16 @@ pub(crate) fn settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
         dead_letter_non_persistent: table
             .dead_letter_non_persistent
             .unwrap_or(default.dead_letter_non_persistent),
+        dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
+        dead_letter_expiration: table.dead_letter_expiration.unwrap_or(default.dead_letter_expiration),
+        duplicate_id_cache_size: table
+            .duplicate_id_cache_size
+            .map_or(default.duplicate_id_cache_size, |size| size as usize),
+        duplicate_id_window: table.duplicate_id_window.unwrap_or(default.duplicate_id_window),
+        scheduler_time_zone: table
+            .scheduler_time_zone
+            .clone()
+            .map_or(default.scheduler_time_zone, |zone| zone.value),
         policies: table.policies.iter().map(policy).collect(),
     }
 }
@@ -230,6 +249,9 @@ fn policy(table: &PolicyConfig) -> DestinationPolicy {
         prefetch: table.prefetch,
         dead_letter_strategy: table.dead_letter_strategy.map(dead_letters),
         dead_letter_non_persistent: table.dead_letter_non_persistent,
+        dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
+        dead_letter_expiration: table.dead_letter_expiration,
+        last_value_key: table.last_value_key.clone(),
         limits: DestinationLimits {
             memory_limit: table.memory_limit,
             max_messages: table.max_messages.map(u64::from),

@@ -192,6 +192,7 @@ impl Planner<'_> {
             delivery_mode: table.delivery_mode,
             priority: table.priority,
             time_to_live: table.time_to_live,
+            delivery_delay: table.delivery_delay,
             ..SendOptions::default()
         });
         if let Some(destination) = destination {

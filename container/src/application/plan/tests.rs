@@ -53,7 +53,8 @@ fn effective_settings(text: &str) -> String {
         let template: JmsTemplate = beans.cloned(name).expect("template is a bean");
         let (mode, priority) = (table.delivery_mode.unwrap_or_default(), table.priority.unwrap_or_default());
         let time_to_live = table.time_to_live.unwrap_or_default();
-        effective_settings.push(format!("{name} {mode:?} {priority:?} {time_to_live:?}"));
+        let delay = table.delivery_delay.unwrap_or_default();
+        effective_settings.push(format!("{name} {mode:?} {priority:?} {time_to_live:?} {delay:?}"));
         let debug = format!("{template:?}");
         let mode = debug.find(" mode:").expect("debug output has the session mode");
         let options = debug.find("send_options").expect("debug output has the send options");

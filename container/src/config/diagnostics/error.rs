@@ -292,6 +292,14 @@ pub enum ConfigError {
         /// The error message.
         reason: String,
     },
+    /// The broker rejects a setting, such as an unknown time zone or a cycle of dead-letter queues.
+    #[error("{location}: {reason}{}", location.excerpt())]
+    BrokerSetting {
+        /// The location of the setting.
+        location: Location,
+        /// The error message.
+        reason: String,
+    },
     /// A bean could not be created.
     #[error("{location}: cannot create bean: {source}{}", location.excerpt())]
     Bean {

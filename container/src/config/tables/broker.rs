@@ -108,6 +108,26 @@ static SCHEMA: TableSchema = TableSchema {
         .equivalent("`prioritizedMessages` of a `policyEntry`"),
         DEAD_LETTER_STRATEGY.default("\"individual\"").activemq("\"shared\""),
         DEAD_LETTER_NON_PERSISTENT.default("false"),
+        DEAD_LETTER_QUEUE,
+        DEAD_LETTER_EXPIRATION.default("\"0s\""),
+        KeySchema::new(
+            "duplicate_id_cache_size",
+            Kind::Integer { min: 1, max: u32::MAX as i64 },
+            "Number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination.",
+        )
+        .default("20000"),
+        KeySchema::new(
+            "duplicate_id_window",
+            Kind::Duration { may_be_zero: false },
+            "How long the broker remembers a duplicate id.",
+        )
+        .default("\"24h\""),
+        KeySchema::new(
+            "scheduler_time_zone",
+            Kind::Text("\"UTC\", \"system\" or a time zone such as \"Europe/Rome\""),
+            "The time zone in which the broker evaluates cron expressions. ActiveMQ uses the system's zone.",
+        )
+        .default("\"UTC\""),
         KeySchema::new(
             "redelivery",
             Kind::Table(redelivery::KEYS),
@@ -173,6 +193,21 @@ pub(super) const DEAD_LETTER_NON_PERSISTENT: KeySchema = KeySchema::new(
 
 const DEFAULT_LOCK_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
 
+pub(super) const DEAD_LETTER_QUEUE: KeySchema = KeySchema::new(
+    "dead_letter_queue",
+    Kind::Text("a queue name such as \"errors\" or \"{name}.failed\""),
+    "The name of the dead-letter queue, instead of the name that `dead_letter_strategy` chooses. `{name}` \
+     stands for the source queue, or for `topic.<topic>`.",
+)
+.equivalent("`deadLetterQueue`, `queuePrefix`, `queueSuffix`");
+
+pub(super) const DEAD_LETTER_EXPIRATION: KeySchema = KeySchema::new(
+    "dead_letter_expiration",
+    Kind::Duration { may_be_zero: true },
+    "How long a message stays in its dead-letter queue before it expires. 0 keeps dead letters indefinitely.",
+)
+.equivalent("`expiration` of a `deadLetterStrategy`");
+
 /// `[broker]`: the embedded broker.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
@@ -203,6 +238,16 @@ pub struct EmbeddedBrokerConfig {
     pub dead_letter_strategy: Option<DeadLetterConfig>,
     /// Whether non-persistent messages are also dead-lettered.
     pub dead_letter_non_persistent: Option<bool>,
+    /// The name of the dead-letter queue.
+    pub dead_letter_queue: Option<Setting<String>>,
+    /// How long a message stays in its dead-letter queue.
+    pub dead_letter_expiration: Option<Duration>,
+    /// The number of duplicate ids that the broker remembers for each destination.
+    pub duplicate_id_cache_size: Option<u32>,
+    /// How long the broker remembers a duplicate id.
+    pub duplicate_id_window: Option<Duration>,
+    /// The time zone of cron expressions.
+    pub scheduler_time_zone: Option<Setting<String>>,
     /// The default redelivery policy, from `[broker.redelivery]`.
     pub redelivery: RedeliveryPolicy,
     /// The destination policies, from the `[broker.policies.NAME]` tables.
@@ -243,6 +288,11 @@ impl Default for EmbeddedBrokerConfig {
             prioritized_messages: None,
             dead_letter_strategy: None,
             dead_letter_non_persistent: None,
+            dead_letter_queue: None,
+            dead_letter_expiration: None,
+            duplicate_id_cache_size: None,
+            duplicate_id_window: None,
+            scheduler_time_zone: None,
             redelivery: RedeliveryPolicy::default(),
             policies: Vec::new(),
             standby: false,
@@ -274,6 +324,13 @@ impl EmbeddedBrokerConfig {
             prioritized_messages: table.value("prioritized_messages", value::boolean),
             dead_letter_strategy: dead_letter_strategy(&table),
             dead_letter_non_persistent: table.value("dead_letter_non_persistent", value::boolean),
+            dead_letter_queue: table.setting("dead_letter_queue", value::string),
+            dead_letter_expiration: table.value("dead_letter_expiration", value::duration),
+            duplicate_id_cache_size: table
+                .value("duplicate_id_cache_size", |value| value::count(value).filter(|count| *count > 0)),
+            duplicate_id_window: table
+                .value("duplicate_id_window", |value| value::duration(value).filter(|it| !it.is_zero())),
+            scheduler_time_zone: table.setting("scheduler_time_zone", value::string),
             redelivery: redelivery::read(&table).apply_to(&RedeliveryPolicy::default()),
             policies: policies::read(&table),
             standby: table.value("standby", value::boolean).unwrap_or(false),

@@ -1,5 +1,7 @@
 //! Schema and parser of the `[broker.policies.NAME]` tables.
 
+use std::time::Duration;
+
 use corriere_core::{DestinationPattern, RedeliveryOverrides};
 
 use super::broker::{self, DeadLetterConfig};
@@ -67,6 +69,14 @@ pub(super) const KEYS: &[KeySchema] = &[
     .equivalent("`abortSlowConsumerStrategy`"),
     broker::DEAD_LETTER_STRATEGY,
     broker::DEAD_LETTER_NON_PERSISTENT,
+    broker::DEAD_LETTER_QUEUE,
+    broker::DEAD_LETTER_EXPIRATION,
+    KeySchema::new(
+        "last_value_key",
+        Kind::Text("a property name"),
+        "Makes each matching queue or topic subscription keep only the newest waiting message for each \
+         value of this property.",
+    ),
     KeySchema::new(
         "redelivery",
         Kind::Table(redelivery::OVERRIDES),
@@ -88,6 +98,12 @@ pub struct PolicyConfig {
     pub dead_letter_strategy: Option<DeadLetterConfig>,
     /// Whether non-persistent messages are also dead-lettered.
     pub dead_letter_non_persistent: Option<bool>,
+    /// The name of the dead-letter queue.
+    pub dead_letter_queue: Option<Setting<String>>,
+    /// How long a message stays in its dead-letter queue.
+    pub dead_letter_expiration: Option<Duration>,
+    /// The key property of a last-value queue.
+    pub last_value_key: Option<String>,
     /// Overrides of the broker's redelivery policy.
     pub redelivery: RedeliveryOverrides,
     /// The memory limit of each matching destination, in bytes. A destination is full when it reaches this
@@ -132,6 +148,10 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
             table.value("dead_letter_non_persistent", value::boolean),
             redelivery::read(&table),
         );
+        let dead_letter_queue = table.setting("dead_letter_queue", value::string);
+        let dead_letter_expiration = table.value("dead_letter_expiration", value::duration);
+        let last_value_key =
+            table.value("last_value_key", |value| value::string(value).filter(|it| !it.is_empty()));
         let memory_limit = table.value("memory_limit", |value| value::size(value).filter(|size| *size > 0));
         let max_messages =
             table.value("max_messages", |value| value::count(value).filter(|count| *count > 0));
@@ -155,6 +175,9 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
             prefetch,
             dead_letter_strategy,
             dead_letter_non_persistent,
+            dead_letter_queue,
+            dead_letter_expiration,
+            last_value_key,
             redelivery,
             memory_limit,
             max_messages,

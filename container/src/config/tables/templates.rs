@@ -90,6 +90,13 @@ static SCHEMA: TableSchema = TableSchema {
         .default("\"0s\"")
         .equivalent("`spring.jms.template.time-to-live`"),
         KeySchema::new(
+            "delivery_delay",
+            Kind::Duration { may_be_zero: true },
+            "Minimum time between the send and the delivery of a message.",
+        )
+        .default("\"0s\"")
+        .equivalent("`spring.jms.template.delivery-delay`"),
+        KeySchema::new(
             "transacted",
             Kind::Boolean,
             "Whether each call outside a transacted listener runs in its own transaction, which \
@@ -138,6 +145,8 @@ pub struct TemplateConfig {
     pub priority: Option<Priority>,
     /// Time after which sent messages expire.
     pub time_to_live: Option<Duration>,
+    /// Minimum time between the send and the delivery of a message.
+    pub delivery_delay: Option<Duration>,
     /// Whether each template operation runs in its own transaction. Inside a transacted listener, operations
     /// join the listener's transaction instead.
     pub transacted: Option<bool>,
@@ -165,6 +174,7 @@ impl TemplateConfig {
                     delivery_mode: table.value("delivery_mode", delivery_mode),
                     priority: table.value("priority", priority),
                     time_to_live: table.value("time_to_live", value::duration),
+                    delivery_delay: table.value("delivery_delay", value::duration),
                     transacted: table.value("transacted", value::boolean),
                     session_pool_size: table.value("session_pool_size", session_pool_size),
                 };

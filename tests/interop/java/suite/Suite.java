@@ -31,6 +31,7 @@ public final class Suite {
         AckModeMatrix.addTo(this);
         Transactions.addTo(this);
         Redelivery.addTo(this);
+        Scheduling.addTo(this);
         Consumers.addTo(this);
         TemporaryDestinations.addTo(this);
         Topics.addTo(this);

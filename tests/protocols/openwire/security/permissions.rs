@@ -1,6 +1,7 @@
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
+use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{AcknowledgeMode, Destination, DestinationKind, Message, SendOptions};
 use corriere_openwire::Structure;
 use corriere_openwire::structures::{
@@ -87,6 +88,29 @@ async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     session.rollback().await.unwrap();
     assert_eq!(text(next(&admin_consumer).await.message()), "failed");
     assert_fails(session.create_consumer(&dead_letters).await, "no rule matches");
+}
+
+#[tokio::test]
+async fn scheduler_requests_need_permissions_on_the_destinations_that_they_reach() {
+    use SchedulerAction::{Browse, Remove, RemoveAll};
+    let app = start_example("secure-scheduler").await;
+    let session =
+        connect_as(&app, "user").await.unwrap().create_session(AcknowledgeMode::Auto).await.unwrap();
+    let topic = Destination::topic(MANAGEMENT_TOPIC).unwrap();
+    for (action, destination, expected) in [
+        (Browse(queue("USERS.REPLIES")), Some("USERS.A"), true),
+        (Browse(queue("USERS.REPLIES")), Some("USERS.AUDIT"), false),
+        (Browse(queue("USERS.REPLIES")), None, false),
+        (Browse(queue("TEST.Q")), Some("USERS.A"), false),
+        (Remove("ID:a:1".to_owned()), Some("USERS.AUDIT"), true),
+        (Remove("ID:a:1".to_owned()), Some("TEST.Q"), false),
+        (RemoveAll, Some("USERS.AUDIT"), false),
+        (RemoveAll, Some("USERS.A"), true),
+    ] {
+        let request = SchedulerRequest::new(action, destination.map(queue));
+        let sent = session.send(&topic, &request.to_message(), &SendOptions::default()).await;
+        assert_eq!(is_allowed(sent), expected, "{request:?}");
+    }
 }
 
 #[tokio::test]

@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use corriere_core::provider::{
     Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
+use corriere_core::schedule::{Schedule, SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, TransactionId};
 use parking_lot::Mutex;
 
@@ -112,13 +113,38 @@ impl AuthorizedConnection {
         let Some(destination) = &headers.destination else {
             return Err(self.principal.denial("sent a message without a destination"));
         };
+        if let Some(Ok(request)) = SchedulerRequest::of(message) {
+            return self.check_scheduler_request(&request, destination);
+        }
         self.principal.check(Permission::Write, destination)?;
         match &headers.message_id {
-            // The broker deduplicates only persistent messages.
-            Some(id) if headers.delivery_mode == DeliveryMode::Persistent => {
+            // The broker deduplicates only the messages that it stores, which include all scheduled messages.
+            Some(id)
+                if headers.delivery_mode == DeliveryMode::Persistent || Schedule::of(message) != Ok(None) =>
+            {
                 self.claim("producer id", &id.producer)
             }
             _ => Ok(()),
+        }
+    }
+
+    fn check_scheduler_request(
+        &self,
+        request: &SchedulerRequest,
+        topic: &Destination,
+    ) -> Result<(), AccessDenied> {
+        let permission = match &request.action {
+            SchedulerAction::Browse(reply_to) => {
+                self.principal.check(Permission::Write, reply_to)?;
+                Permission::Read
+            }
+            SchedulerAction::Remove(_) => Permission::Write,
+            SchedulerAction::RemoveAll => Permission::Admin,
+        };
+        match &request.destination {
+            Some(destination) => self.principal.check(permission, destination),
+            // The request reaches the messages of every destination.
+            None => self.principal.check(Permission::Admin, topic),
         }
     }
 

@@ -67,6 +67,7 @@ impl From<ProviderError> for Rejection {
             | ProviderError::AlreadyExists { .. }
             | ProviderError::NotPrepared { .. } => JavaException::IllegalState,
             ProviderError::InvalidDestination { .. } => JavaException::InvalidDestination,
+            ProviderError::InvalidMessage(_) => JavaException::MessageFormat,
             ProviderError::ClientIdInUse { .. } => JavaException::InvalidClientId,
             _ if error.is_resource_exhausted() => JavaException::ResourceAllocation,
             ProviderError::RolledBack { .. } => JavaException::TransactionRolledBack,

@@ -1,5 +1,8 @@
 //! Sends messages to the broker.
 
+use std::sync::Arc;
+
+use corriere_core::Schedule;
 use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
 
 use super::commands::done;
@@ -17,7 +20,10 @@ const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 
 impl State {
     pub(super) fn send(&mut self, send: SendMessage) -> Result<Receipt, ProviderError> {
-        let SendMessage { producer, message, transaction, timeout } = send;
+        let SendMessage { producer, mut message, transaction, timeout } = send;
+        if !self.peer.is_corriere {
+            convert_delivery_time(&mut message)?;
+        }
         let producer_id = match self.producers.get(&producer) {
             Some(producer) => producer.id.clone(),
             None => return Err(not_found(format_args!("producer {producer}"))),
@@ -57,4 +63,16 @@ impl State {
         };
         Ok(self.request(wire_message, context, action))
     }
+}
+
+/// Expresses a future delivery time as `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic has no delivery time.
+fn convert_delivery_time(message: &mut Arc<corriere_core::Message>) -> Result<(), ProviderError> {
+    let sent = message.headers().timestamp;
+    if let Some(mut schedule) = Schedule::of(message)?
+        && let Some(start) = schedule.start.filter(|start| *start > sent && sent.0 > 0)
+    {
+        schedule.delay = Some(start.since(sent).saturating_add(schedule.delay.unwrap_or_default()));
+        schedule.apply_to(Arc::make_mut(message));
+    }
+    Ok(())
 }

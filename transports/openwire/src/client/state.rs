@@ -44,6 +44,7 @@ impl Peer {
             Capability::RetroactiveConsumers,
             Capability::Selectors,
             Capability::MessageGroups,
+            Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::DurableSubscriptions,
             Capability::Events,

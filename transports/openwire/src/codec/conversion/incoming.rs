@@ -3,6 +3,7 @@
 use bytes::Bytes;
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::message::{Headers, Priority};
+use corriere_core::schedule::JOB_ID;
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
 use super::{ConversionError, ConversionLimits, USER_ID, advisory, body, value};
@@ -92,6 +93,12 @@ impl Message {
         }
         if let Some(user) = &self.user_id {
             properties.set_unchecked(USER_ID, Value::String(user.clone()));
+        }
+        // In a listing of scheduled messages, ActiveMQ reports the destination of each message only in this field.
+        if let Some(Ok(target)) = self.original_destination.as_ref().map(Destination::to_core)
+            && properties.get(JOB_ID).is_some()
+        {
+            properties.set_unchecked("dlqOriginalDestination", Value::String(target.to_string().into()));
         }
         if self.jmsx_group_first_for_consumer {
             properties.set_unchecked(GROUP_FIRST, Value::Boolean(true));

@@ -2,10 +2,14 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Capabilities, Capability, Command, ProviderConnection, Receipt};
+use corriere_core::provider::{
+    Capabilities, Capability, Command, ProviderConnection, ProviderError, Receipt,
+};
+use corriere_core::schedule::SchedulerRequest;
 
-use super::BrokerRuntime;
+use crate::admin::submit_scheduler_request;
 use crate::machine::ConnectionKey;
+use crate::runtime::BrokerRuntime;
 
 /// A connection to a broker in the same process. Holds a strong reference that keeps the broker alive.
 #[derive(Debug)]
@@ -17,6 +21,16 @@ pub(crate) struct VmConnection {
 impl VmConnection {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, key: ConnectionKey) -> Self {
         Self { runtime, key }
+    }
+
+    /// Executes `command` if it is a send to the scheduler management topic.
+    fn try_scheduler_request(&self, command: &Command) -> Option<Receipt> {
+        let Command::Send(send) = command else { return None };
+        let receipt = SchedulerRequest::of(&send.message)?.map_err(ProviderError::from).and_then(|request| {
+            self.runtime.admit(self.key, command)?;
+            submit_scheduler_request(&self.runtime, request, &send.message)
+        });
+        Some(receipt.unwrap_or_else(|error| Receipt::ready(Err(error))))
     }
 }
 
@@ -37,17 +51,20 @@ impl ProviderConnection for VmConnection {
             Capability::Browse,
             Capability::Selectors,
             Capability::MessageGroups,
+            Capability::Scheduling,
             Capability::TemporaryDestinations,
             Capability::Events,
         ])
     }
 
     fn submit(&self, command: Command) -> Receipt {
-        self.runtime.submit(self.key, command)
+        self.try_scheduler_request(&command).unwrap_or_else(|| self.runtime.submit(self.key, command))
     }
 
     fn submit_oneway(&self, command: Command) {
-        self.runtime.submit_oneway(self.key, command);
+        if self.try_scheduler_request(&command).is_none() {
+            self.runtime.submit_oneway(self.key, command);
+        }
     }
 }
 

@@ -1,0 +1,52 @@
+//! Listing and cancelling scheduled messages.
+
+use corriere_broker::QueueHandle;
+use corriere_net::security::Permission;
+
+use super::browse::browse;
+use super::operations::purge;
+use crate::context::Caller;
+use crate::error::ApiResult;
+use crate::extract::{Json, Path, Query};
+use crate::model::{BrowsePage, BrowseQuery, MessageFilter, OperationResult, ScheduleInfo};
+
+/// Lists the destinations that have scheduled messages.
+#[utoipa::path(get, path = "/scheduled", tag = "scheduled", responses((status = 200, body = Vec<ScheduleInfo>)))]
+pub(super) async fn list_scheduled(caller: Caller) -> Json<Vec<ScheduleInfo>> {
+    Json(caller.schedules())
+}
+
+/// Returns a page of the messages that are scheduled for a queue, or for `topic://NAME`.
+///
+/// The properties `scheduledNextTime` and `scheduledDeliveries` report the progress of each schedule.
+#[utoipa::path(
+    get, path = "/scheduled/{destination}/messages", tag = "scheduled",
+    params(("destination" = String, Path), BrowseQuery),
+    responses((status = 200, body = BrowsePage)),
+)]
+pub(super) async fn browse_scheduled(
+    caller: Caller,
+    Path(destination): Path<String>,
+    Query(query): Query<BrowseQuery>,
+) -> ApiResult<Json<BrowsePage>> {
+    browse(&scheduled(&caller, &destination, Permission::Read)?, query).await.map(Json)
+}
+
+/// Cancels the future deliveries of messages that are scheduled for a queue, or for `topic://NAME`.
+#[utoipa::path(
+    post, path = "/scheduled/{destination}/purge", tag = "scheduled",
+    responses((status = 200, body = OperationResult)),
+)]
+pub(super) async fn purge_scheduled(
+    caller: Caller,
+    Path(destination): Path<String>,
+    Json(filter): Json<MessageFilter>,
+) -> ApiResult<Json<OperationResult>> {
+    purge(&caller, scheduled(&caller, &destination, Permission::Admin)?, filter).await
+}
+
+fn scheduled(caller: &Caller, destination: &str, permission: Permission) -> ApiResult<QueueHandle> {
+    let destination = destination.parse()?;
+    caller.principal.check(permission, &destination)?;
+    Ok(caller.broker().scheduled(&destination)?)
+}

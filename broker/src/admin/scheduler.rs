@@ -1,0 +1,104 @@
+//! Executes the requests that clients send to ActiveMQ's scheduler management topic.
+//!
+//! A request may have to read every scheduled message from the store, so it runs in a task of its own.
+
+use std::sync::Arc;
+
+use corriere_core::provider::{Confirmation, ProviderError, Receipt};
+use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
+use corriere_core::{DeliveryMode, Destination, Message, MessageId};
+
+use super::{QueueCursor, QueueError, QueueHandle};
+use crate::internal;
+use crate::machine::{AdminAction, Machine};
+use crate::runtime::BrokerRuntime;
+
+/// Starts executing the request that `message` carries. The receipt resolves when the request is complete.
+pub(crate) fn submit_scheduler_request(
+    runtime: &Arc<BrokerRuntime>,
+    request: SchedulerRequest,
+    message: &Message,
+) -> Result<Receipt, ProviderError> {
+    let targets = match &request.destination {
+        Some(destination) => vec![destination.clone()],
+        None => runtime.query(Machine::schedules).into_iter().map(|(target, _)| target).collect(),
+    };
+    // The cursors are created now, so that the request does not affect the client's later sends.
+    let open = |target| QueueHandle::scheduled(Arc::clone(runtime), target).map(|jobs| (jobs.browse(), jobs));
+    let queues = targets.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+    let (broker, (confirmer, receipt)) = (Arc::clone(runtime), Receipt::pending());
+    runtime.spawn(async move {
+        let result = match &request.action {
+            SchedulerAction::Browse(reply_to) => browse(broker, queues, &request, reply_to, id.into()).await,
+            SchedulerAction::Remove(_) => remove(queues, &request, 1).await,
+            SchedulerAction::RemoveAll => remove(queues, &request, u64::MAX).await,
+        };
+        confirmer.confirm(result.map(|()| Confirmation::Done).map_err(|error| match error {
+            QueueError::Broker(error) => error,
+            other => ProviderError::Store { reason: other.to_string() },
+        }));
+    });
+    Ok(receipt)
+}
+
+async fn remove(
+    queues: Vec<(QueueCursor, QueueHandle)>,
+    request: &SchedulerRequest,
+    mut limit: u64,
+) -> Result<(), QueueError> {
+    let mut unreadable = 0;
+    for (cursor, jobs) in queues {
+        let counts =
+            jobs.with_limit(limit).apply_from(cursor, AdminAction::Purge, |it| request.selects(it)).await?;
+        limit -= counts.matched;
+        unreadable += counts.unreadable;
+    }
+    if limit > 0 && unreadable > 0 {
+        return Err(
+            ProviderError::Store { reason: format!("cannot read {unreadable} scheduled messages") }.into()
+        );
+    }
+    Ok(())
+}
+
+async fn browse(
+    runtime: Arc<BrokerRuntime>,
+    queues: Vec<(QueueCursor, QueueHandle)>,
+    request: &SchedulerRequest,
+    reply_to: &Destination,
+    request_id: Arc<str>,
+) -> Result<(), QueueError> {
+    internal::check(reply_to)?;
+    let replies = QueueHandle::new(runtime, reply_to.clone().into(), reply_to.clone());
+    let mut sequence = 0;
+    for (mut cursor, _) in queues {
+        while let Some(listed) = cursor.next().await {
+            let listed = listed.map_err(|error| ProviderError::Store { reason: error.to_string() })?;
+            if !request.selects(&listed) {
+                continue;
+            }
+            sequence += 1;
+            let mut reply = Arc::unwrap_or_clone(listed);
+            if let Some(target) = reply.headers().destination.as_ref().map(ToString::to_string) {
+                // OpenWire transmits this property as the original destination, in which ActiveMQ reports the target.
+                reply
+                    .properties_mut_unchecked()
+                    .set_unchecked("dlqOriginalDestination", target.as_str().into());
+            }
+            let headers = reply.headers_mut();
+            headers.message_id = Some(MessageId { producer: Arc::clone(&request_id), sequence });
+            headers.delivery_mode = DeliveryMode::NonPersistent;
+            headers.expiration = None;
+            if replies.import(vec![reply]).await? == 0 {
+                return Err(QueueError::Broker(ProviderError::ResourceExhausted {
+                    message_id: request_id.to_string(),
+                    destination: reply_to.to_string(),
+                    reason: "the listing exceeds `broker.memory_limit`; page through it with the admin API"
+                        .to_owned(),
+                }));
+            }
+        }
+    }
+    Ok(())
+}

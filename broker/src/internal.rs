@@ -1,0 +1,52 @@
+//! The names of the queues in which the broker stores its own state. Clients can neither see nor use these queues.
+
+use corriere_core::Destination;
+use corriere_core::provider::{Command, ProviderError};
+
+const PREFIX: &str = "$corriere.";
+const JOB_QUEUE_PREFIX: &str = "$corriere.scheduled.";
+/// The queue that holds one record for each remembered duplicate id.
+pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
+/// Replacements for the text that has a special meaning in a queue name.
+const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("*", "%2A"), (">", "%3E")];
+
+pub(crate) fn is_internal(destination: &Destination) -> bool {
+    // The prefix can also start a member of a composite destination.
+    destination.name().contains('$') && destination.name().contains(PREFIX)
+}
+
+/// Rejects a destination name that is reserved for the broker.
+pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
+    if is_internal(destination) {
+        let reason = format!("names that contain `{PREFIX}` are reserved for the broker");
+        return Err(ProviderError::InvalidDestination { destination: destination.to_string(), reason });
+    }
+    Ok(())
+}
+
+/// Rejects a command that reads an internal queue or creates a reserved name. Sends are validated separately.
+pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
+    match command {
+        Command::OpenSubscription(subscribe) => check(&subscribe.destination),
+        Command::Browse { destination, .. } | Command::CreateTemporary { destination } => check(destination),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the queue that holds the scheduled messages of `target`.
+pub(crate) fn job_queue(target: &Destination) -> Result<Destination, ProviderError> {
+    check(target)?;
+    let name =
+        ESCAPES.iter().fold(target.name().to_owned(), |name, (text, escape)| name.replace(text, escape));
+    Destination::queue(&format!("{JOB_QUEUE_PREFIX}{}.{name}", target.kind().scheme())).map_err(|_| {
+        let reason = "the name is too long for scheduled delivery".to_owned();
+        ProviderError::InvalidDestination { destination: target.to_string(), reason }
+    })
+}
+
+/// Reverses [`job_queue`]. Returns `None` if `queue` is not a job queue.
+pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
+    let (scheme, name) = queue.name().strip_prefix(JOB_QUEUE_PREFIX)?.split_once('.')?;
+    let name = ESCAPES.iter().rfold(name.to_owned(), |name, (text, escape)| name.replace(escape, text));
+    format!("{scheme}://{name}").parse().ok()
+}

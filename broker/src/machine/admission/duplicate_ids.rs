@@ -1,0 +1,140 @@
+//! Remembers the duplicate ids (`_AMQ_DUPL_ID`) that applications have recently sent to each destination.
+//!
+//! The id of a stored message is persisted as a *record*: an empty message in an internal queue, which is written
+//! in the same batch and transaction as the message. Records exist only in the store. The machine has no queue
+//! for them.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
+use hashlink::LinkedHashMap;
+
+use crate::internal::{self, DUPLICATE_ID_QUEUE};
+use crate::machine::ids::TransactionKey;
+use crate::store::{EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+
+const MAX_ID_BYTES: usize = 512;
+
+/// A duplicate id and the destination within which it must be unique.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct DuplicateKey {
+    pub(crate) destination: Destination,
+    id: Arc<str>,
+}
+
+impl DuplicateKey {
+    pub(crate) fn of(message: &Message) -> Result<Option<Self>, MessageError> {
+        let Some(id) = message.property::<String>(DUPLICATE_ID)? else { return Ok(None) };
+        if !(1..=MAX_ID_BYTES).contains(&id.len()) {
+            return Err(MessageError::property_value(
+                DUPLICATE_ID,
+                format!("expected 1 to {MAX_ID_BYTES} bytes"),
+            ));
+        }
+        let destination =
+            message.headers().destination.clone().map(|to| internal::job_target(&to).unwrap_or(to));
+        Ok(destination.map(|destination| Self { destination, id: id.into() }))
+    }
+
+    /// Returns the operation that appends the key's record. The key is encoded as the record's message id, because
+    /// a store reports the ids of prepared messages but not their bodies.
+    pub(crate) fn to_record(
+        &self,
+        stored: StoredId,
+        now: Timestamp,
+        transaction: Option<StoreTransaction>,
+    ) -> Option<StoreOperation> {
+        let (queue, mut record) = (Destination::queue(DUPLICATE_ID_QUEUE).ok()?, Message::new(Body::Empty));
+        let headers = record.headers_mut();
+        headers.destination = Some(queue.clone());
+        headers.timestamp = now;
+        headers.message_id =
+            Some(MessageId { producer: format!("{}\n{}", self.destination, self.id).into(), sequence: 0 });
+        let (reason, message) = (EnqueueReason::MovedIn, Arc::new(record));
+        Some(StoreOperation::Append { stored, queue, reason, message, delivery_time: None, transaction })
+    }
+
+    pub(crate) fn from_record(id: &MessageId) -> Option<Self> {
+        let (destination, id) = id.producer.split_once('\n')?;
+        Some(Self { destination: destination.parse().ok()?, id: id.into() })
+    }
+}
+
+/// The send that first used a duplicate id, while its outcome is unknown.
+#[derive(Debug, PartialEq, Eq)]
+pub(crate) enum Claim {
+    Write(MessageId),
+    Transaction(TransactionKey),
+}
+
+/// The arrival time and the record of each id of one destination, oldest first.
+type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct DuplicateIds {
+    accepted: BTreeMap<Destination, History>,
+    claims: BTreeMap<DuplicateKey, (Claim, Option<StoredId>)>,
+    by_transaction: BTreeMap<TransactionKey, Vec<DuplicateKey>>,
+}
+
+impl DuplicateIds {
+    pub(crate) fn is_empty(&self) -> bool {
+        self.accepted.is_empty()
+    }
+
+    pub(crate) fn accepted_at(&self, key: &DuplicateKey) -> Option<Timestamp> {
+        self.accepted.get(&key.destination)?.get(&key.id).map(|(time, _)| *time)
+    }
+
+    pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
+        self.claims.get(key).map(|(claim, _)| claim)
+    }
+
+    pub(crate) fn claim(&mut self, key: DuplicateKey, claim: Claim, record: Option<StoredId>) {
+        if let Claim::Transaction(transaction) = &claim {
+            self.by_transaction.entry(transaction.clone()).or_default().push(key.clone());
+        }
+        self.claims.insert(key, (claim, record));
+    }
+
+    /// Removes the claim on `key` and returns its record.
+    pub(crate) fn release(&mut self, key: &DuplicateKey) -> Option<StoredId> {
+        self.claims.remove(key)?.1
+    }
+
+    pub(crate) fn take_keys_of(&mut self, transaction: &TransactionKey) -> Vec<DuplicateKey> {
+        self.by_transaction.remove(transaction).unwrap_or_default()
+    }
+
+    /// Remembers an id, keeping at most `capacity` ids for its destination. Returns the record that it displaces.
+    pub(crate) fn accept(
+        &mut self,
+        key: DuplicateKey,
+        time: Timestamp,
+        record: Option<StoredId>,
+        capacity: usize,
+    ) -> Option<StoredId> {
+        let history = self.accepted.entry(key.destination).or_default();
+        let replaced = history.insert(key.id, (time, record));
+        let (_, displaced) = if history.len() > capacity { history.pop_front()?.1 } else { replaced? };
+        displaced
+    }
+
+    /// Forgets up to `limit` expired ids and returns their records.
+    pub(crate) fn expire(
+        &mut self,
+        is_expired: impl Fn(Timestamp) -> bool,
+        limit: usize,
+    ) -> Vec<Option<StoredId>> {
+        let mut records = Vec::new();
+        self.accepted.retain(|_, history| {
+            while records.len() < limit && history.front().is_some_and(|(_, (time, _))| is_expired(*time)) {
+                records.extend(history.pop_front().map(|(_, (_, record))| record));
+            }
+            !history.is_empty()
+        });
+        records
+    }
+}

@@ -1,0 +1,120 @@
+//! Drops the messages whose application-supplied duplicate id their destination has already received.
+//!
+//! A send first *claims* its id. The broker accepts the id when the send is stored or committed, and otherwise
+//! releases the claim, so that the application can retry a failed send.
+
+use std::time::Duration;
+
+use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
+use corriere_core::{Message, Timestamp};
+
+use crate::machine::admission::{Claim, DuplicateKey, SendRequest};
+use crate::machine::continuation::OnStored;
+use crate::machine::ids::{TransactionKey, transaction_key};
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::store::{RemoveReason, StoreOperation, StoredId};
+
+const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
+/// The maximum number of expired ids that one step forgets.
+const MAX_SWEPT_IDS: usize = 256;
+
+impl Machine {
+    /// Responds to `send` and returns `true` if an earlier send had the same duplicate id.
+    pub(super) fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
+        let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return false };
+        let own =
+            send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
+        let is_recent =
+            |time| self.context.now().since(time) < self.destinations.config().duplicate_id_window;
+        match self.duplicate_ids.claim_of(&key) {
+            None if !self.duplicate_ids.accepted_at(&key).is_some_and(is_recent) => return false,
+            Some(Claim::Write(original)) if own.is_none() => self.dedup.await_original(original, request),
+            // Dropping the message would lose it if the first send fails, and accepting it could duplicate it.
+            Some(claim) if Some(claim) != own.as_ref() => {
+                let message_id =
+                    send.message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+                self.reject_send(request, send, &ProviderError::InDoubt { message_id });
+                return true;
+            }
+            _ => self.confirm(request.id, Ok(Confirmation::Done)),
+        }
+        if let Some(count) =
+            self.destinations.find(&key.destination).and_then(|to| self.destinations.duplicate_count(to))
+        {
+            *count += 1;
+        }
+        true
+    }
+
+    /// Accepts a send that is not a duplicate, and claims its duplicate id if it has one.
+    pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage) {
+        let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return self.accept_send(request, send) };
+        let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
+        let (message_id, now, mark) =
+            (send.message.headers().message_id.clone(), self.context.now(), self.writes.mark());
+        self.accept_send(request, send);
+        let record = self.writes.append_since(mark).map(|(operations, waiters)| {
+            let stored = self.cache.next_id();
+            let enclosing =
+                transaction.as_ref().and_then(|key| Some(self.transactions.get_mut(key)?.enlist_store()));
+            operations.extend(key.to_record(stored, now, enclosing));
+            waiters.continuations.extend(transaction.is_none().then(|| OnStored::DuplicateId(key.clone())));
+            stored
+        });
+        match transaction.map(Claim::Transaction).or(record.and(message_id).map(Claim::Write)) {
+            Some(claim) => self.duplicate_ids.claim(key, claim, record),
+            None => self.remember_duplicate_id(key, now, None),
+        }
+    }
+
+    pub(super) fn settle_duplicate_id(&mut self, key: DuplicateKey, is_accepted: bool) {
+        let record = self.duplicate_ids.release(&key);
+        if is_accepted {
+            self.remember_duplicate_id(key, self.context.now(), record);
+        }
+    }
+
+    pub(super) fn settle_duplicate_ids(&mut self, transaction: &TransactionKey, is_committed: bool) {
+        for key in self.duplicate_ids.take_keys_of(transaction) {
+            self.settle_duplicate_id(key, is_committed);
+        }
+    }
+
+    /// Restores a duplicate id from its stored record. Pass the records in queue order, before the first step.
+    pub(crate) fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
+        if let Some(key) = record.headers().message_id.as_ref().and_then(DuplicateKey::from_record) {
+            self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));
+        }
+    }
+
+    fn remember_duplicate_id(&mut self, key: DuplicateKey, time: Timestamp, record: Option<StoredId>) {
+        if self.duplicate_ids.is_empty() {
+            self.timers.insert(self.context.now().saturating_add(SWEEP_INTERVAL), Timer::ExpireDuplicateIds);
+        }
+        let capacity = self.destinations.config().duplicate_id_cache_size;
+        let displaced = self.duplicate_ids.accept(key, time, record, capacity);
+        self.remove_records(displaced);
+    }
+
+    pub(super) fn expire_duplicate_ids(&mut self) {
+        let (now, window) = (self.context.now(), self.destinations.config().duplicate_id_window);
+        let records = self.duplicate_ids.expire(|time| now.since(time) >= window, MAX_SWEPT_IDS);
+        if !self.duplicate_ids.is_empty() {
+            let delay =
+                if records.len() == MAX_SWEPT_IDS { Duration::from_millis(1) } else { SWEEP_INTERVAL };
+            self.timers.insert(now.saturating_add(delay), Timer::ExpireDuplicateIds);
+        }
+        self.remove_records(records.into_iter().flatten());
+    }
+
+    fn remove_records(&mut self, records: impl IntoIterator<Item = StoredId>) {
+        for stored in records {
+            self.writes.record(StoreOperation::Remove {
+                stored,
+                reason: RemoveReason::Expired,
+                transaction: None,
+            });
+        }
+    }
+}

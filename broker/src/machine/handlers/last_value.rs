@@ -1,0 +1,38 @@
+//! Last-value queues, in which a message replaces the waiting message that has the same key.
+
+use super::paging::READ_AHEAD_DIVISOR;
+use crate::machine::ids::QueueKey;
+use crate::machine::queue::{Backlog, Entry, MAX_LOADS};
+use crate::machine::state::Machine;
+use crate::store::RemoveReason;
+
+impl Machine {
+    /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait, because the
+    /// keys of some messages are still being read from the store.
+    pub(super) fn discard_superseded(&mut self, key: QueueKey) -> bool {
+        if self.destinations.is_being_replaced(key) {
+            return true;
+        }
+        let Some(index) = self.destinations.backlog_mut(key).and_then(Backlog::last_values_mut) else {
+            return true;
+        };
+        let unknown: Vec<_> = index.unknown().take(MAX_LOADS).collect();
+        for at in index.take_superseded().into_iter().map(|position| key.at(position)) {
+            // A message that is in flight is discarded only if it is requeued.
+            if self.destinations.entry(at).is_some_and(Entry::is_waiting) {
+                self.delete(at, RemoveReason::Discarded);
+                self.admission.recheck();
+            }
+        }
+        let Some(backlog) = self.destinations.backlog_mut(key) else { return true };
+        if unknown.is_empty() {
+            let Some(page) = backlog.pages().first() else { return true };
+            self.scan_page(key.at(page), None);
+        } else {
+            for (position, id) in backlog.read_ahead(unknown, self.cache.limit() / READ_AHEAD_DIVISOR) {
+                self.pager.load_for_queue(id, key.at(position));
+            }
+        }
+        false
+    }
+}

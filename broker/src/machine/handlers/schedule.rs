@@ -1,0 +1,228 @@
+//! Delayed and repeated delivery.
+//!
+//! A scheduled send becomes an ordinary send of a *job* to the internal job queue of its destination.
+//! Transactions, flow control, paging and recovery therefore apply to jobs unchanged. The job's expiration is
+//! its delivery time, so the expiry index also finds due jobs whose entries are not in memory.
+//!
+//! A due job *fires* in one store batch. The batch appends the message to its destination, and either removes
+//! the job or records its next delivery time. A crash can therefore neither repeat nor lose a firing. A
+//! recurring job keeps its queue position, so listing and cancellation cannot miss it while it fires.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Message, Schedule, Timestamp};
+
+use super::paging::READ_AHEAD_DIVISOR;
+use crate::internal;
+use crate::machine::admission::{Demand, Limit};
+use crate::machine::continuation::OnStored;
+use crate::machine::errors::Expected;
+use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey};
+use crate::machine::queue::{EntryState, MAX_PAGE_SPAN, Queue};
+use crate::machine::scheduler::{Firing, job};
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation};
+
+/// The maximum number of jobs that one queue loads or fires at a time.
+const MAX_FIRINGS: usize = 256;
+/// The interval at which a job queue checks whether its full destination has space again.
+const FULL_POLL_MILLIS: u64 = 50;
+/// The delay before a firing that the store rejected is tried again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// How long before its delivery time a job's entry may stay in memory. Without this lookahead, jobs with
+/// unordered delivery times would need one page scan each.
+const LOOKAHEAD: Duration = Duration::from_secs(60);
+
+impl Machine {
+    /// Returns each destination that has scheduled messages, with their number, sorted by kind and name.
+    #[must_use]
+    pub fn schedules(&self) -> Vec<(Destination, u64)> {
+        let count = |queue: &Queue| Some((queue.policy().job_target.clone()?, queue.backlog().len()));
+        let mut all: Vec<_> =
+            self.destinations.all_queues().filter_map(count).filter(|(_, count)| *count > 0).collect();
+        all.sort();
+        all
+    }
+
+    /// Returns whether a due job of `target` is waiting for a store read or write.
+    pub(crate) fn is_firing(&self, target: &Destination) -> bool {
+        let queue = internal::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
+        queue.is_some_and(|queue| queue.usage().consumers() > 0 || queue.backlog().is_reading())
+    }
+
+    /// Turns `message` into a job if it has a schedule.
+    pub(super) fn divert_if_scheduled(&self, message: &mut Arc<Message>) -> Result<(), ProviderError> {
+        let now = self.context.now();
+        if let Some(schedule) = Schedule::of(message)?.filter(|schedule| !schedule.has_elapsed(now))
+            && let Some(target) = &message.headers().destination
+        {
+            let (queue, due) =
+                (internal::job_queue(target)?, self.scheduler.calendar().first(&schedule, now)?);
+            let newest = schedule.is_delivery_time().then(|| self.destinations.last_key());
+            job::wrap(Arc::make_mut(message), queue, due, newest);
+        }
+        Ok(())
+    }
+
+    /// Marks a job as due if its entry is in the state `waiting`. Returns `false` if the entry is not a job.
+    pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
+        let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
+        let Some(queue) = queue else { return false };
+        if let Some(entry) = queue.backlog().get(at.position).filter(|entry| entry.state() == waiting) {
+            let (due, firings) = (entry.job_time(), entry.firings());
+            queue.backlog_mut().update_job(at.position, EntryState::Due, due, firings);
+            self.pager.mark_idle(at);
+            self.context.schedule_queue(queue);
+        }
+        true
+    }
+
+    /// Returns whether an entry is a job that should stay in memory because it is due soon.
+    pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
+        let horizon = self.context.now().saturating_add(LOOKAHEAD);
+        self.destinations.queue(at.queue).is_some_and(|queue| {
+            let backlog = queue.backlog();
+            queue.policy().job_target.is_some()
+                && backlog.len() - backlog.pages().count() < self.resident_job_limit()
+                && backlog.get(at.position).is_some_and(|entry| entry.job_time() <= horizon)
+        })
+    }
+
+    /// Returns the number of in-memory entries at which a job queue stops reading ahead.
+    fn resident_job_limit(&self) -> u64 {
+        (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
+    }
+
+    /// Fires the due jobs of a job queue in the order of their delivery times. The queue is scheduled again
+    /// whenever a firing, a scan or a load completes.
+    pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
+        let now = self.context.now();
+        while let Some(queue) = self.destinations.queue(key)
+            && queue.usage().consumers() < MAX_FIRINGS as u64
+        {
+            let backlog = queue.backlog();
+            let first = backlog.due_jobs().first().copied();
+            // Sorting an unlimited number of overdue jobs would load the whole queue, so the order has a limit.
+            if let Some(page @ (time, position)) = backlog.pages().next_expiry()
+                && first.map_or(time <= now, |first| page <= first)
+                && (backlog.due_jobs().len() as u64) < self.resident_job_limit()
+            {
+                return self.scan_page(key.at(position), None);
+            }
+            let Some((_, position)) = first else { return };
+            let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
+                return self.load_due_jobs(key);
+            };
+            if !self.fire(key.at(position), &job, target) {
+                // Rounding lets repeated attempts share one timer.
+                let retry = Timestamp((now.0 + 1).next_multiple_of(FULL_POLL_MILLIS));
+                return self.timers.insert(retry, Timer::ResumeDispatch(key));
+            }
+        }
+    }
+
+    fn load_due_jobs(&mut self, key: QueueKey) {
+        let Some(backlog) = self.destinations.backlog_mut(key).expected() else { return };
+        let due = backlog.due_jobs().iter().take(MAX_FIRINGS).map(|(_, position)| *position);
+        let wanted = due.filter(|position| backlog.needs_load(*position)).collect();
+        for (position, id) in backlog.read_ahead(wanted, self.cache.limit() / READ_AHEAD_DIVISOR) {
+            self.pager.load_for_queue(id, key.at(position));
+        }
+    }
+
+    /// Submits the store batch of one firing. Returns `false` if the destination is full.
+    fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
+        let Some(entry) = self.destinations.entry(at).expected() else { return false };
+        let (stored, due, firings, now) =
+            (entry.message().id(), entry.job_time(), entry.firings(), self.context.now());
+        let (schedule, count) =
+            (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
+        let next = self.scheduler.calendar().next(&schedule, count, due, now);
+        let message = job::delivery(job, target, &schedule, count, now);
+        if !self.make_space_for_firing(&message, target, next.is_none()) {
+            return false;
+        }
+        let routed = self.route_send(Arc::new(message), NO_CONNECTION);
+        let next = next.filter(|_| routed.is_some());
+        // The last firing is a move, which a full store accepts. It is too late to cancel, so it is in flight.
+        let (state, reason, update) = if next.is_some() {
+            let state = DeliveryState {
+                failed_deliveries: firings.wrapping_add(1),
+                not_before: next,
+                ..DeliveryState::default()
+            };
+            (EntryState::Delayed, EnqueueReason::Copied, StoreOperation::DeliveryState { stored, state })
+        } else {
+            let removal =
+                StoreOperation::Remove { stored, reason: RemoveReason::MovedOut, transaction: None };
+            (EntryState::InFlight, EnqueueReason::MovedIn, removal)
+        };
+        self.destinations.backlog_mut(at.queue).into_iter().for_each(|it| it.set_state(at.position, state));
+        let appends =
+            routed.iter().flat_map(|routed| self.destinations.append_operations(routed, reason, || None));
+        let operations = std::iter::once(update).chain(appends).collect();
+        let newest_subscription = self.scheduler.newest_subscription(stored, job);
+        let _usage =
+            self.destinations.queue(at.queue).map(|queue| queue.usage().add_consumer()).unwrap_or_default();
+        let firing = Firing { job: at, routed, next, newest_subscription, _usage };
+        self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
+        true
+    }
+
+    /// Applies the limits of a send to a firing. Returns `false` if the firing must wait.
+    fn make_space_for_firing(&mut self, message: &Message, target: &Destination, is_last: bool) -> bool {
+        let demand = Demand {
+            destination: target.clone(),
+            size: message.size() as u64,
+            is_persistent: message.headers().is_persistent(),
+            is_from_handler: false,
+        };
+        match self.reached_limit(&demand, false) {
+            None => true,
+            // Without paging, only a job's last firing frees the memory of the job.
+            Some(Limit::BrokerMemory) if is_last && !self.pager.is_enabled() => true,
+            Some(limit) if self.evict_for(&demand, limit) => true,
+            Some(limit) => {
+                self.spill_excess(Some(demand.size));
+                if self.due_policy(&demand, limit).is_some() {
+                    self.warn_full(target, limit, "scheduled messages are waiting");
+                }
+                false
+            }
+        }
+    }
+
+    pub(super) fn on_firing_stored(&mut self, firing: Firing, is_stored: bool) {
+        let Firing { job: at, routed, next, newest_subscription, .. } = firing;
+        self.schedule_queue(at.queue);
+        if !is_stored {
+            routed.into_iter().for_each(|routed| self.cache.release_routed(routed));
+            return self.postpone_job(at, self.context.now().saturating_add(RETRY_DELAY), 0);
+        }
+        if let Some(next) = next {
+            self.postpone_job(at, next, 1);
+        } else if let Some(removed) = self.remove_entry(at, RemoveReason::MovedOut) {
+            removed.entry.release(&mut self.cache);
+        }
+        if let Some(routed) = routed {
+            self.scheduler.set_subscription_limit(newest_subscription);
+            self.enqueue_routed(routed, EnqueueReason::MovedIn, None);
+            self.scheduler.set_subscription_limit(None);
+        }
+    }
+
+    /// Sets the next delivery time of a job, unless the job was cancelled while it fired.
+    fn postpone_job(&mut self, at: EntryKey, until: Timestamp, new_firings: u32) {
+        if let Some(backlog) = self.destinations.backlog_mut(at.queue)
+            && let Some(firings) =
+                backlog.get(at.position).map(|entry| entry.firings().wrapping_add(new_firings))
+        {
+            backlog.update_job(at.position, EntryState::Delayed, until, firings);
+            self.timers.insert(until, Timer::Redelivery(at));
+            self.pager.mark_idle(at);
+        }
+    }
+}

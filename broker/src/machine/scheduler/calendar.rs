@@ -1,0 +1,127 @@
+//! Computes the delivery times of a schedule.
+
+use std::time::Duration;
+
+use corriere_core::message::DELIVERY_TIME;
+use corriere_core::schedule::{CRON, DELAY};
+use corriere_core::{MessageError, Schedule, Timestamp};
+use croner::parser::{CronParser, Seconds, Year};
+use jiff::tz::TimeZone;
+
+/// The start of the year 5000. A later delivery time most likely has the wrong unit.
+const LATEST: Timestamp = Timestamp(95_617_584_000_000);
+const MAX_CRON_BYTES: usize = 512;
+
+/// Looks up `UTC`, `system` or a name in the IANA time zone database.
+pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
+    match name {
+        "UTC" => Ok(TimeZone::UTC),
+        "system" => TimeZone::try_system(),
+        name => TimeZone::get(name),
+    }
+}
+
+#[derive(Debug)]
+pub(crate) struct Calendar {
+    zone: TimeZone,
+}
+
+impl Calendar {
+    /// Creates a calendar for a time zone that `BrokerConfig::validate` has accepted.
+    pub(super) fn new(zone: &str) -> Self {
+        Self { zone: time_zone(zone).unwrap_or(TimeZone::UTC) }
+    }
+
+    /// Returns the time of the first delivery of a message that arrives at `now`.
+    pub(crate) fn first(&self, schedule: &Schedule, now: Timestamp) -> Result<Timestamp, MessageError> {
+        let mut start = schedule.start.map_or(now, |start| start.max(now));
+        if let Some(cron) = &schedule.cron {
+            start =
+                self.slot_after(cron, start).map_err(|reason| MessageError::property_value(CRON, reason))?;
+        }
+        let due = start.saturating_add(schedule.delay.unwrap_or_default());
+        if due >= LATEST {
+            let name = if start >= LATEST { DELIVERY_TIME } else { DELAY };
+            return Err(MessageError::property_value(
+                name,
+                "the time is after the year 4999; the unit is milliseconds",
+            ));
+        }
+        Ok(due)
+    }
+
+    /// Returns the time of the delivery that follows delivery number `count`, which was due at `due` and happens
+    /// at `now`. Slots that have already passed are skipped, so downtime never causes a burst.
+    pub(crate) fn next(
+        &self,
+        schedule: &Schedule,
+        count: u64,
+        due: Timestamp,
+        now: Timestamp,
+    ) -> Option<Timestamp> {
+        if schedule.repeats == Schedule::FOREVER || !count.is_multiple_of(u64::from(schedule.repeats) + 1) {
+            let late = now.since(due).as_millis().checked_rem(schedule.period.as_millis()).unwrap_or(0);
+            return Some(
+                now.saturating_add(schedule.period - Duration::from_millis(late as u64)).min(LATEST),
+            );
+        }
+        let delay = schedule.delay.unwrap_or_default();
+        let after = Timestamp(now.0.saturating_sub(delay.as_millis() as u64));
+        Some(self.slot_after(schedule.cron.as_ref()?, after).ok()?.saturating_add(delay))
+    }
+
+    fn slot_after(&self, expression: &str, time: Timestamp) -> Result<Timestamp, String> {
+        if expression.len() > MAX_CRON_BYTES || !expression.is_ascii() {
+            return Err(format!("expected at most {MAX_CRON_BYTES} ASCII characters"));
+        }
+        // ActiveMQ accepts `0/5` for `*/5`.
+        let parser =
+            CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
+        let cron = parser.build().parse(expression);
+        let cron = cron
+            .map_err(|error| format!("{expression:?} is not a valid five-field cron expression: {error}"))?;
+        let start = jiff::Timestamp::from_second((time.0 / 1_000) as i64).ok();
+        let slot = start.and_then(|start| {
+            cron.find_next_occurrence(&start.to_zoned_datetime(self.zone.clone()), false).ok()
+        });
+        let slot = slot.ok_or_else(|| format!("{expression:?} never matches"))?;
+        Ok(Timestamp(slot.timestamp().as_millisecond() as u64))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the first `count` delivery times after `start`, as UTC day and time.
+    fn deliveries(schedule: &Schedule, start: &str, count: usize) -> Vec<String> {
+        // These are the rules of Europe/Berlin. The test machine may have no time zone database.
+        let calendar = Calendar { zone: TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap() };
+        let start = Timestamp(start.parse::<jiff::Timestamp>().unwrap().as_millisecond() as u64);
+        let first = (1, calendar.first(schedule, start).unwrap());
+        let times = std::iter::successors(Some(first), |&(n, due)| {
+            Some((n + 1, calendar.next(schedule, n, due, due)?))
+        });
+        let format = |time: Timestamp| jiff::Timestamp::from_millisecond(time.0 as i64).unwrap().to_string();
+        times.take(count).map(|(_, time)| format(time)[8..19].to_owned()).collect()
+    }
+
+    #[test]
+    fn cron_fires_once_per_slot_across_daylight_saving_changes() {
+        let daily = Schedule::cron("30 2 * * *");
+        assert_eq!(deliveries(&daily, "2026-03-28T12:00Z", 2), ["29T01:00:00", "30T00:30:00"]);
+        assert_eq!(deliveries(&daily, "2026-10-24T12:00Z", 2), ["25T00:30:00", "26T01:30:00"]);
+        let quarters: Vec<_> = (0..9).map(|n| format!("25T{:02}:{:02}:00", n / 4, n % 4 * 15)).collect();
+        assert_eq!(deliveries(&Schedule::cron("0,15,30,45 * * * *"), "2026-10-24T23:59Z", 9), quarters);
+    }
+
+    #[test]
+    fn delay_and_repeats_apply_at_each_cron_slot() {
+        let mut schedule = Schedule::cron("0/1 * * * *").repeat(2, Duration::from_secs(5));
+        schedule.delay = Some(Duration::from_secs(70));
+        assert_eq!(
+            deliveries(&schedule, "2026-01-01T00:00:00.5Z", 5),
+            ["01T00:02:10", "01T00:02:15", "01T00:02:20", "01T00:03:10", "01T00:03:15"]
+        );
+    }
+}

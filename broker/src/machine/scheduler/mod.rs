@@ -1,0 +1,66 @@
+//! The state of the scheduler. See `handlers/schedule.rs` for how scheduled messages are stored and delivered.
+
+mod calendar;
+pub(crate) mod job;
+
+use corriere_core::{Message, Timestamp};
+
+pub(crate) use self::calendar::{Calendar, time_zone};
+use super::cache::RoutedMessage;
+use super::ids::{EntryKey, QueueKey};
+use super::usage::UsageToken;
+use crate::config::BrokerConfig;
+use crate::store::StoredId;
+
+/// One delivery of a job, while its store batch is in flight.
+#[derive(Debug)]
+pub(crate) struct Firing {
+    pub(crate) job: EntryKey,
+    /// The message to enqueue, or `None` if the job's temporary destination no longer exists.
+    pub(crate) routed: Option<RoutedMessage>,
+    /// The time of the job's next delivery, or `None` if this delivery is the last.
+    pub(crate) next: Option<Timestamp>,
+    /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
+    pub(crate) newest_subscription: Option<QueueKey>,
+    /// Counts the firing as a consumer of the job queue, which has no other consumers.
+    pub(crate) _usage: UsageToken,
+}
+
+#[derive(Debug)]
+pub(crate) struct Scheduler {
+    calendar: Calendar,
+    /// The highest message id and the highest queue key at the end of recovery.
+    recovered: (StoredId, QueueKey),
+    /// The `newest_subscription` of the firing whose message is being enqueued.
+    subscription_limit: Option<QueueKey>,
+}
+
+impl Scheduler {
+    pub(crate) fn new(config: &BrokerConfig) -> Self {
+        let calendar = Calendar::new(&config.scheduler_time_zone);
+        Self { calendar, recovered: (StoredId(0), QueueKey(0)), subscription_limit: None }
+    }
+
+    pub(crate) fn calendar(&self) -> &Calendar {
+        &self.calendar
+    }
+
+    pub(crate) fn end_recovery(&mut self, last_id: StoredId, last_key: QueueKey) {
+        self.recovered = (last_id, last_key);
+    }
+
+    /// Returns the newest subscription that existed when a job with a JMS delivery time was sent. Queue keys do
+    /// not survive a restart, so a recovered job reaches every recovered subscription.
+    pub(crate) fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
+        job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
+    }
+
+    pub(crate) fn set_subscription_limit(&mut self, newest: Option<QueueKey>) {
+        self.subscription_limit = newest;
+    }
+
+    /// Returns whether `subscription` is too new to receive the message that is being enqueued.
+    pub(crate) fn excludes(&self, subscription: QueueKey) -> bool {
+        self.subscription_limit.is_some_and(|newest| subscription > newest)
+    }
+}

@@ -1,0 +1,96 @@
+//! Listing and cancelling scheduled messages.
+
+use std::fmt::Display;
+
+use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest};
+use corriere_core::{
+    Body, DeliveryMode, Destination, Error, Message, Priority, Schedule, SendOptions, Session, Timestamp,
+};
+
+use super::{DestinationRef, JmsTemplate, TemplateError};
+
+/// A message that the broker will deliver in the future.
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct ScheduledMessage {
+    /// The id that [`JmsTemplate::cancel_scheduled`] accepts. It is the message id that the send returned.
+    pub id: String,
+    /// The schedule with which the message was sent.
+    pub schedule: Schedule,
+    /// The time of the next delivery. ActiveMQ does not report this time.
+    pub next_delivery: Option<Timestamp>,
+    /// A copy of the message's body and properties.
+    pub message: Message,
+}
+
+impl JmsTemplate {
+    /// Returns the messages that are scheduled for `destination`, earliest first. The list is held in memory, so
+    /// use the admin API to page through a large number of messages.
+    ///
+    /// If the future is dropped, a temporary queue remains until the template's connection closes.
+    ///
+    /// # Errors
+    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, or the user
+    /// may not read the destination or create a temporary queue.
+    pub async fn scheduled(
+        &self,
+        destination: impl Into<DestinationRef>,
+    ) -> Result<Vec<ScheduledMessage>, TemplateError> {
+        let destination = self.settings.resolve(&destination.into())?;
+        let session = self.sessions.dedicated_session().await?;
+        let replies = session.create_temporary_queue().await?;
+        let consumer = session.create_consumer(&replies).await?;
+        submit(&session, SchedulerAction::Browse(replies.destination().clone()), &destination).await?;
+        // The protocol does not mark the end of a listing, so a message without a job id follows the replies.
+        let last = SendOptions { priority: Some(Priority::new(0)?), ..request_options() };
+        session.send(&replies, &Message::new(Body::Empty), &last).await?;
+        let mut list = Vec::new();
+        while let Some(reply) = consumer.receive().await?
+            && let Some(id) = reply.property(JOB_ID)?
+        {
+            // ActiveMQ lists the messages of all destinations.
+            if reply.original_destination().is_none_or(|target| target == destination) {
+                let next_delivery =
+                    reply.property::<i64>(NEXT_TIME)?.map(|time| Timestamp(time.unsigned_abs()));
+                let schedule = Schedule::of(&reply)?.unwrap_or_default();
+                list.push(ScheduledMessage { id, schedule, next_delivery, message: reply.message().clone() });
+            }
+        }
+        session.close().await?;
+        replies.delete().await?;
+        list.sort_by_key(|scheduled| scheduled.next_delivery);
+        Ok(list)
+    }
+
+    /// Cancels the future deliveries of a message that is scheduled for `destination`. `id` is the message id
+    /// that the send returned, which deliveries carry in the property `scheduledJobId`. An unknown id is not an
+    /// error, because the message may have just been delivered.
+    ///
+    /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
+    ///
+    /// # Errors
+    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, or the user
+    /// may not write to the destination.
+    pub async fn cancel_scheduled(
+        &self,
+        destination: impl Into<DestinationRef>,
+        id: impl Display,
+    ) -> Result<(), TemplateError> {
+        let (destination, action) =
+            (self.settings.resolve(&destination.into())?, SchedulerAction::Remove(id.to_string()));
+        Ok(submit(&self.sessions.dedicated_session().await?, action, &destination).await?)
+    }
+}
+
+async fn submit(session: &Session, action: SchedulerAction, destination: &Destination) -> Result<(), Error> {
+    let request = SchedulerRequest::new(action, Some(destination.clone())).to_message();
+    session.send(&Destination::topic(MANAGEMENT_TOPIC)?, &request, &request_options()).await.map(drop)
+}
+
+fn request_options() -> SendOptions {
+    SendOptions {
+        delivery_mode: Some(DeliveryMode::NonPersistent),
+        synchronous: Some(true),
+        ..SendOptions::default()
+    }
+}

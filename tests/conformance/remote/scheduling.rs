@@ -1,0 +1,37 @@
+//! Tests the template's scheduling methods against each kind of broker.
+
+use std::time::{Duration, SystemTime};
+
+use corriere_core::Schedule;
+use corriere_templates::JmsTemplate;
+
+use crate::peer::{Peer, or_timeout};
+
+over_each_peer! {
+    template_schedules_lists_and_cancels_messages,
+}
+
+async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
+    const HOUR: Duration = Duration::from_secs(3_600);
+    let (q, other) = (peer.queue("q"), peer.queue("other"));
+    let template = JmsTemplate::builder(peer.factory("")).build().unwrap();
+    let listed = async |queue| {
+        let mut ids: Vec<_> =
+            or_timeout(template.scheduled(queue)).await.unwrap().into_iter().map(|it| it.id).collect();
+        ids.sort();
+        ids
+    };
+    let mut ids = Vec::new();
+    for schedule in [Schedule::at(SystemTime::now() + HOUR), Schedule::every(HOUR)] {
+        ids.push(template.to(&q).schedule(schedule).convert_and_send("later").await.unwrap().to_string());
+    }
+    ids.sort();
+    template.to(&other).delay(HOUR).convert_and_send("later").await.unwrap();
+    assert_eq!(listed(&q).await, ids);
+    for _ in 0..2 {
+        or_timeout(template.cancel_scheduled(&q, &ids[1])).await.unwrap();
+        assert_eq!(listed(&q).await, ids[..1]);
+    }
+    template.to(&q).delay(Duration::ZERO).convert_and_send("now").await.unwrap();
+    assert_eq!(or_timeout(template.receive_and_convert_from::<String>(&q)).await.unwrap().unwrap(), "now");
+}

@@ -1,0 +1,117 @@
+//! Tests duplicate detection by an application-supplied id.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::AcknowledgeMode::{Auto, Transacted};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::provider::{Command, ProviderError, SendMessage};
+use corriere_core::{Error, Message, SendOptions, Session, TransactionId, Xid};
+
+use crate::subscriber::{Client, PRODUCER};
+use crate::support::*;
+
+/// Sends a message whose text is also its duplicate id.
+async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {
+    let mut message = Message::text(id);
+    message.set_property(DUPLICATE_ID, id)?;
+    or_timeout(session.send(&queue(to), &message, &SendOptions::default())).await.map(drop)
+}
+
+#[tokio::test]
+async fn resending_after_a_crash_at_any_file_operation_stores_each_message_once() {
+    async fn send_all([plain, transacted]: &[Session; 2]) -> Result<(), Error> {
+        tokio::try_join!(send(plain, "q", "m1"), send(plain, "q", "m1"))?;
+        for id in ["m1", "m2", "m2", "m3"] {
+            send(transacted, "q", id).await?;
+        }
+        transacted.commit().await?;
+        send(plain, "q", "m4").await
+    }
+    for step in 1..=500 {
+        let mut env = TestEnv::simulated();
+        let broker = env.start();
+        let sessions = [broker.session(Auto).await, broker.session(Transacted).await];
+        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        let result = send_all(&sessions).await;
+        let broker =
+            env.restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
+        send_all(&[broker.session(Auto).await, broker.session(Transacted).await]).await.unwrap();
+        assert_eq!(broker.drain(&queue("q")).await, first_deliveries(1..=4), "step {step}");
+        broker.stop();
+        if result.is_ok() {
+            return assert!(step > 3, "too few crash points were tested");
+        }
+    }
+    panic!("the workload never completed");
+}
+
+#[tokio::test]
+async fn ids_outlive_their_messages_until_the_cache_is_full_or_the_window_ends() {
+    let mut env = TestEnv::simulated();
+    env.config.duplicate_id_cache_size = 2_500;
+    let broker = env.start();
+    let session = broker.session(Transacted).await;
+    for number in 0..=2_500 {
+        send(&session, "q", &format!("m{number}")).await.unwrap();
+    }
+    session.commit().await.unwrap();
+    broker.broker.delete_destination(&queue("q")).await.unwrap();
+
+    let broker = env.restart(broker, Shutdown::Stop);
+    let session = broker.session(Auto).await;
+    for (to, id) in [("other", "m1"), ("q", "m1"), ("q", "m0"), ("q", "m2500")] {
+        send(&session, to, id).await.unwrap();
+    }
+    assert_eq!(broker.drain(&queue("q")).await, [first("m0")]);
+    assert_eq!(broker.drain(&queue("other")).await, [first("m1")]);
+    env.clock.advance(env.config.duplicate_id_window);
+    for _ in 0..20 {
+        env.clock.advance(Duration::from_millis(1));
+        send(&session, "q", "m2500").await.unwrap();
+    }
+    assert_eq!(broker.drain(&queue("q")).await, [first("m2500")]);
+
+    // The expired ids have also left the store, so a longer window does not restore them.
+    env.config.duplicate_id_window *= 2;
+    let broker = env.restart(broker, Shutdown::Stop);
+    send(&broker.session(Auto).await, "q", "m2499").await.unwrap();
+    assert_eq!(broker.drain(&queue("q")).await, [first("m2499")]);
+}
+
+#[tokio::test]
+async fn id_of_a_prepared_transaction_stays_in_doubt_across_a_restart() {
+    let xid = || TransactionId::Xa(Xid { format: 1, global: vec![1].into(), branch: vec![1].into() });
+    for (outcome, survivor) in [
+        (Command::Commit { transaction: xid(), one_phase: false }, "prepared"),
+        (Command::Rollback { transaction: xid(), cause: None }, "m1"),
+    ] {
+        let mut env = TestEnv::simulated();
+        let broker = env.start();
+        let client = Client::connect(&broker, None).await;
+        let mut message = client.message("prepared".to_owned());
+        Arc::make_mut(&mut message).set_property(DUPLICATE_ID, "m1").unwrap().headers_mut().destination =
+            Some(queue("q"));
+        client.submit_ok(Command::Begin { transaction: xid() }).await;
+        client
+            .submit_ok(Command::Send(SendMessage {
+                producer: PRODUCER,
+                message,
+                transaction: Some(xid()),
+                timeout: None,
+            }))
+            .await;
+        client.submit_ok(Command::End { transaction: xid() }).await;
+        client.submit(Command::Prepare { transaction: xid() }).await.unwrap();
+
+        let broker = env.restart(broker, Shutdown::Kill);
+        let session = broker.session(Auto).await;
+        assert!(matches!(
+            send(&session, "q", "m1").await,
+            Err(Error::Provider(ProviderError::InDoubt { .. }))
+        ));
+        Client::connect(&broker, None).await.submit_ok(outcome).await;
+        send(&session, "q", "m1").await.unwrap();
+        assert_eq!(broker.drain(&queue("q")).await, [first(survivor)]);
+    }
+}

@@ -1,0 +1,298 @@
+//! Tests delayed and repeated delivery on a manual clock, across restarts and crashes.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_broker::store::MemoryStore;
+use corriere_broker::{BrokerConfig, DestinationPolicy, all};
+use corriere_core::AcknowledgeMode::{Auto, Transacted};
+use corriere_core::schedule::{CRON, DELAY, JOB_ID, REPEAT};
+use corriere_core::{
+    Clock, DeliveryMode, Destination, DestinationPattern, Message, MessageId, Schedule, SendOptions, Session,
+    Timestamp,
+};
+
+use crate::support::*;
+
+const SECOND: Duration = Duration::from_secs(1);
+const MINUTE: Duration = Duration::from_secs(60);
+
+async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Schedule) -> MessageId {
+    let mut message = Message::text(text);
+    schedule.apply_to(&mut message);
+    or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
+}
+
+/// Asserts that `destination` reaches `count` messages, and that no further firing is in flight.
+async fn expect_pending(broker: &RunningBroker, destination: &Destination, count: u64) {
+    wait_until("the due messages have fired", || !broker.broker.fire_scheduled(destination)).await;
+    assert_eq!(broker.counts(destination).pending, count, "{destination}");
+}
+
+/// Covers C-49. The small memory limit and index cache page out most of the messages.
+#[tokio::test]
+async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
+    for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
+        let (mut env, q) = (TestEnv::simulated(), queue("q"));
+        env.config.memory_limit = 64 * 1024;
+        let broker = env.start();
+        let session = broker.session(Transacted).await;
+        for millis in (0..2_400).map(|number| 1 + number * 7 % 2_400) {
+            schedule(&session, &q, &format!("m{millis}"), &Schedule::after(Duration::from_millis(millis)))
+                .await;
+        }
+        session.commit().await.unwrap();
+        expect_pending(&broker, &q, 0).await;
+        for (millis, due) in [(1, 1), (699, 700)] {
+            env.clock.advance(Duration::from_millis(millis));
+            expect_pending(&broker, &q, due).await;
+        }
+        env.shutdown(broker, shutdown);
+        env.clock.advance(Duration::from_millis(900));
+        let broker = env.start();
+        expect_pending(&broker, &q, 1_600).await;
+        assert_eq!(broker.broker.schedules(), [(q.clone(), 800)]);
+        env.clock.advance(SECOND);
+        expect_pending(&broker, &q, 2_400).await;
+        assert_eq!(broker.drain(&q).await, first_deliveries(1..=2_400));
+        assert_eq!((broker.broker.schedules(), broker.broker.memory_used()), (vec![], 0));
+        broker.stop();
+    }
+}
+
+/// Covers C-49.
+#[tokio::test]
+async fn each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation() {
+    for step in 1..=500 {
+        let (mut env, q) = (TestEnv::simulated(), queue("q"));
+        env.options.cleanup_interval = Duration::from_millis(2);
+        let mut broker = env.start();
+        let id =
+            schedule(&broker.session(Auto).await, &q, "tick", &Schedule::after(SECOND).repeat(3, SECOND))
+                .await;
+        env.sim_fs().crash_at(env.sim_fs().operations() + step, step);
+        let mut has_crashed = false;
+        for slot in 1..=4 {
+            env.clock.advance(SECOND);
+            let has_failed = tokio::select! {
+                _ = broker.broker.failed() => true,
+                () = broker.wait_for_stats(&q, |stats| stats.pending >= slot) => false,
+            };
+            if has_failed || slot == 4 {
+                broker = env
+                    .restart(broker, if step % 2 == 0 { Shutdown::Kill } else { Shutdown::PowerCut(step) });
+                expect_pending(&broker, &q, slot).await;
+            }
+            has_crashed |= has_failed;
+        }
+        assert_eq!(broker.broker.schedules(), [], "step {step}");
+        let consumer = broker.consumer(Auto, &q).await;
+        for slot in 1..=4 {
+            assert_eq!(
+                next(&consumer).await.headers().message_id.as_ref().unwrap().to_string(),
+                format!("{id}:{slot}")
+            );
+        }
+        broker.stop();
+        if !has_crashed {
+            return assert!(step > 4, "too few crash points were tested");
+        }
+    }
+    panic!("the schedule never completed");
+}
+
+/// Covers C-50.
+#[tokio::test]
+async fn schedule_takes_effect_on_commit_and_counts_from_the_send() {
+    let (env, q) = (TestEnv::simulated(), queue("q"));
+    let broker = env.start();
+    let session = broker.session(Transacted).await;
+    schedule(&session, &q, "rolled back", &Schedule::after(SECOND)).await;
+    session.rollback().await.unwrap();
+    for (text, seconds) in [("m3", 5), ("m2", 1), ("m1", 0)] {
+        schedule(&session, &q, text, &Schedule::after(seconds * SECOND)).await;
+    }
+    env.clock.advance(4 * SECOND);
+    expect_pending(&broker, &q, 0).await;
+    session.commit().await.unwrap();
+    expect_pending(&broker, &q, 2).await;
+    env.clock.advance(SECOND);
+    expect_pending(&broker, &q, 3).await;
+    assert_eq!(broker.drain(&q).await, first_deliveries(1..=3));
+}
+
+/// Covers C-50 and C-51.
+#[tokio::test]
+async fn recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps() {
+    let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
+    let start = Timestamp(1_800_000_000_000);
+    env.clock = Clock::manual(start);
+    let broker = env.start();
+    let session = broker.session(Auto).await;
+    schedule(&session, &bursts, "b", &Schedule::cron("* * * * *").repeat(2, SECOND)).await;
+    schedule(&session, &ticks, "t", &Schedule::every(SECOND)).await;
+    for (tick, (seconds, burst)) in (1..).zip([(59, 0), (1, 1), (1, 2), (1, 3), (57, 3), (1, 4), (7_200, 5)])
+    {
+        env.clock.advance(seconds * SECOND);
+        expect_pending(&broker, &bursts, burst).await;
+        expect_pending(&broker, &ticks, tick).await;
+    }
+    env.clock = Clock::manual(start);
+    let broker = env.restart(broker, Shutdown::Kill);
+    for (seconds, burst) in [(7_320, 5), (1, 6), (1, 6)] {
+        env.clock.advance(seconds * SECOND);
+        expect_pending(&broker, &bursts, burst).await;
+    }
+    assert_eq!(broker.broker.scheduled(&ticks).unwrap().purge(all).await.unwrap().done, 1);
+    assert_eq!(env.restart(broker, Shutdown::Kill).broker.schedules(), [(bursts, 1)]);
+}
+
+/// Covers C-50.
+#[tokio::test]
+async fn invalid_schedule_fails_the_send() {
+    let broker = TestEnv::simulated().start();
+    let session = broker.session(Auto).await;
+    for (name, value, reason) in [
+        (DELAY, "-1", "is negative"),
+        (DELAY, "soon", "not a valid long"),
+        (DELAY, "9223372036854775807", "after the year 4999"),
+        (REPEAT, "-2", "out of range"),
+        (REPEAT, "-1", "need `AMQ_SCHEDULED_PERIOD`"),
+        (CRON, "61 * * * *", "not a valid five-field"),
+        (CRON, "* *", "not a valid five-field"),
+        (CRON, "*/0 * * * *", "not a valid five-field"),
+        (CRON, "0 0 30 2 *", "never matches"),
+        ("AMQ_SCHEDULED_DEALY", "1", "must end in DELAY"),
+    ] {
+        let mut message = Message::text("m");
+        message.set_property(name, value).unwrap();
+        let error =
+            session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err().to_string();
+        assert!(error.contains(name) && error.contains(reason), "{error}");
+    }
+    assert_eq!(broker.broker.schedules(), []);
+}
+
+/// Covers C-49 and C-50.
+#[tokio::test]
+async fn delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq() {
+    let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
+    let broker = env.start();
+    let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
+    let (jms, mut activemq) = (Message::text("jms"), Message::text("activemq"));
+    Schedule::after(MINUTE).apply_to(&mut activemq);
+    let delayed = SendOptions { delivery_delay: Some(MINUTE), ..SendOptions::default() };
+    let expiring = SendOptions { time_to_live: Some(SECOND), ..SendOptions::default() };
+    let transient = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..expiring.clone() };
+    session.send(&q, &jms, &delayed.or(&expiring)).await.unwrap();
+    session.send(&topic, &jms, &delayed).await.unwrap();
+    let id = session.send(&topic, &activemq, &transient).await.unwrap();
+    session.send(&q, &jms, &SendOptions::default()).await.unwrap();
+    assert_eq!(broker.drain(&q).await, [first("jms")], "a reused message has no stale delivery time");
+
+    let late = broker.consumer(Auto, &topic).await;
+    env.clock.advance(MINUTE);
+    assert_eq!(receive_summaries(&early, 2).await, [first("jms"), first("activemq")]);
+    let delivery = next(&late).await;
+    assert_eq!(delivery.properties().names().collect::<Vec<_>>(), [JOB_ID]);
+    assert_eq!(property(&delivery, JOB_ID), Some(id.to_string()));
+    assert_eq!(delivery.headers().expiration, Some(env.clock.now().saturating_add(SECOND)));
+    assert!(!delivery.headers().is_persistent());
+    broker.wait_for_stats(&queue("DLQ.q"), |stats| stats.pending == 1).await;
+    assert_eq!((broker.counts(&q).expired, broker.counts(&q).pending), (1, 0));
+}
+
+/// Covers C-49.
+#[tokio::test]
+async fn schedule_outlives_its_destination_unless_the_destination_is_temporary() {
+    let (env, q) = (TestEnv::simulated(), queue("a/%2F"));
+    let broker = env.start();
+    let session = broker.session(Auto).await;
+    let temporary = session.create_temporary_queue().await.unwrap();
+    schedule(&session, &temporary, "m", &Schedule::every(60 * MINUTE)).await;
+    schedule(&session, &q, "m", &Schedule::after(60 * MINUTE)).await;
+    temporary.delete().await.unwrap();
+    for destination in [&q, &queue("idle")] {
+        broker.broker.create_destination(destination).await.unwrap();
+    }
+    for _ in 0..2 {
+        env.clock.advance(20 * MINUTE);
+        sync_with_broker(&session).await;
+    }
+    assert_eq!(broker.broker.destinations(), std::slice::from_ref(&q));
+    broker.broker.delete_destination(&q).await.unwrap();
+    env.clock.advance(20 * MINUTE);
+    expect_pending(&broker, &q, 1).await;
+    wait_until("no schedule remains", || broker.broker.schedules().is_empty()).await;
+}
+
+#[tokio::test]
+async fn full_destination_delays_only_its_own_scheduled_messages() {
+    let (mut env, full, other) = (TestEnv::simulated(), queue("full"), queue("other"));
+    env.config.policies = vec![DestinationPolicy::new(DestinationPattern::queue(">").unwrap())];
+    env.config.policies[0].limits.max_messages = Some(2);
+    let broker = env.start();
+    let session = broker.session(Auto).await;
+    for (to, text) in [(&full, "m1"), (&full, "m2"), (&full, "m3"), (&other, "m1")] {
+        schedule(&session, to, text, &Schedule::after(SECOND)).await;
+    }
+    env.clock.advance(SECOND);
+    expect_pending(&broker, &other, 1).await;
+    expect_pending(&broker, &full, 2).await;
+    let consumer = broker.consumer(Auto, &full).await;
+    assert_eq!(env.with_clock_running(receive_summaries(&consumer, 3)).await, first_deliveries(1..=3));
+}
+
+#[tokio::test]
+async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivered() {
+    let (mut env, q) = (TestEnv::simulated(), queue("q"));
+    env.options.store_limit = Some(16 * env.options.max_file_length);
+    let config = BrokerConfig { memory_limit: 64 * 1024, ..broker_config() };
+    let in_memory =
+        RunningBroker { broker: start_unique_broker(config, Arc::new(MemoryStore), env.clock.clone()) };
+    for broker in [in_memory, env.start()] {
+        let (session, message) = (broker.session(Auto).await, Message::text("x".repeat(10_000)));
+        let options = SendOptions {
+            delivery_delay: Some(SECOND),
+            timeout: Some(Duration::ZERO),
+            ..SendOptions::default()
+        };
+        let mut count = 0;
+        while session.send(&q, &message, &options).await.is_ok() {
+            count += 1;
+            assert!(count < 1_000, "the broker never became full");
+        }
+        assert!(count > 1);
+        env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count)).await;
+    }
+}
+
+#[tokio::test]
+async fn internal_queues_cannot_be_reached_by_name() {
+    let broker = TestEnv::simulated().start();
+    let (session, jobs) = (broker.session(Auto).await, queue("$corriere.scheduled.queue.q"));
+    schedule(&session, &queue("q"), "secret", &Schedule::after(MINUTE)).await;
+    assert!(session.create_consumer(&jobs).await.is_err());
+    assert!(session.create_browser(&jobs).await.is_err());
+    assert!(session.send(&jobs, &Message::text("forged"), &SendOptions::default()).await.is_err());
+    assert!(broker.broker.delete_destination(&jobs).await.is_err());
+    assert!(broker.broker.queue(jobs.name()).is_err());
+    broker.send(&queue("own"), 1..=1).await;
+    assert_eq!(broker.broker.queue("own").unwrap().move_to(&jobs, all).await.unwrap().done, 0);
+}
+
+#[tokio::test]
+async fn scheduled_message_is_routed_when_it_is_due_and_hidden_from_wildcards_until_then() {
+    let (env, composite) = (TestEnv::simulated(), queue("a,topic://VirtualTopic.t"));
+    let broker = env.start();
+    let early = broker.consumer(Auto, &queue(">")).await;
+    schedule(&broker.session(Auto).await, &composite, "m", &Schedule::after(SECOND)).await;
+    let late = broker.consumer(Auto, &queue(">")).await;
+    assert_eq!(broker.counts(&queue(">")).pending, 0);
+    assert!(or_timeout(late.receive_no_wait()).await.unwrap().is_none());
+    late.close().await.unwrap();
+    broker.broker.create_destination(&queue("Consumer.x.VirtualTopic.t")).await.unwrap();
+    env.clock.advance(SECOND);
+    assert_eq!(receive_summaries(&early, 2).await, [first("m"), first("m")]);
+    assert!(!broker.broker.fire_scheduled(&composite), "no consumer is attached to the job queue");
+}
