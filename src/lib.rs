@@ -40,6 +40,10 @@ pub use corriere_net as net;
 #[cfg(feature = "openwire")]
 pub use corriere_openwire as openwire;
 
+/// The transactional outbox and inbox, the SQL message store, and a re-export of `sqlx`.
+#[cfg(feature = "sql")]
+pub use corriere_sql as sql;
+
 /// Commonly used types, traits and macros.
 ///
 /// `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your
@@ -57,6 +61,8 @@ pub mod prelude {
     pub use corriere_container::testing::TestApp;
     pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
     pub use corriere_macros::{jms_listener, jms_listeners};
+    #[cfg(feature = "sql")]
+    pub use corriere_sql::{Inbox, SendInTransaction};
     pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
     pub use serde::{Deserialize, Serialize};
 }

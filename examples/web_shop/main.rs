@@ -7,16 +7,19 @@ use std::path::PathBuf;
 
 use anyhow::Context;
 use corriere::prelude::*;
+use corriere::sql::sqlx::{self, AnyPool};
 use schemars::JsonSchema;
 use tokio::net::TcpListener;
 
 const CONFIG: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/config.toml");
 const ORDERS: Queue<Order> = Queue::new("orders");
+const CREATE_TABLE: &str =
+    "CREATE TABLE IF NOT EXISTS orders (id BIGINT PRIMARY KEY, email TEXT, product TEXT, status TEXT)";
 
 /// An order that a customer has placed.
 #[derive(Serialize, Deserialize, JsonSchema)]
 struct Order {
-    id: u64,
+    id: i64,
     email: String,
     product: String,
 }
@@ -24,17 +27,21 @@ struct Order {
 /// An order confirmation e-mail.
 #[derive(Serialize, Deserialize, JsonSchema)]
 struct Email {
-    order_id: u64,
+    order_id: i64,
     to: String,
     body: String,
 }
 
-/// Consumes an order and enqueues the confirmation e-mail in the same transaction.
-#[jms_listener(queue = ORDERS, ack = "transacted", concurrency = "1-4", send_to = "emails")]
-async fn on_order(order: Order) -> Result<Email, ListenerError> {
+/// Confirms an order. The update and the e-mail commit in one database transaction, exactly once per order.
+#[jms_listener(queue = ORDERS, concurrency = "1-4", send_to = "emails")]
+async fn on_order(order: Order, mut inbox: Inbox) -> Result<Email, ListenerError> {
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {
         return Err(ListenerError::dead_letter(format!("order {} has an invalid e-mail address", order.id)));
     }
+    sqlx::query("UPDATE orders SET status = 'confirmed' WHERE id = $1")
+        .bind(order.id)
+        .execute(&mut *inbox)
+        .await?;
     Ok(Email {
         order_id: order.id,
         to: order.email,
@@ -44,7 +51,7 @@ async fn on_order(order: Order) -> Result<Email, ListenerError> {
 
 /// Writes e-mails to a directory. The `order_pipeline` example shows delivery over SMTP.
 struct Mailer {
-    outbox: PathBuf,
+    directory: PathBuf,
 }
 
 #[jms_listeners]
@@ -57,8 +64,8 @@ impl Mailer {
     fn on_email(&self, email: Email) -> anyhow::Result<()> {
         let Email { order_id, to, body } = email;
         let text = format!("To: {to}\r\nSubject: Order {order_id}\r\n\r\n{body}\r\n");
-        fs::create_dir_all(&self.outbox).context("cannot create the outbox")?;
-        fs::write(self.outbox.join(format!("{order_id}.eml")), text).context("cannot write the e-mail")?;
+        fs::create_dir_all(&self.directory).context("cannot create the e-mail directory")?;
+        fs::write(self.directory.join(format!("{order_id}.eml")), text).context("cannot write the e-mail")?;
         tracing::info!("confirmed order {order_id}");
         Ok(())
     }
@@ -66,8 +73,9 @@ impl Mailer {
 
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
-    let mailer = Mailer { outbox: "target/web_shop/outbox".into() };
+    let mailer = Mailer { directory: "target/web_shop/emails".into() };
     let app = Application::from_config(CONFIG)?.bean(mailer).start().await?;
+    sqlx::query(CREATE_TABLE).execute(&app.bean::<AnyPool>("shop")?).await?;
     let router = http::router(&app)?;
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
     let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;

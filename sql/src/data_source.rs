@@ -13,6 +13,7 @@ use crate::dialect::Dialect;
 use crate::error::SqlError;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+const SQLITE_BUSY: &str = "5";
 
 /// Write-ahead logging lets readers run during a write, and `FULL` fsyncs every commit.
 const SQLITE_SETUP: &str =
@@ -73,8 +74,15 @@ impl DataSource {
                 std::fs::create_dir_all(directory)?;
             }
             let mut connection = self.options.connect().await?;
-            connection.execute(SQLITE_SETUP).await?;
-            Ok(connection)
+            loop {
+                match connection.execute(SQLITE_SETUP).await {
+                    // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
+                    Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(SQLITE_BUSY) => {
+                        tokio::time::sleep(Duration::from_millis(10)).await
+                    }
+                    result => return result.map(|_| connection),
+                }
+            }
         };
         let result = tokio::time::timeout(CONNECT_TIMEOUT, connect).await;
         result

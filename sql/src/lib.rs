@@ -3,9 +3,14 @@
 mod data_source;
 mod dialect;
 mod error;
+mod outbox;
 mod schema;
 
 pub use data_source::DataSource;
 pub use dialect::Dialect;
 pub use error::SqlError;
+pub use outbox::{
+    Driver, Inbox, InboxError, InboxTransaction, MESSAGE_KEY, Outbox, OutboxOptions, OutboxStatus,
+    SendInTransaction,
+};
 pub use sqlx;

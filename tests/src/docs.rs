@@ -45,6 +45,9 @@ mod middleware {}
 #[doc = include_str!("../../docs/guide/transactions.md")]
 mod transactions {}
 
+#[doc = include_str!("../../docs/guide/outbox.md")]
+mod outbox {}
+
 #[doc = include_str!("../../docs/guide/configuration.md")]
 mod configuration {}
 

@@ -13,8 +13,6 @@ use super::{Bean, BeanRequest, CloseKind, CloseResult, UpcastFn};
 pub struct BeanInstance {
     type_name: &'static str,
     handles: Vec<TypedHandle>,
-    /// Downcasts the type-erased `Bean<T>` handle and borrows its value.
-    value: fn(&dyn Any) -> Option<&dyn Any>,
     closer: Option<Closer>,
 }
 
@@ -22,20 +20,31 @@ struct TypedHandle {
     request: BeanRequest,
     /// The type-erased [`Bean`] handle. `request` identifies the bean's type.
     bean: Box<dyn Any + Send + Sync>,
+    /// Downcasts `bean` and borrows its value. Returns `None` for a trait object.
+    value: fn(&dyn Any) -> Option<&dyn Any>,
 }
 
 impl BeanInstance {
     /// Creates an instance that can be injected as `T`.
     pub fn new<T: Send + Sync + 'static>(bean: Bean<T>) -> Self {
-        let handle = TypedHandle { request: BeanRequest::of::<T>(), bean: Box::new(bean) };
-        Self { type_name: type_name::<T>(), handles: vec![handle], value: value::<T>, closer: None }
+        Self { type_name: type_name::<T>(), handles: Vec::new(), closer: None }.and(bean)
+    }
+
+    /// Adds another value that is injected under the same bean name.
+    pub(crate) fn and<T: Send + Sync + 'static>(mut self, bean: Bean<T>) -> Self {
+        self.handles.push(TypedHandle {
+            request: BeanRequest::of::<T>(),
+            bean: Box::new(bean),
+            value: value::<T>,
+        });
+        self
     }
 
     /// Creates an instance that can be injected only as `dyn MessageConverter`.
     pub fn converter(converter: Bean<dyn MessageConverter>) -> Self {
         let request = BeanRequest::of::<dyn MessageConverter>();
-        let handle = TypedHandle { request, bean: Box::new(converter) };
-        Self { type_name: (request.type_name)(), handles: vec![handle], value: |_| None, closer: None }
+        let handle = TypedHandle { request, bean: Box::new(converter), value: |_| None };
+        Self { type_name: (request.type_name)(), handles: vec![handle], closer: None }
     }
 
     /// Allows the bean to be injected as the trait object `I`, in addition to its concrete type. Does nothing
@@ -48,7 +57,7 @@ impl BeanInstance {
     ) -> Self {
         if let Some(upcast) = upcast {
             let bean = Box::new(Bean::from(upcast(bean.clone().into_arc())));
-            self.handles.push(TypedHandle { request: BeanRequest::of::<I>(), bean });
+            self.handles.push(TypedHandle { request: BeanRequest::of::<I>(), bean, value: |_| None });
         }
         self
     }
@@ -81,9 +90,8 @@ impl BeanInstance {
     /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None` if the
     /// bean has a different type.
     pub(super) fn cloned<T: Clone + 'static>(&self) -> Option<T> {
-        let handles = self.handles.iter().map(|handle| &*handle.bean as &dyn Any);
-        let shared = handles.clone().find_map(|bean| bean.downcast_ref::<T>());
-        let mut values = handles.filter_map(self.value);
+        let shared = self.handles.iter().find_map(|handle| handle.bean.downcast_ref::<T>());
+        let mut values = self.handles.iter().filter_map(|handle| (handle.value)(&*handle.bean));
         shared.or_else(|| values.find_map(|value| value.downcast_ref::<T>())).cloned()
     }
 

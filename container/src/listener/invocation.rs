@@ -20,6 +20,9 @@ pub struct Invocation {
     success_actions: SuccessActions,
     /// Whether one of the success actions holds the locks on the idempotency keys of the deliveries.
     pub(crate) holds_key_locks: bool,
+    /// The open database transaction, if the handler has an `Inbox` argument.
+    #[cfg(feature = "sql")]
+    pub(super) unit_of_work: Option<super::inbox::UnitOfWork>,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
@@ -43,6 +46,8 @@ impl Invocation {
             batch: Vec::new(),
             success_actions: SuccessActions::default(),
             holds_key_locks: false,
+            #[cfg(feature = "sql")]
+            unit_of_work: None,
             converter,
             beans,
             thread: None,

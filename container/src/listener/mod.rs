@@ -13,6 +13,8 @@ mod error;
 mod from_delivery;
 mod handler;
 mod header;
+#[cfg(feature = "sql")]
+mod inbox;
 mod invocation;
 mod outcome;
 pub(crate) mod payload_types;

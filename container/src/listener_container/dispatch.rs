@@ -169,6 +169,8 @@ async fn call_and_settle(
         Outcome::Handled { reply: None } => Ok(()),
         Outcome::Failed(error) => Err(error),
     };
+    #[cfg(feature = "sql")]
+    let result = invocation.complete_inbox(result).await;
     match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {

@@ -85,11 +85,17 @@ impl<'a> Next<'a> {
     /// Runs the remaining middleware and the handler. A panic is returned as a failure whose source is
     /// [`HandlerPanic`]. Dropping the future cancels an async handler.
     pub async fn run(self, invocation: &mut Invocation) -> Outcome {
+        // Middleware may call the handler again, and each call gets a new database transaction.
+        #[cfg(feature = "sql")]
+        invocation.roll_back_inbox();
         let result = catch_panic(|| match self.layers.split_first() {
             Some((layer, layers)) => layer.handle(invocation, Self { layers, ..self }),
             None => self.listener.invoke(invocation),
         });
-        result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()))
+        let outcome = result.await.unwrap_or_else(|panic| Outcome::Failed(HandlerPanic(panic).into()));
+        #[cfg(feature = "sql")]
+        let outcome = invocation.apply_to_inbox(outcome);
+        outcome
     }
 }
 

@@ -46,6 +46,9 @@ pub(crate) struct Components {
     pub(crate) listeners: ListenerRegistry,
     /// The connection factories, with their bean names.
     pub(crate) factories: Vec<(String, ConnectionFactory)>,
+    /// The outbox of each data source, with its bean name.
+    #[cfg(feature = "sql")]
+    pub(crate) outboxes: Vec<(String, crate::beans::Bean<corriere_sql::Outbox>)>,
     #[cfg(feature = "embedded")]
     pub(crate) broker: Option<corriere_broker::Broker>,
 }
@@ -81,8 +84,8 @@ impl Health {
     /// Checks whether the application can send and receive messages now.
     ///
     /// In addition to the conditions of [`Health::liveness`], the status is [`HealthStatus::Down`] during
-    /// startup and shutdown, while a listener cannot subscribe, and while a broker does not accept
-    /// connections. The check opens and closes one connection per connection factory, and waits at most
+    /// startup and shutdown, while a listener cannot subscribe, and while a broker or a database is
+    /// unavailable. The check opens and closes one connection per connection factory, and waits at most
     /// `management.health_timeout` (default: 2 s). Cancel safe.
     pub async fn readiness(&self) -> HealthReport {
         let mut connections = Vec::new();
@@ -92,6 +95,10 @@ impl Health {
                 checks.push(check_connection(name, factory, self.timeout));
             }
             connections = join_all(checks).await;
+            #[cfg(feature = "sql")]
+            for (name, outbox) in &components.outboxes {
+                connections.push(check_database(name, outbox, self.timeout).await);
+            }
         }
         let mut checks = local_checks(&self.phase(), HealthStatus::Down);
         checks.extend(connections);
@@ -161,6 +168,27 @@ async fn check_connection(
         ),
     };
     (format!("connection_factories.{name}"), health)
+}
+
+#[cfg(feature = "sql")]
+async fn check_database(
+    name: &str,
+    outbox: &corriere_sql::Outbox,
+    timeout: Duration,
+) -> (String, ComponentHealth) {
+    let health = match (tokio::time::timeout(timeout, outbox.is_idle()).await, outbox.last_status().failing) {
+        (Ok(Ok(_)), 0) => ComponentHealth::UP,
+        (Ok(Ok(_)), failing) => ComponentHealth::new(
+            HealthStatus::Degraded,
+            format!("{failing} outbox rows cannot be published; see `corriere_outbox.last_error`"),
+        ),
+        (Ok(Err(error)), _) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+        (Err(_), _) => ComponentHealth::new(
+            HealthStatus::Down,
+            format!("the database did not respond within {timeout:?} (`management.health_timeout`)"),
+        ),
+    };
+    (format!("data_sources.{name}"), health)
 }
 
 /// The result of a health check. It serializes to the JSON body of the health endpoints.

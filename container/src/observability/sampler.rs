@@ -52,6 +52,10 @@ impl Sampler {
     pub(super) fn sample(&self) {
         let Phase::Running(components) = self.health.phase() else { return };
         self.sample_listeners(&components.listeners);
+        #[cfg(feature = "sql")]
+        for (data_source, outbox) in &components.outboxes {
+            sample_outbox(data_source, outbox.last_status());
+        }
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {
             self.broker.lock().sample(broker);
@@ -71,6 +75,22 @@ impl Sampler {
                 gauge!(name, "listener" => id).set(status.as_ref().map_or(0, read) as f64);
             }
         }
+    }
+}
+
+#[cfg(feature = "sql")]
+fn sample_outbox(data_source: &str, status: corriere_sql::OutboxStatus) {
+    for (name, description, value) in [
+        (
+            "corriere_outbox_lag_seconds",
+            "Age of the oldest unpublished outbox row.",
+            status.lag.as_secs_f64(),
+        ),
+        ("corriere_outbox_pending_messages", "Unpublished outbox rows.", status.pending as f64),
+        ("corriere_outbox_failing_messages", "Outbox rows whose last send failed.", status.failing as f64),
+    ] {
+        describe_gauge!(name, description);
+        gauge!(name, "data_source" => data_source.to_owned()).set(value);
     }
 }
 

@@ -32,6 +32,13 @@ impl RunningTestApp {
                 for container in self.application().listener_registry().all() {
                     self.wait_until_idle(&container).await;
                 }
+                #[cfg(feature = "sql")]
+                for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
+                    while !outbox.is_idle().await.unwrap_or(false) {
+                        outbox.wake();
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                }
                 if snapshot() == before {
                     return self;
                 }

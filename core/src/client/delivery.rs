@@ -133,6 +133,7 @@ impl Delivery {
     pub async fn acknowledge(&self) -> Result<(), Error> {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;
+        session.check_not_capturing("acknowledge")?;
         match session.mode() {
             AcknowledgeMode::Transacted => Ok(()),
             AcknowledgeMode::Client if !self.individual_ack => self.session.acknowledge().await,

@@ -198,7 +198,8 @@ impl ProducerIdentity {
 }
 
 /// Sets the send-time headers of `message` (Jakarta Messaging 3.1, section 3.4.11).
-pub(super) fn set_send_headers(
+#[doc(hidden)]
+pub fn set_send_headers(
     message: &mut Message,
     destination: &Destination,
     id: &MessageId,

@@ -62,6 +62,9 @@ pub enum TemplateError {
         /// The first failure.
         source: Box<Error>,
     },
+    /// The database rejected the outbox row of a transactional send.
+    #[error("cannot write to the outbox (is the database configured in `[data_sources.NAME]`?): {0}")]
+    Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.
     #[error(transparent)]
     Client(#[from] Error),

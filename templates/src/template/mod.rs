@@ -394,7 +394,7 @@ impl JmsTemplate {
         F: FnOnce(Session) -> R,
         R: Future<Output = Result<T, TemplateError>>,
     {
-        let mut lease = self.sessions.lease(Purpose::Wait, self.propagation).await?;
+        let mut lease = self.sessions.lease(Purpose::Callback, self.propagation).await?;
         let outcome = work(lease.lend()).await;
         lease.settle(outcome).await
     }

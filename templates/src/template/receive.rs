@@ -74,7 +74,7 @@ impl JmsTemplate {
             ..ConsumerOptions::default()
         };
         let destination = self.settings.destination(target.as_ref(), "receive from")?;
-        let lease = self.sessions.lease(Purpose::Wait, self.propagation).await?;
+        let lease = self.sessions.lease(Purpose::Receive, self.propagation).await?;
         match lease.session().create_consumer_with(&destination, &options).await {
             Ok(consumer) => Ok((lease, consumer)),
             Err(error) => match lease.settle::<Infallible>(Err(error.into())).await {

@@ -5,9 +5,12 @@ use std::marker::PhantomData;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::client::set_send_headers;
+use corriere_core::id::ConnectionId;
 use corriere_core::message::{DUPLICATE_ID, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{
-    DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions, Session, Value,
+    Clock, DeliveryMode, Destination, Error, Message, MessageId, Priority, Schedule, SendOptions, Session,
+    Value,
 };
 use serde::Serialize;
 
@@ -16,6 +19,7 @@ use super::destination::DestinationRef;
 use super::error::TemplateError;
 use super::session_pool::Purpose;
 use super::typed::Carries;
+use crate::converter::{ConversionError, MessageConverter};
 use crate::telemetry::SendObservation;
 
 type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError> + Send + 'a>;
@@ -205,7 +209,7 @@ impl<'a, D> SendBuilder<'a, D> {
         R: Future<Output = Result<Message, TemplateError>>,
     {
         let (destination, options) = self.resolve()?;
-        let mut lease = self.template.sessions.lease(Purpose::Wait, self.template.propagation).await?;
+        let mut lease = self.template.sessions.lease(Purpose::Callback, self.template.propagation).await?;
         let outcome = async {
             let message = create(lease.lend()).await?;
             let message = self.prepare(message)?;
@@ -213,6 +217,20 @@ impl<'a, D> SendBuilder<'a, D> {
         }
         .await;
         lease.settle(outcome).await
+    }
+
+    /// Builds the complete message, including its id and trace context, for storage in an outbox.
+    #[doc(hidden)]
+    pub fn stage(
+        mut self,
+        create: impl FnOnce(&(dyn MessageConverter + 'static)) -> Result<Message, ConversionError>,
+    ) -> Result<(MessageId, Message), TemplateError> {
+        let (destination, options) = self.resolve()?;
+        let mut message = self.prepare(create(&*self.template.settings.converter)?)?;
+        let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
+        set_send_headers(&mut message, &destination, &id, &options, Clock::system().now());
+        SendObservation::start(&destination, &mut message).finish(&Ok(id.clone()));
+        Ok((id, message))
     }
 
     pub(super) fn send_owned(

@@ -56,9 +56,10 @@ struct State {
 pub(super) enum Purpose {
     /// A single send. Concurrent sends outside handlers are limited by the pool size.
     Send,
-    /// A receive or a user callback. These operations are exempt from the pool size limit, because they may
-    /// wait indefinitely or make nested template calls.
-    Wait,
+    /// A receive. It is exempt from the pool size limit, because it may wait indefinitely.
+    Receive,
+    /// A user callback. It is exempt from the pool size limit, because it may make nested template calls.
+    Callback,
 }
 
 impl Purpose {
@@ -121,7 +122,7 @@ impl SessionPool {
         purpose: Purpose,
         propagation: Propagation,
     ) -> Result<Lease, TemplateError> {
-        let joined = if propagation == Propagation::Detached { None } else { self.joinable_session() };
+        let joined = if propagation == Propagation::Detached { None } else { self.joinable_session(purpose) };
         self.warn_if_outside_transaction(propagation);
         match joined.or_else(|| self.handler_session().filter(|_| purpose == Purpose::Send)) {
             Some(session) => Ok(Lease { session, slot: None }),
@@ -227,15 +228,18 @@ impl SessionPool {
         Session::current().filter(|session| {
             self.mode == AcknowledgeMode::Auto
                 && !session.is_transacted()
+                && !session.is_capturing()
                 && session.is_open()
                 && session.connection().factory().is_same(&self.factory)
         })
     }
 
-    /// Returns the calling task's session if the template can join its transaction. The session must be
-    /// transacted and come from this pool's connection factory.
-    fn joinable_session(&self) -> Option<Session> {
-        let session = Session::current().filter(Session::is_transacted)?;
+    /// Returns the calling task's session if the template can join its transaction. The session must come from
+    /// this pool's connection factory. It must be transacted, or be collecting sends for an outbox.
+    fn joinable_session(&self, purpose: Purpose) -> Option<Session> {
+        let session = Session::current().filter(|session| {
+            session.is_transacted() || (purpose != Purpose::Receive && session.is_capturing())
+        })?;
         if session.connection().factory().is_same(&self.factory) {
             return Some(session);
         }

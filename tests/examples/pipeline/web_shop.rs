@@ -144,6 +144,7 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
         r#"corriere_processed_messages_total{listener="on_order",outcome="dead_lettered"} 1"#,
         r#"corriere_processed_messages_total{listener="on_order",outcome="redelivered"} 0"#,
         r#"corriere_process_duration_seconds_count{listener="on_order"} 2"#,
+        r#"corriere_outbox_lag_seconds{data_source="shop"} 0"#,
         r#"corriere_listener_receiving{listener="on_order"} 1"#,
         r#"corriere_destination_pending_messages{kind="queue",destination="DLQ.orders"} 1"#,
         r#"corriere_destination_consumers{kind="queue",destination="emails"} 1"#,
@@ -152,6 +153,18 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
         shop.wait_for_metric(sample);
     }
     assert!(get(&shop.address, "/asyncapi.json").1.contains("An order confirmation e-mail."));
+    shop.stop();
+}
+
+#[test]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+fn changing_the_url_moves_the_orders_to_postgres() {
+    let database = corriere_tests::databases::Database::postgres();
+    let mut shop = Shop::start(tempdir().unwrap(), &[("SHOP_DATABASE_URL", &database.url())]);
+    shop.order(1, "ada@example.com", "");
+    shop.program.wait_for_line("confirmed order 1");
+    assert_eq!(get(&shop.address, "/orders/1"), (200, "confirmed".to_owned()));
+    assert_eq!(database.execute("corriere", "SELECT product FROM orders").trim(), "tea");
     shop.stop();
 }
 
@@ -178,6 +191,6 @@ fn request_in_progress_at_sigterm_is_accepted_and_its_order_is_confirmed() {
 
     // The listeners may have stopped before they received the order.
     let mut shop = Shop::start(output.directory, &[]);
-    shop.program.wait_until(|program| program.count_files("target/web_shop/outbox") == 1);
-    assert!(shop.stop().files("target/web_shop/outbox")[0].1.starts_with(b"To: ada@example.com\r\n"));
+    shop.program.wait_until(|program| program.count_files("target/web_shop/emails") == 1);
+    assert!(shop.stop().files("target/web_shop/emails")[0].1.starts_with(b"To: ada@example.com\r\n"));
 }

@@ -346,6 +346,12 @@ impl ApplicationBuilder {
         app.monitor.set_running(Components {
             listeners: app.listener_registry(),
             factories: connection_factories,
+            #[cfg(feature = "sql")]
+            outboxes: app
+                .beans
+                .instances()
+                .filter_map(|(name, bean)| Some((name.to_owned(), bean.downcast()?)))
+                .collect(),
             #[cfg(feature = "embedded")]
             broker: app.broker().ok().cloned(),
         });

@@ -16,7 +16,9 @@ use crate::beans::{
     BeanSettings, BeanType, Beans, Dependency, Dependent, InjectionPoint, Node, Source, Wiring, instantiate,
     prepare, wire,
 };
-use crate::config::{BeanConfig, ConfigError, ConfigErrors, Location, MessageConverterConfig, Setting};
+use crate::config::{
+    BeanConfig, ConfigError, ConfigErrors, DataSourceConfig, Location, MessageConverterConfig, Setting,
+};
 
 /// A bean instance registered through the application builder.
 #[derive(Clone, Debug)]
@@ -160,6 +162,37 @@ impl BeanPlan {
         });
         let owner = BeanOwner::Configuration(location);
         self.add(name, owner, vec![BeanRequest::of::<JmsTemplate>()], dependencies, source);
+    }
+
+    /// Adds a bean defined by `[data_sources.NAME]`. `factory` is `None` if its error has already been reported.
+    pub(crate) fn add_data_source(
+        &mut self,
+        name: &str,
+        table: &DataSourceConfig,
+        factory: Option<ConnectionFactory>,
+        problems: &mut ConfigErrors,
+    ) {
+        #[cfg(feature = "sql")]
+        let definition = factory.map(|factory| super::data_source::define(table, factory));
+        #[cfg(not(feature = "sql"))]
+        let definition = factory.map(|_| {
+            let reason =
+                "a data source requires the Cargo feature `postgres`, `mysql` or `sqlite` of `corriere`";
+            Err(BeanBuildError::Constructor(reason.into()))
+        });
+        match definition {
+            Some(Ok((types, constructor))) => {
+                let owner = BeanOwner::Configuration(table.location.clone());
+                return self.add(name, owner, types, Vec::new(), Some(Source::Constructor(constructor)));
+            }
+            Some(Err(source)) => {
+                problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() })
+            }
+            None => {}
+        }
+        let guessed =
+            cfg_select! { feature = "sql" => super::data_source::possible_types(), _ => Vec::new() };
+        self.add_unknown(name, &table.location, guessed);
     }
 
     /// Adds a bean defined by `[beans.NAME]`.

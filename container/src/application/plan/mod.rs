@@ -5,6 +5,8 @@ pub(super) mod beans;
 pub(super) mod check;
 mod converter_stub;
 mod converters;
+#[cfg(feature = "sql")]
+mod data_source;
 pub(super) mod defaults;
 pub(super) mod factories;
 mod listener_options;
@@ -69,6 +71,7 @@ impl Plan {
         let mut planner = Planner { configuration, inputs, factories, beans, problems, notices: Vec::new() };
         planner.check_listener_ids();
         planner.beans();
+        planner.data_sources();
         planner.templates();
         planner.default_template();
         let (dependents, listeners) = planner.listeners();
@@ -166,6 +169,15 @@ impl Planner<'_> {
                 self.problems.push(error);
                 self.beans.add_invalid_converter(name, &table.location);
             }
+        }
+    }
+
+    fn data_sources(&mut self) {
+        for (name, table) in self.configuration.data_sources.iter() {
+            let (dependent, key) =
+                (format!("data source `{name}`"), format!("data_sources.{name}.connection_factory"));
+            let factory = self.factory(table.connection_factory.as_ref(), &dependent, &key);
+            self.beans.add_data_source(name, table, factory.map(|named| named.factory), self.problems);
         }
     }
 

@@ -4,6 +4,7 @@ mod application;
 mod beans;
 mod broker;
 mod connection_factories;
+mod data_sources;
 mod destinations;
 mod listener_containers;
 mod listener_options;
@@ -22,6 +23,7 @@ pub use application::ApplicationConfig;
 pub use beans::{BeanConfig, BeanSettings};
 pub use broker::{DeadLetterConfig, EmbeddedBrokerConfig};
 pub use connection_factories::ConnectionFactoryConfig;
+pub use data_sources::DataSourceConfig;
 pub use listener_containers::ListenerContainerConfig;
 pub(crate) use listener_containers::transacted_conflict;
 pub use listeners::ListenerConfig;
@@ -45,6 +47,8 @@ pub struct Configuration {
     pub broker: Option<EmbeddedBrokerConfig>,
     /// The connection factories defined in `[connection_factories.NAME]` tables.
     pub connection_factories: Named<ConnectionFactoryConfig>,
+    /// The databases defined in `[data_sources.NAME]` tables.
+    pub data_sources: Named<DataSourceConfig>,
     /// The logical destination names defined in `[destinations]`.
     pub destinations: Destinations,
     /// The message converters defined in `[message_converters.NAME]` tables.
@@ -70,6 +74,7 @@ impl Configuration {
         Self {
             broker: EmbeddedBrokerConfig::read(reader),
             connection_factories: ConnectionFactoryConfig::read(reader),
+            data_sources: DataSourceConfig::read(reader),
             destinations: destinations::read(reader),
             message_converters: MessageConverterConfig::read(reader),
             templates: TemplateConfig::read(reader),

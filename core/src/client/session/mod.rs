@@ -4,6 +4,7 @@ mod ack_batch;
 mod ack_pipeline;
 mod ack_policy;
 mod adaptive_prefetch;
+mod capture;
 mod close;
 mod send;
 mod settlement;
@@ -31,6 +32,7 @@ use crate::provider::{AckKind, Cause, CauseKind, Receipt};
 use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
+pub use capture::SendCapture;
 pub use subscribe::ConsumerOptions;
 pub use xa::XaSession;
 
@@ -75,6 +77,8 @@ struct SessionState {
     unsettled: BTreeSet<SubscriptionId>,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
     async_producers: BTreeMap<Destination, AsyncProducer>,
+    /// The buffered sends, while a [`SendCapture`] exists.
+    captured: Option<Vec<Arc<Message>>>,
 }
 
 impl Session {
@@ -187,6 +191,7 @@ impl Session {
     /// Returns [`Error::IllegalState`] if the session is closed.
     pub async fn acknowledge(&self) -> Result<(), Error> {
         self.inner.check_usable("acknowledge")?;
+        self.inner.check_not_capturing("acknowledge")?;
         confirm_all(match self.inner.mode {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 self.inner.settle_all(&AckKind::Standard, None)
@@ -258,6 +263,7 @@ impl Session {
     /// [`Error::TransactionRolledBack`] if the transaction was rolled back instead.
     pub async fn commit(&self) -> Result<(), Error> {
         self.inner.check_transacted("commit")?;
+        self.inner.check_not_capturing("commit")?;
         self.inner.commit().await
     }
 

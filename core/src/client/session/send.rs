@@ -13,7 +13,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
 use crate::message::{DeliveryMode, Message};
-use crate::provider::{Capability, Command, ProviderError, Receipt, SendMessage};
+use crate::provider::{Capability, Command, Confirmation, ProviderError, Receipt, SendMessage};
 use crate::schedule::{Schedule, SchedulerRequest};
 
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
@@ -168,6 +168,10 @@ impl SessionInner {
             options,
             self.connection.clock().now(),
         );
+        if let Some(captured) = &mut state.captured {
+            captured.push(message);
+            return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
+        }
         let transaction = (self.mode == AcknowledgeMode::Transacted).then(|| self.transaction(state));
         let mut timeout = options.timeout.or(self.connection.factory().send_timeout());
         let completion = match window_size {

@@ -1,0 +1,78 @@
+//! Defines the bean of a `[data_sources.NAME]` table.
+
+use corriere_core::ConnectionFactory;
+use corriere_sql::sqlx::pool::PoolOptions;
+use corriere_sql::sqlx::{self, Any, Database, Executor};
+use corriere_sql::{DataSource, Dialect, Outbox, OutboxOptions, SqlError};
+
+use crate::beans::{Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind};
+use crate::config::DataSourceConfig;
+
+/// A pool type that the bean can be injected as.
+struct PoolType {
+    request: BeanRequest,
+    add_to: fn(BeanInstance, &DataSource, &DataSourceConfig) -> Result<BeanInstance, SqlError>,
+}
+
+impl PoolType {
+    fn of<DB: Database>() -> Self
+    where
+        for<'c> &'c mut DB::Connection: Executor<'c>,
+    {
+        Self {
+            request: BeanRequest::of::<sqlx::Pool<DB>>(),
+            add_to: |bean, source, table| {
+                let options = PoolOptions::<DB>::new().max_connections(table.max_connections);
+                Ok(bean.and(Bean::new(source.pool(options.acquire_timeout(table.acquire_timeout))?)))
+            },
+        }
+    }
+
+    /// Returns the portable pool and the database's native pool. A pool that is not used opens no connections.
+    fn all(dialect: Dialect) -> Vec<Self> {
+        let types = [
+            (dialect, Self::of::<Any>()),
+            #[cfg(feature = "postgres")]
+            (Dialect::Postgres, Self::of::<sqlx::Postgres>()),
+            #[cfg(feature = "mysql")]
+            (Dialect::MySql, Self::of::<sqlx::MySql>()),
+            #[cfg(feature = "sqlite")]
+            (Dialect::Sqlite, Self::of::<sqlx::Sqlite>()),
+        ];
+        types.into_iter().filter(|(of, _)| *of == dialect).map(|(_, pool)| pool).collect()
+    }
+}
+
+/// Returns the types that a data source can provide. They stand in for an invalid data source, so that its
+/// dependents report no follow-up errors.
+pub(super) fn possible_types() -> Vec<BeanRequest> {
+    let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite].into_iter().flat_map(PoolType::all);
+    pools.map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect()
+}
+
+/// Validates the URL, and returns the types of the bean and its constructor.
+pub(super) fn define(
+    table: &DataSourceConfig,
+    factory: ConnectionFactory,
+) -> Result<(Vec<BeanRequest>, BeanConstructor), BeanBuildError> {
+    let build_error = |error: SqlError| BeanBuildError::Constructor(error.into());
+    let source = DataSource::from_url(&table.url.value.0).map_err(build_error)?;
+    let pools = PoolType::all(source.dialect());
+    let types = pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
+    let mut options = OutboxOptions::default();
+    options.poll_interval = table.outbox_poll_interval.unwrap_or(options.poll_interval);
+    options.lease = table.outbox_lease.unwrap_or(options.lease);
+    options.inbox_retention = table.inbox_retention.unwrap_or(options.inbox_retention);
+    let table = table.clone();
+    let build = async move {
+        let outbox = Bean::new(Outbox::start(source.clone(), factory, options).await.map_err(build_error)?);
+        let bean = BeanInstance::new(outbox.clone()).closed_by(outbox, CloseKind::Async, |outbox| {
+            Box::pin(async move {
+                outbox.stop().await;
+                Ok(())
+            })
+        });
+        pools.iter().try_fold(bean, |bean, pool| (pool.add_to)(bean, &source, &table)).map_err(build_error)
+    };
+    Ok((types, Box::new(|_| Box::pin(build))))
+}

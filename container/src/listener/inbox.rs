@@ -1,0 +1,97 @@
+//! The [`Inbox`] handler argument, and the database transaction that the container commits for it.
+
+use std::time::Duration;
+
+use corriere_core::Delivery;
+use corriere_core::client::SendCapture;
+use corriere_sql::sqlx::Pool;
+use corriere_sql::{Driver, Inbox, InboxError, InboxTransaction, Outbox};
+
+use super::{Disposition, FromDelivery, Invocation, ListenerError, Outcome};
+use crate::beans::{Bean, BeanRequest};
+
+/// The disposition for errors that the message did not cause, so that an outage dead-letters nothing.
+const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
+
+/// The uncommitted effects of a handler call. Dropping this value rolls them back.
+#[derive(Debug)]
+pub(super) struct UnitOfWork {
+    transaction: Box<dyn InboxTransaction>,
+    sends: SendCapture,
+    outbox: Bean<Outbox>,
+    /// The session's count of redelivery requests when the transaction began.
+    redelivery_requests: u64,
+}
+
+impl<DB: Driver> FromDelivery for Inbox<DB> {
+    const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
+
+    async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
+        if invocation.unit_of_work.is_some() {
+            return Err(ListenerError::new(
+                WAIT_FOR_DATABASE,
+                "a handler can have only one `Inbox` argument",
+            ));
+        }
+        let (pool, outbox) = (invocation.bean::<Pool<DB>>()?, invocation.bean::<Outbox>()?);
+        let session = invocation.session().clone();
+        if !outbox.connection_factory().is_same(session.connection().factory()) {
+            let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
+            return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
+        }
+        let messages = invocation.deliveries().iter().map(Delivery::message).collect();
+        let begun = Self::begin(&pool, invocation.listener(), messages).await;
+        let (inbox, transaction) = begun.map_err(|error| match error {
+            InboxError::MissingKey => ListenerError::dead_letter(error),
+            _ => ListenerError::new(WAIT_FOR_DATABASE, error),
+        })?;
+        let (sends, redelivery_requests) = (session.capture_sends(), session.redelivery_requests());
+        invocation.unit_of_work = Some(UnitOfWork { transaction, sends, outbox, redelivery_requests });
+        Ok(inbox)
+    }
+}
+
+impl Invocation {
+    pub(crate) fn roll_back_inbox(&mut self) {
+        self.unit_of_work = None;
+    }
+
+    /// Rolls back after a failure, before any middleware can replace the failure with a success. Treats a
+    /// duplicate as handled. A batch that contains a duplicate fails, and is split until the duplicate is alone.
+    pub(crate) fn apply_to_inbox(&mut self, outcome: Outcome) -> Outcome {
+        let Outcome::Failed(error) = &outcome else { return outcome };
+        self.roll_back_inbox();
+        if matches!(error.source().downcast_ref(), Some(InboxError::Duplicate))
+            && self.deliveries().len() == 1
+        {
+            tracing::debug!(listener = self.listener(), "skipping a duplicate message");
+            return Outcome::DONE;
+        }
+        outcome
+    }
+
+    /// Commits the handler's database transaction if `result` is `Ok`, and rolls it back otherwise.
+    pub(crate) async fn complete_inbox(
+        &mut self,
+        result: Result<(), ListenerError>,
+    ) -> Result<(), ListenerError> {
+        let Some(UnitOfWork { transaction, sends, outbox, redelivery_requests }) = self.unit_of_work.take()
+        else {
+            return result;
+        };
+        result?;
+        // A handler can release a message and still return `Ok`. The rest of its batch must not be acknowledged.
+        if self.session().redelivery_requests() != redelivery_requests {
+            return Err(ListenerError::redeliver(
+                "the handler released a message, so its inbox transaction was rolled back",
+            ));
+        }
+        let sends = sends.finish();
+        let has_sends = !sends.is_empty();
+        transaction.commit(sends).await?;
+        if has_sends {
+            outbox.wake();
+        }
+        Ok(())
+    }
+}

@@ -1,0 +1,53 @@
+//! Runs portable statements on a connection of any `sqlx` driver.
+
+use futures_util::future::BoxFuture;
+use sqlx::Database;
+
+use crate::dialect::Dialect;
+
+/// A `sqlx` driver that the outbox and the inbox support: `Postgres`, `MySql`, `Sqlite` or `Any`.
+pub trait Driver: Database {
+    /// Binds `texts` and then `blob`, runs the statement, and returns the number of affected rows.
+    #[doc(hidden)]
+    fn execute<'a>(
+        connection: &'a mut Self::Connection,
+        statement: &str,
+        texts: &[&str],
+        blob: Option<Vec<u8>>,
+    ) -> BoxFuture<'a, sqlx::Result<u64>>;
+}
+
+macro_rules! driver {
+    ($driver:ty, $dialect:expr) => {
+        impl Driver for $driver {
+            fn execute<'a>(
+                connection: &'a mut Self::Connection,
+                statement: &str,
+                texts: &[&str],
+                blob: Option<Vec<u8>>,
+            ) -> BoxFuture<'a, sqlx::Result<u64>> {
+                let dialect: fn(&Self::Connection) -> Dialect = $dialect;
+                let mut query = sqlx::query::<Self>(dialect(connection).sql(statement));
+                for text in texts {
+                    query = query.bind(*text);
+                }
+                if let Some(blob) = blob {
+                    query = query.bind(blob);
+                }
+                Box::pin(async move { Ok(query.execute(connection).await?.rows_affected()) })
+            }
+        }
+    };
+}
+
+#[cfg(feature = "postgres")]
+driver!(sqlx::Postgres, |_| Dialect::Postgres);
+#[cfg(feature = "mysql")]
+driver!(sqlx::MySql, |_| Dialect::MySql);
+#[cfg(feature = "sqlite")]
+driver!(sqlx::Sqlite, |_| Dialect::Sqlite);
+driver!(sqlx::Any, |connection| match connection.backend_name() {
+    "PostgreSQL" => Dialect::Postgres,
+    "MySQL" => Dialect::MySql,
+    _ => Dialect::Sqlite,
+});

@@ -1,0 +1,130 @@
+//! The database transaction of one handler call.
+
+use std::fmt::Debug;
+use std::ops::{Deref, DerefMut};
+use std::sync::Arc;
+
+use corriere_core::Message;
+use futures_util::future::BoxFuture;
+use sqlx::{Any, Pool, Transaction};
+use thiserror::Error;
+use tokio::sync::{Mutex, OwnedMutexGuard};
+
+use super::driver::Driver;
+use super::{keys, send};
+
+/// A handler argument that gives each message exactly one effect on the database.
+///
+/// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
+/// transaction already contains the message's key. If the handler returns `Ok`, the container writes the
+/// handler's sends and its reply to the outbox, commits, and then acknowledges the message. Otherwise it rolls
+/// back. A message whose key is already recorded is acknowledged without calling the handler.
+///
+/// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
+/// only basic column types.
+#[derive(Debug)]
+pub struct Inbox<DB: Driver = Any>(OwnedMutexGuard<Transaction<'static, DB>>);
+
+impl<DB: Driver> Deref for Inbox<DB> {
+    type Target = DB::Connection;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl<DB: Driver> DerefMut for Inbox<DB> {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+/// The reason why the transaction of an [`Inbox`] could not begin or commit.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum InboxError {
+    /// The key of a message is already recorded.
+    #[error("the inbox has already processed a message with the same key")]
+    Duplicate,
+    /// The sender disabled message ids.
+    #[error(
+        "the inbox requires a `JMSMessageID` or a `corriereMessageKey` property, but the message has neither"
+    )]
+    MissingKey,
+    /// The handler moved the argument to a task that is still running.
+    #[error("the `Inbox` argument is still in use after the handler returned")]
+    StillInUse,
+    /// The transaction ended while the handler was running, for example because of a deadlock.
+    #[error("the database rolled back the inbox transaction; the handler must not ignore SQL errors")]
+    RolledBack,
+    /// The database is unreachable or rejected a statement.
+    #[error("the inbox transaction failed: {0}")]
+    Database(#[from] sqlx::Error),
+}
+
+/// The container's handle to the transaction of an [`Inbox`]. Dropping the handle rolls the transaction back.
+#[doc(hidden)]
+pub trait InboxTransaction: Debug + Send + Sync {
+    /// Writes `sends` to the outbox and commits.
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>>;
+}
+
+impl<DB: Driver> Inbox<DB> {
+    /// Begins a transaction that records the keys of `messages`. If another transaction is processing the same
+    /// key, the primary key makes this call wait for the outcome of that transaction.
+    #[doc(hidden)]
+    pub async fn begin(
+        pool: &Pool<DB>,
+        listener: &str,
+        messages: Vec<&Message>,
+    ) -> Result<(Self, Box<dyn InboxTransaction>), InboxError> {
+        let keys: Option<Vec<_>> = messages.into_iter().map(keys::inbox_key).collect();
+        let mut keys = keys.ok_or(InboxError::MissingKey)?;
+        // A common lock order prevents deadlocks between overlapping batches.
+        keys.sort_unstable();
+        let listener = keys::bounded(listener.to_owned());
+        // A handler timeout can cancel this call. The MySQL driver would then return a connection with an open
+        // transaction to the pool, so `begin` runs in its own task.
+        let pool = pool.clone();
+        let begin = tokio::spawn(async move { pool.begin().await });
+        let mut transaction = begin.await.map_err(|_| sqlx::Error::WorkerCrashed)??;
+        for key in &keys {
+            let insert =
+                "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
+            match DB::execute(&mut transaction, insert, &[&listener, key], None).await {
+                Err(sqlx::Error::Database(error)) if error.is_unique_violation() => {
+                    return Err(InboxError::Duplicate);
+                }
+                result => result?,
+            };
+        }
+        let transaction = Arc::new(Mutex::new(transaction));
+        let inbox = Self(Arc::clone(&transaction).lock_owned().await);
+        Ok((inbox, Box::new(OpenTransaction { transaction, listener, key: keys.pop().unwrap_or_default() })))
+    }
+}
+
+#[derive(Debug)]
+struct OpenTransaction<DB: Driver> {
+    transaction: Arc<Mutex<Transaction<'static, DB>>>,
+    listener: String,
+    key: String,
+}
+
+impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
+        let Self { transaction, listener, key } = *self;
+        Box::pin(async move {
+            let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
+            // `COMMIT` reports success even if the database has aborted the transaction. This statement does not.
+            let verify = "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+            if DB::execute(&mut transaction, verify, &[&listener, &key], None).await? == 0 {
+                return Err(InboxError::RolledBack);
+            }
+            for message in sends {
+                send::insert::<DB>(&mut transaction, Arc::unwrap_or_clone(message)).await?;
+            }
+            Ok(transaction.commit().await?)
+        })
+    }
+}

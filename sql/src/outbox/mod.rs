@@ -1,0 +1,118 @@
+//! The transactional outbox and the deduplicating inbox.
+
+mod driver;
+mod inbox;
+mod keys;
+mod publish;
+mod relay;
+mod send;
+mod tables;
+
+use std::sync::Arc;
+
+use corriere_core::ConnectionFactory;
+use corriere_core::id::ConnectionId;
+use parking_lot::Mutex;
+use sqlx::pool::PoolOptions;
+use tokio::sync::Notify;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::driver::Driver;
+pub use self::inbox::{Inbox, InboxError, InboxTransaction};
+pub use self::keys::MESSAGE_KEY;
+pub use self::relay::OutboxOptions;
+use self::relay::Relay;
+pub use self::send::SendInTransaction;
+pub use self::tables::OutboxStatus;
+use self::tables::{SCHEMA, Tables};
+use crate::data_source::DataSource;
+use crate::error::SqlError;
+
+/// Publishes the messages that committed transactions have written to a database.
+///
+/// An application creates this bean for each `[data_sources.NAME]` table. Every row is published at least once,
+/// and the rows of a message group are published in order. Any number of processes can share the database.
+///
+/// Dropping the outbox stops the relay immediately. All async methods are cancel safe.
+#[derive(Debug)]
+pub struct Outbox {
+    relay: Arc<Relay>,
+    task: Mutex<Option<AbortOnDropHandle<()>>>,
+}
+
+impl Outbox {
+    /// Creates or upgrades the outbox and inbox tables, and starts a relay that publishes through `factory`.
+    /// The relay has two database connections of its own, so that a busy application cannot starve it.
+    ///
+    /// # Errors
+    /// Fails if the database is unreachable, a privilege is missing, or the schema is from a later release.
+    pub async fn start(
+        source: DataSource,
+        factory: ConnectionFactory,
+        options: OutboxOptions,
+    ) -> Result<Self, SqlError> {
+        SCHEMA.migrate(&source).await?;
+        let tables = Tables {
+            pool: source.pool(PoolOptions::new().max_connections(2))?,
+            dialect: source.dialect(),
+            holder: ConnectionId::unique().to_string(),
+        };
+        tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
+        let relay = Arc::new(Relay {
+            source,
+            tables,
+            factory,
+            options,
+            wakeup: Notify::new(),
+            stop: CancellationToken::new(),
+            last_status: Mutex::default(),
+        });
+        let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
+        Ok(Self { relay, task: Mutex::new(Some(task)) })
+    }
+
+    /// Returns the connection factory that the relay publishes through.
+    #[must_use]
+    pub fn connection_factory(&self) -> &ConnectionFactory {
+        &self.relay.factory
+    }
+
+    /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.
+    pub fn wake(&self) {
+        self.relay.wakeup.notify_one();
+    }
+
+    /// Queries the current backlog.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn status(&self) -> Result<OutboxStatus, SqlError> {
+        self.relay.tables.status().await.map_err(self.relay.source.error("query"))
+    }
+
+    /// Returns the backlog as of the relay's last successful measurement. The relay measures it every 5 s.
+    #[must_use]
+    pub fn last_status(&self) -> OutboxStatus {
+        *self.relay.last_status.lock()
+    }
+
+    /// Returns whether every committed row has been published or is waiting for a retry.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn is_idle(&self) -> Result<bool, SqlError> {
+        Ok(!self.relay.tables.has_due_rows().await.map_err(self.relay.source.error("query"))?)
+    }
+
+    /// Stops the relay after its current batch. The remaining rows are published by another instance or after
+    /// the next start.
+    pub async fn stop(&self) {
+        self.relay.stop.cancel();
+        let task = self.task.lock().take();
+        if let Some(task) = task {
+            _ = task.await;
+        }
+        self.relay.tables.pool.close().await;
+    }
+}

@@ -1,0 +1,96 @@
+//! Publishes one batch of outbox rows.
+//!
+//! Message groups are published concurrently. Within a group, a row is sent only after the broker has confirmed
+//! the previous row. Two relays that overlap after a lease has expired can therefore publish duplicates, but the
+//! first copies of a group's messages still arrive in order.
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_broker::journal::decode_message;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, Error, Producer, SendOptions, Session};
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tokio::sync::OnceCell;
+use tokio::time::{Instant, timeout};
+
+use super::tables::{BatchResult, OutboxRow};
+
+/// Publishes `rows`, and returns within 60% of `lease`.
+pub(super) async fn publish(session: &Session, rows: Vec<OutboxRow>, lease: Duration) -> BatchResult {
+    let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
+    for row in rows {
+        let position = *positions.entry(row.group.clone()).or_insert(groups.len());
+        match groups.get_mut(position).filter(|_| !row.group.is_empty()) {
+            Some(group) => group.push(row),
+            None => groups.push(vec![row]),
+        }
+    }
+    let batch = Batch {
+        session,
+        lease,
+        start: Instant::now(),
+        producers: Mutex::default(),
+        result: Mutex::default(),
+    };
+    join_all(groups.into_iter().map(|group| batch.publish_group(group))).await;
+    batch.result.into_inner()
+}
+
+struct Batch<'a> {
+    session: &'a Session,
+    lease: Duration,
+    start: Instant,
+    /// One producer per destination, because a full destination blocks all later sends of the same producer.
+    producers: Mutex<HashMap<Destination, Arc<OnceCell<Producer>>>>,
+    result: Mutex<BatchResult>,
+}
+
+impl Batch<'_> {
+    async fn publish_group(&self, rows: Vec<OutboxRow>) {
+        let limit = self.lease / 2;
+        for row in rows {
+            let id = row.id;
+            let timed_out = |_| {
+                Err(format!("the broker did not confirm the send within {limit:?} (half of `outbox_lease`)"))
+            };
+            match timeout(limit, self.publish_row(row)).await.unwrap_or_else(timed_out) {
+                Ok(()) => self.result.lock().published.push(id),
+                Err(error) => return self.result.lock().failed.push((id, error)),
+            }
+            if self.start.elapsed() > self.lease / 10 {
+                return;
+            }
+        }
+    }
+
+    async fn publish_row(&self, row: OutboxRow) -> Result<(), String> {
+        let message = decode_message(&row.message.into()).ok_or("the `message` column is corrupt")?;
+        let headers = message.headers();
+        let destination = headers.destination.as_ref().ok_or("the row has no destination")?;
+        // An expired message is still sent, so that the broker applies its expiry policy.
+        let remaining = |lifetime: Duration| lifetime.saturating_sub(row.age).max(Duration::from_millis(1));
+        let options = SendOptions {
+            delivery_mode: Some(headers.delivery_mode),
+            priority: Some(headers.priority),
+            time_to_live: headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
+            timeout: Some(self.lease / 10),
+            synchronous: Some(true),
+        };
+        let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
+        let send = async {
+            let producer =
+                producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
+            producer.send_with(None, &message, &options).await
+        };
+        match send.await {
+            Err(Error::Provider(ProviderError::InvalidDestination { .. })) if destination.is_temporary() => {
+                tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
+                Ok(())
+            }
+            result => result.map(drop).map_err(|error| error.to_string()),
+        }
+    }
+}

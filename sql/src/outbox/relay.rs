@@ -1,0 +1,139 @@
+//! The background tasks of an outbox: publishing rows, measuring the lag and deleting old inbox keys.
+
+use std::error::Error as StdError;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Session};
+use parking_lot::Mutex;
+use tokio::sync::Notify;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use super::publish::publish;
+use super::tables::{OutboxStatus, Tables};
+use crate::data_source::DataSource;
+
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which a database or a broker that does not respond is considered unavailable.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The settings of an [`Outbox`](crate::Outbox).
+#[derive(Clone, Debug)]
+#[non_exhaustive]
+pub struct OutboxOptions {
+    /// How often an idle relay checks for committed rows. Default: 100 ms.
+    pub poll_interval: Duration,
+    /// How long other instances wait before they take over the batch of a relay that crashed. Default: 10 s.
+    pub lease: Duration,
+    /// How long the inbox remembers the key of a processed message. Default: 7 days.
+    pub inbox_retention: Duration,
+}
+
+impl Default for OutboxOptions {
+    fn default() -> Self {
+        Self {
+            poll_interval: Duration::from_millis(100),
+            lease: Duration::from_secs(10),
+            inbox_retention: Duration::from_hours(7 * 24),
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Relay {
+    pub(super) source: DataSource,
+    pub(super) tables: Tables,
+    pub(super) factory: ConnectionFactory,
+    pub(super) options: OutboxOptions,
+    pub(super) wakeup: Notify,
+    pub(super) stop: CancellationToken,
+    pub(super) last_status: Mutex<OutboxStatus>,
+}
+
+impl Relay {
+    pub(super) async fn run(self: Arc<Self>) {
+        tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(self.maintain()));
+    }
+
+    async fn publish_until_stopped(&self) {
+        let (mut broker, mut is_failing) = (None, false);
+        while !self.stop.is_cancelled() {
+            let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);
+            let result = timeout(limit, self.publish_batch(&mut broker)).await;
+            let result = result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
+            match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
+                (Err(error), false) => {
+                    tracing::warn!(database = %self.source, %error, "outbox relay failed; retrying")
+                }
+                (Ok(_), true) => tracing::info!(database = %self.source, "outbox relay recovered"),
+                _ => {}
+            }
+            let pause = async {
+                match result {
+                    Ok(true) => {}
+                    Ok(false) => _ = timeout(self.options.poll_interval, self.wakeup.notified()).await,
+                    Err(_) => sleep(RETRY_INTERVAL).await,
+                }
+            };
+            self.stop.run_until_cancelled(pause).await;
+        }
+        if let Some((connection, _)) = broker {
+            _ = connection.close().await;
+        }
+    }
+
+    /// Publishes the next batch. Returns `false` if no rows are due, or if another relay holds the lease.
+    async fn publish_batch(
+        &self,
+        broker: &mut Option<(Connection, Session)>,
+    ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
+        // Connect before taking the lease, so that an instance without a broker does not block the others.
+        let Some(session) = self.stop.run_until_cancelled(self.session_if_rows_are_due(broker)).await else {
+            return Ok(false);
+        };
+        let Some(session) = session? else { return Ok(false) };
+        let Some(rows) = self.tables.claim(self.options.lease).await? else { return Ok(false) };
+        let result = publish(&session, rows, self.options.lease).await;
+        if let Some((first_id, error)) = result.failed.first() {
+            let rows = result.failed.len();
+            tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");
+            // Closing the connection discards any sends that are still waiting in it.
+            *broker = None;
+        }
+        self.tables.complete(&result).await?;
+        Ok(true)
+    }
+
+    async fn session_if_rows_are_due(
+        &self,
+        broker: &mut Option<(Connection, Session)>,
+    ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
+        if !self.tables.has_due_rows().await? {
+            return Ok(None);
+        }
+        if !broker.as_ref().is_some_and(|(_, session)| session.is_open()) {
+            // A client id is exclusive, so the relay must not compete with the application for it.
+            let connection = self.factory.clone().without_client_id().create_connection().await?;
+            let session = connection.create_session(AcknowledgeMode::Auto).await?;
+            *broker = Some((connection, session));
+        }
+        Ok(broker.as_ref().map(|(_, session)| session.clone()))
+    }
+
+    /// Runs separately from publishing, so that the lag is reported while the broker is unavailable.
+    async fn maintain(&self) {
+        loop {
+            let round = async {
+                let status = self.tables.status().await?;
+                *self.last_status.lock() = status;
+                self.tables.delete_expired_keys(self.options.inbox_retention).await
+            };
+            if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, round).await {
+                tracing::warn!(database = %self.source, %error, "cannot measure the outbox lag or delete expired inbox keys");
+            }
+            sleep(MAINTENANCE_INTERVAL).await;
+        }
+    }
+}

@@ -1,0 +1,105 @@
+//! Writes messages to the outbox in the caller's transaction.
+
+use corriere_broker::journal::encode_message;
+use corriere_core::{Message, MessageId};
+use corriere_templates::{Carries, SendBuilder, TemplateError};
+use serde::Serialize;
+use sqlx::Transaction;
+
+use super::driver::Driver;
+use super::keys::{self, MESSAGE_KEY};
+
+/// Sends messages as part of a database transaction.
+///
+/// The methods insert a row into the outbox and do not contact the broker. If the transaction commits, the
+/// [`Outbox`](crate::Outbox) of that database publishes the row through its own connection factory. The
+/// returned id is the row's [key](MESSAGE_KEY), not its eventual `JMSMessageID`.
+///
+/// If a call fails or is cancelled, roll the transaction back.
+///
+/// ```
+/// use corriere_sql::SendInTransaction;
+///
+/// # async fn example(template: corriere_templates::JmsTemplate, pool: sqlx::AnyPool) -> Result<(), Box<dyn std::error::Error>> {
+/// let mut transaction = pool.begin().await?;
+/// sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *transaction).await?;
+/// template.to("orders").convert_and_send_in(&mut transaction, &7).await?;
+/// transaction.commit().await?;
+/// # Ok(())
+/// # }
+/// ```
+pub trait SendInTransaction<D> {
+    /// Sends a copy of `message` if `transaction` commits.
+    ///
+    /// # Errors
+    /// Fails if the destination or a header is invalid, or if the database rejects the row.
+    fn send_in<DB: Driver>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        message: &Message,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send;
+
+    /// Converts `value` with the template's converter, and sends it if `transaction` commits.
+    ///
+    /// # Errors
+    /// See [`SendInTransaction::send_in`]. Also fails if the value cannot be converted.
+    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        value: &T,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send
+    where
+        D: Carries<T>;
+}
+
+impl<D> SendInTransaction<D> for SendBuilder<'_, D> {
+    fn send_in<DB: Driver>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        message: &Message,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
+        store::<DB>(transaction, self.stage(|_| Ok(message.clone())))
+    }
+
+    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        value: &T,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send
+    where
+        D: Carries<T>,
+    {
+        store::<DB>(transaction, self.stage(|converter| converter.encode(value)))
+    }
+}
+
+async fn store<DB: Driver>(
+    connection: &mut DB::Connection,
+    staged: Result<(MessageId, Message), TemplateError>,
+) -> Result<MessageId, TemplateError> {
+    let (id, message) = staged?;
+    insert::<DB>(connection, message).await.map_err(|error| TemplateError::Outbox(error.into()))?;
+    Ok(id)
+}
+
+/// Inserts a message whose headers have been set.
+pub(super) async fn insert<DB: Driver>(
+    connection: &mut DB::Connection,
+    mut message: Message,
+) -> sqlx::Result<()> {
+    let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+    // All firings of a recurring schedule would share the key, so the inbox would process only the first.
+    let recurs = message
+        .properties()
+        .names()
+        .any(|name| matches!(name, "AMQ_SCHEDULED_REPEAT" | "AMQ_SCHEDULED_CRON"));
+    let stable_key = if recurs { "" } else { key.as_str() };
+    message.set_property(MESSAGE_KEY, stable_key).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let mut encoded = Vec::new();
+    encode_message(&mut encoded, &message)
+        .ok_or_else(|| sqlx::Error::Encode("the message is too large".into()))?;
+    let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+                     VALUES ({now}, ?, ?, ?, ?)";
+    let (destination, group) = (keys::bounded(keys::destination(&message)), keys::group_key(&message));
+    DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+}

@@ -1,0 +1,208 @@
+//! The outbox and inbox tables, and the statements that the background tasks run on them.
+
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use sqlx::{AnyPool, Executor, Row};
+
+use crate::dialect::Dialect;
+use crate::schema::Schema;
+
+pub(super) const SCHEMA: Schema = Schema {
+    component: "outbox",
+    versions: &[&[
+        "CREATE TABLE IF NOT EXISTS corriere_outbox (id {serial}, created_at BIGINT NOT NULL, \
+         message_key {key} NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
+         attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
+         message {blob} NOT NULL)",
+        "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
+        "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
+         expires_at BIGINT NOT NULL)",
+        "DELETE FROM corriere_outbox_lease",
+        "INSERT INTO corriere_outbox_lease VALUES (1, '', 0)",
+        "CREATE TABLE IF NOT EXISTS corriere_inbox (listener {key} NOT NULL, message_key {key} NOT NULL, \
+         processed_at BIGINT NOT NULL, PRIMARY KEY (listener, message_key))",
+        "CREATE INDEX corriere_inbox_age ON corriere_inbox (processed_at)",
+    ]],
+};
+
+/// MariaDB turns an `IN` list of 1,000 or more ids into a join, which can scan and lock the whole table.
+const MAX_BATCH_ROWS: usize = 999;
+const MAX_BATCH_BYTES: usize = 16 << 20;
+
+/// Selects the rows that can be published now. A row that is waiting for a retry blocks only its own group.
+const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at <= {now} AND (message_group = '' OR NOT EXISTS \
+    (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group AND b.retry_at > {now})) ORDER BY id";
+
+/// The backlog of an outbox.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[non_exhaustive]
+pub struct OutboxStatus {
+    /// The number of committed rows that have not been published.
+    pub pending: u64,
+    /// The number of pending rows that the relay has failed to publish at least once.
+    pub failing: u64,
+    /// The age of the oldest pending row, or zero if the outbox is empty.
+    pub lag: Duration,
+}
+
+pub(super) struct OutboxRow {
+    pub(super) id: i64,
+    /// The key of the message group. It is empty for an ungrouped message.
+    pub(super) group: Vec<u8>,
+    pub(super) age: Duration,
+    pub(super) message: Vec<u8>,
+}
+
+/// The result of publishing a batch. A row in neither list was not attempted.
+#[derive(Default)]
+pub(super) struct BatchResult {
+    pub(super) published: Vec<i64>,
+    /// The id and the error text of each failed row.
+    pub(super) failed: Vec<(i64, String)>,
+}
+
+#[derive(Debug)]
+pub(super) struct Tables {
+    pub(super) pool: AnyPool,
+    pub(super) dialect: Dialect,
+    /// The name under which this process holds the relay lease.
+    pub(super) holder: String,
+}
+
+impl Tables {
+    pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
+        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} LIMIT 1"));
+        Ok(sqlx::query(select).fetch_optional(&self.pool).await?.is_some())
+    }
+
+    /// Takes the lease and returns the next batch in insertion order. Returns `None` if another relay holds the
+    /// lease.
+    pub(super) async fn claim(&self, lease: Duration) -> sqlx::Result<Option<Vec<OutboxRow>>> {
+        let mut connection = self.pool.acquire().await?;
+        let acquire = "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {now} + ? \
+                       WHERE holder = ? OR expires_at < {now}";
+        let acquire =
+            sqlx::query(self.dialect.sql(acquire)).bind(&self.holder).bind(millis(lease)).bind(&self.holder);
+        if acquire.execute(&mut *connection).await?.rows_affected() == 0 {
+            return Ok(None);
+        }
+        let select = format!(
+            "SELECT id, message_group, {{now}} - created_at, message {DUE_ROWS} LIMIT {MAX_BATCH_ROWS}"
+        );
+        let mut rows = sqlx::query(self.dialect.sql(&select)).fetch(&mut *connection);
+        let (mut batch, mut bytes) = (Vec::new(), 0);
+        while bytes < MAX_BATCH_BYTES
+            && let Some(row) = rows.try_next().await?
+        {
+            // Key columns are binary in MySQL and text in the other databases.
+            let group = row.try_get(1).map(String::into_bytes).or_else(|_| row.try_get(1))?;
+            let message: Vec<u8> = row.try_get(3)?;
+            bytes += message.len();
+            batch.push(OutboxRow { id: row.try_get(0)?, group, age: duration(row.try_get(2)?), message });
+        }
+        Ok(Some(batch))
+    }
+
+    /// Deletes the published rows, postpones the failed rows and releases the lease.
+    ///
+    /// Each statement commits by itself, so that a process that stalls here holds no database locks.
+    pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
+        let mut connection = self.pool.acquire().await?;
+        if !result.published.is_empty() {
+            let delete = format!(
+                "DELETE {} IN ({})",
+                self.by_id(
+                    "FROM corriere_outbox WHERE id",
+                    "o FROM corriere_outbox o FORCE INDEX (PRIMARY) WHERE id"
+                ),
+                id_list(result.published.iter())
+            );
+            connection.execute(self.dialect.sql(&delete)).await?;
+        }
+        if !result.failed.is_empty() {
+            // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
+            // the rows that failed only because they were in the same batch.
+            let errors: Vec<_> = result.failed.iter().map(|(id, _)| format!("WHEN {id} THEN ?")).collect();
+            let postpone = format!(
+                "UPDATE {} SET last_error = CASE id {} END, retry_at = {{now}} + \
+                 (1000 + id * (attempts + 1) * 131 % 500) * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
+                 attempts = attempts + 1 WHERE id IN ({})",
+                self.by_id("corriere_outbox", "corriere_outbox FORCE INDEX (PRIMARY)"),
+                errors.join(" "),
+                id_list(result.failed.iter().map(|(id, _)| id))
+            );
+            let mut postpone = sqlx::query(self.dialect.sql(&postpone)).persistent(false);
+            for (_, error) in &result.failed {
+                // Printable ASCII is valid in every database encoding.
+                let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
+                postpone = postpone.bind(error.chars().take(1_000).map(printable).collect::<String>());
+            }
+            postpone.execute(&mut *connection).await?;
+        }
+        let release = self.dialect.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
+        sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
+    }
+
+    /// Chooses the clause that accesses rows by id. MySQL needs an index hint, because a table scan would wait
+    /// for every uncommitted outbox row.
+    fn by_id(&self, standard: &'static str, mysql: &'static str) -> &'static str {
+        if self.dialect == Dialect::MySql { mysql } else { standard }
+    }
+
+    pub(super) async fn status(&self) -> sqlx::Result<OutboxStatus> {
+        let select = "SELECT COUNT(*), COUNT(NULLIF(attempts, 0)), COALESCE({now} - MIN(created_at), 0) FROM corriere_outbox";
+        let (pending, failing, lag): (i64, i64, i64) =
+            sqlx::query_as(self.dialect.sql(select)).fetch_one(&self.pool).await?;
+        Ok(OutboxStatus {
+            pending: pending.unsigned_abs(),
+            failing: failing.unsigned_abs(),
+            lag: duration(lag),
+        })
+    }
+
+    /// Deletes up to about 100,000 expired inbox keys. The limit keeps the transaction short.
+    pub(super) async fn delete_expired_keys(&self, retention: Duration) -> sqlx::Result<()> {
+        let select = "SELECT COALESCE(MAX(processed_at), 0) FROM (SELECT processed_at FROM corriere_inbox \
+                      WHERE processed_at < {now} - ? ORDER BY processed_at LIMIT 100000) expired";
+        let newest: i64 = sqlx::query_scalar(self.dialect.sql(select))
+            .bind(millis(retention))
+            .fetch_one(&self.pool)
+            .await?;
+        if newest > 0 {
+            let delete = self.dialect.sql("DELETE FROM corriere_inbox WHERE processed_at <= ?");
+            sqlx::query(delete).bind(newest).execute(&self.pool).await?;
+        }
+        Ok(())
+    }
+
+    /// Fails if the database user lacks a privilege that the outbox or the inbox needs. Changes no rows.
+    pub(super) async fn check_privileges(&self) -> sqlx::Result<()> {
+        for statement in [
+            "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+             SELECT created_at, message_key, destination, message_group, message FROM corriere_outbox WHERE 1 = 0",
+            "UPDATE corriere_outbox SET attempts = 0 WHERE 1 = 0",
+            "DELETE FROM corriere_outbox WHERE 1 = 0",
+            "UPDATE corriere_outbox_lease SET holder = holder WHERE 1 = 0",
+            "INSERT INTO corriere_inbox SELECT * FROM corriere_inbox WHERE 1 = 0",
+            "UPDATE corriere_inbox SET processed_at = 0 WHERE 1 = 0",
+            "DELETE FROM corriere_inbox WHERE 1 = 0",
+        ] {
+            self.pool.execute(statement).await?;
+        }
+        Ok(())
+    }
+}
+
+fn id_list<'a>(ids: impl Iterator<Item = &'a i64>) -> String {
+    ids.map(i64::to_string).collect::<Vec<_>>().join(",")
+}
+
+/// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
+fn millis(duration: Duration) -> i64 {
+    duration.as_millis().min(1 << 60) as i64
+}
+
+fn duration(millis: i64) -> Duration {
+    Duration::from_millis(millis.max(0).unsigned_abs())
+}

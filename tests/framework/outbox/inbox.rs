@@ -1,0 +1,99 @@
+//! Scenarios for handlers with an `Inbox` argument.
+
+use corriere::prelude::*;
+use corriere::sql::MESSAGE_KEY;
+use sqlx::Executor;
+
+use crate::support::{Fixture, add_effect};
+
+pub(crate) async fn record(id: i64, mut inbox: Inbox) -> sqlx::Result<()> {
+    add_effect(&mut inbox, id).await
+}
+
+async fn send_with_key(fixture: &Fixture, key: &str, id: i64) {
+    fixture.template.to("orders").property(MESSAGE_KEY, key).convert_and_send(&id).await.unwrap();
+}
+
+/// Fails in a different way on each of the first five attempts.
+async fn fail_five_times(
+    mut inbox: Inbox,
+    template: Bean<JmsTemplate>,
+    delivery: Delivery,
+) -> anyhow::Result<i64> {
+    let attempt = i64::from(delivery.delivery_count());
+    add_effect(&mut inbox, attempt).await?;
+    template.convert_and_send_to("events", &attempt).await?;
+    template.detached().convert_and_send_to("audit", &attempt).await?;
+    match attempt {
+        1 => anyhow::bail!("out of stock"),
+        2 => panic!("out of range"),
+        3 => delivery.acknowledge().await?,
+        4 => _ = inbox.execute("ROLLBACK; BEGIN").await?,
+        5 if delivery.session().is_transacted() => delivery.session().rollback().await?,
+        5 => delivery.session().recover().await?,
+        _ => {}
+    }
+    Ok(attempt)
+}
+
+pub(crate) async fn failed_handler_leaves_no_rows_and_sends_nothing(url: &str) {
+    for ack in ["auto", "client", "transacted"] {
+        let listener = ListenerDef::new("fail", fail_five_times)
+            .queue("orders")
+            .set("ack", ack)
+            .set("send_to", "replies");
+        let listener = listener.set("redelivery.maximum_redeliveries", "5");
+        let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+        fixture.pool.execute("DELETE FROM effects").await.unwrap();
+        fixture.template.convert_and_send_to("orders", &0).await.unwrap();
+        fixture.wait_until_consumed("orders").await;
+        fixture.wait_for_count("corriere_outbox", 0).await;
+        assert_eq!(fixture.effects().await, [6], "{ack}");
+        assert_eq!(fixture.drain("events").await, [6], "{ack}");
+        assert_eq!(fixture.drain("replies").await, [6], "{ack}");
+        assert_eq!(fixture.drain("audit").await, [1, 2, 3, 4, 5, 6], "{ack}");
+        fixture.app.stop().await;
+    }
+}
+
+pub(crate) async fn duplicates_are_skipped_until_the_key_expires(url: &str) {
+    let listener = ListenerDef::new("record", record).queue("orders").set("concurrency", "4-4");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+    let keys = ["a".to_owned(), "A".to_owned(), "nul\0".to_owned(), "long".repeat(1_000)];
+    let send_all = async || {
+        for (id, key) in (0..).zip(&keys).flat_map(|pair| [pair; 4]) {
+            send_with_key(&fixture, key, id).await;
+        }
+        fixture.wait_until_consumed("orders").await;
+    };
+    send_all().await;
+    assert_eq!(fixture.effects().await, [0, 1, 2, 3]);
+    assert!(fixture.drain("DLQ.orders").await.is_empty());
+
+    fixture
+        .pool
+        .execute("UPDATE corriere_inbox SET processed_at = 1 WHERE message_key = 'queue://orders a'")
+        .await
+        .unwrap();
+    fixture.wait_for_count("corriere_inbox", 3).await;
+    send_all().await;
+    assert_eq!(fixture.effects().await, [0, 0, 1, 2, 3]);
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn batch_skips_only_its_duplicates(url: &str) {
+    async fn record_all(ids: Batch<i64>, mut inbox: Inbox) -> sqlx::Result<()> {
+        for id in ids {
+            add_effect(&mut inbox, id).await?;
+        }
+        Ok(())
+    }
+    let listener = ListenerDef::new("batch", record_all).queue("orders");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+    for id in [1, 2, 1, 3, 2, 4] {
+        send_with_key(&fixture, &id.to_string(), id).await;
+    }
+    fixture.wait_until_consumed("orders").await;
+    assert_eq!(fixture.effects().await, [1, 2, 3, 4]);
+    fixture.app.stop().await;
+}

@@ -1,0 +1,97 @@
+//! Tests the outbox and the inbox. The same scenarios run on each database.
+
+#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+
+#[cfg(unix)]
+mod crashes;
+mod inbox;
+mod relay;
+mod support;
+
+use corriere::observability::HealthStatus;
+use corriere::prelude::*;
+use corriere::sql::Driver;
+use corriere_tests::client_helpers::wait_until;
+use corriere_tests::databases::{Database, PASSWORD};
+use sqlx::{MySql, Postgres, Sqlite};
+use support::Fixture;
+
+/// Runs each scenario on an empty database, whose URL `create` returns.
+async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
+    relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
+    relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
+    relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
+    inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
+    inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;
+    inbox::batch_skips_only_its_duplicates(&create("batch")).await;
+    #[cfg(unix)]
+    crashes::each_order_has_one_effect_after_a_kill_at_any_step(&create("crashes")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn sqlite() {
+    #[cfg(unix)]
+    crashes::run_if_child_process().await;
+    let directory = tempfile::tempdir().unwrap();
+    run_scenarios::<Sqlite>(|name| format!("sqlite:{}/new/{name}.db", directory.path().display())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+async fn mariadb() {
+    let mut database = Database::mariadb();
+    run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
+    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    outage_dead_letters_nothing(&mut database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn postgres() {
+    let mut database = Database::postgres();
+    run_scenarios::<Postgres>(|name| database.create(&format!("db_{name}"))).await;
+    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    outage_dead_letters_nothing(&mut database).await;
+
+    let url = database.url();
+    assert_startup_fails(&url.replace(PASSWORD, &format!("{PASSWORD}x")), "password authentication failed")
+        .await;
+    database.execute("corriere", "REVOKE DELETE ON corriere_outbox FROM corriere");
+    assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
+    database.execute("corriere", "UPDATE corriere_schema SET version = 99");
+    assert_startup_fails(&url, "schema version 99").await;
+}
+
+async fn outage_dead_letters_nothing(database: &mut Database) {
+    let listener = ListenerDef::new("record", inbox::record).queue("orders");
+    let fixture = Fixture::start_with(&database.url(), |builder| {
+        builder
+            .add_listener(listener.set("redelivery.maximum_redeliveries", "0"))
+            .set("data_sources.db.acquire_timeout", "2s")
+    })
+    .await;
+    database.stop();
+    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    wait_until("a delivery has failed", || fixture.app.container("record").unwrap().status().failed > 0)
+        .await;
+    assert_eq!(fixture.app.health().readiness().await.status, HealthStatus::Down);
+    database.start();
+    fixture.wait_for_count("effects", 1).await;
+    fixture.app.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_data_source_fails_startup() {
+    assert_startup_fails(&format!("oracle://shop:{PASSWORD}@db/shop"), "invalid database URL").await;
+    assert_startup_fails(&format!("postgres://shop:{PASSWORD}@127.0.0.1:1/shop"), "cannot connect to").await;
+    assert_startup_fails("sqlite:unused.db", "a `url` for this kind of database").await;
+}
+
+async fn assert_startup_fails(url: &str, expected: &str) {
+    let broker = support::broker();
+    let listener = ListenerDef::new("typed", async |_: Inbox<Postgres>| {}).queue("orders");
+    let error = support::builder(&broker, url).add_listener(listener).start().await.unwrap_err();
+    let text = format!("{error} {error:?}");
+    assert!(text.contains(expected) && !text.contains(PASSWORD), "{text}");
+    assert!(!text.contains("configuration errors"), "expected no follow-up errors: {text}");
+}

@@ -1,0 +1,96 @@
+//! Scenarios for sending in a database transaction.
+
+use corriere::prelude::*;
+use corriere::sql::{Driver, MESSAGE_KEY, Outbox};
+use futures_util::future::join_all;
+use sqlx::{Executor, Pool};
+
+use crate::support::{Fixture, broker, builder};
+
+pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let pool: Pool<DB> = fixture.app.bean("db").unwrap();
+    let send = || fixture.template.to("orders").priority(7).time_to_live(secs(3600)).group("é".repeat(300));
+    let mut transaction = pool.begin().await.unwrap();
+    send().convert_and_send_in(&mut transaction, &1).await.unwrap();
+    transaction.rollback().await.unwrap();
+    let mut transaction = pool.begin().await.unwrap();
+    let key = send().convert_and_send_in(&mut transaction, &2).await.unwrap();
+    transaction.commit().await.unwrap();
+
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    let message = fixture.template.receive_from("orders").await.unwrap().unwrap();
+    assert_eq!(message.property::<String>(MESSAGE_KEY).unwrap(), Some(key.to_string()));
+    let headers = message.headers();
+    assert_eq!(headers.priority.level(), 7);
+    assert!((secs(1)..=secs(3600)).contains(&headers.expiration.unwrap().since(headers.timestamp)));
+    assert!(fixture.drain("orders").await.is_empty());
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn several_instances_publish_each_group_once_and_in_order(url: &str) {
+    let broker = broker();
+    let instance = || {
+        builder(&broker, url)
+            .set("data_sources.db.outbox_poll_interval", "5ms")
+            .set("data_sources.db.outbox_lease", "10m")
+    };
+    // The instances also create the tables concurrently.
+    let mut apps: Vec<_> =
+        join_all([(); 3].map(|()| instance().start())).await.into_iter().map(Result::unwrap).collect();
+    let fixture = &Fixture::new(apps.pop().unwrap(), broker).await;
+    join_all((0..4).map(|group| async move {
+        for number in (group..120).step_by(4) {
+            let mut transaction = fixture.pool.begin().await.unwrap();
+            let send = fixture.template.to("orders").group(format!("group {group}"));
+            send.convert_and_send_in(&mut transaction, &number).await.unwrap();
+            transaction.commit().await.unwrap();
+        }
+    }))
+    .await;
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    let mut received = fixture.drain("orders").await;
+    // The sort is stable, so it preserves the order within each group.
+    received.sort_by_key(|number| number % 4);
+    assert_eq!(received, (0..4).flat_map(|group| (group..120).step_by(4)).collect::<Vec<_>>());
+}
+
+pub(crate) async fn undeliverable_row_blocks_only_its_group(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let mut transaction = fixture.pool.begin().await.unwrap();
+    let send = |group: &str| fixture.template.to("orders").group(group);
+    send("a").convert_and_send_in(&mut transaction, &0).await.unwrap();
+    let corrupt = "UPDATE corriere_outbox SET message = SUBSTR(message, 1, 3)";
+    transaction.execute(corrupt).await.unwrap();
+    // The blocked group is larger than one batch.
+    for number in 1..=1_001 {
+        send("a").convert_and_send_in(&mut transaction, &number).await.unwrap();
+    }
+    send("A").convert_and_send_in(&mut transaction, &-1).await.unwrap();
+    transaction.commit().await.unwrap();
+
+    fixture.wait_for_count("corriere_outbox", 1_002).await;
+    assert_eq!(fixture.drain("orders").await, [-1]);
+    let status = fixture.app.bean::<Bean<Outbox>>("db").unwrap().status().await.unwrap();
+    assert_eq!((status.pending, status.failing, status.lag.is_zero()), (1_002, 1, false));
+
+    fixture.pool.execute("DELETE FROM corriere_outbox WHERE last_error LIKE '%corrupt%'").await.unwrap();
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.drain("orders").await, Vec::from_iter(1..=1_001));
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn open_transaction_does_not_block_the_relay(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let (mut slow, mut fast) = (fixture.pool.begin().await.unwrap(), fixture.pool.begin().await.unwrap());
+    fixture.template.to("orders").convert_and_send_in(&mut slow, &0).await.unwrap();
+    for number in 1..=1_000 {
+        fixture.template.to("orders").convert_and_send_in(&mut fast, &number).await.unwrap();
+    }
+    fast.commit().await.unwrap();
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    slow.commit().await.unwrap();
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.drain("orders").await.len(), 1_001);
+    fixture.app.stop().await;
+}

@@ -1,0 +1,85 @@
+//! An application with a data source and an `effects` table.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere::ApplicationBuilder;
+use corriere::broker::Broker;
+use corriere::broker::store::MemoryStore;
+use corriere::core::Clock;
+use corriere::prelude::*;
+use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory};
+use corriere_tests::client_helpers::{or_timeout, queue};
+use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};
+
+pub(crate) fn broker() -> Broker {
+    start_unique_broker(broker_config(), Arc::new(MemoryStore), Clock::system())
+}
+
+pub(crate) fn builder(broker: &Broker, url: &str) -> ApplicationBuilder {
+    Application::builder()
+        .connection_factory("broker", vm_factory(broker, ""))
+        .set("data_sources.db.url", url)
+}
+
+/// Inserts a row into `effects`. The table has no unique constraint, so a repeated effect adds a second row.
+pub(crate) async fn add_effect(connection: &mut AnyConnection, id: i64) -> sqlx::Result<()> {
+    connection.execute(AssertSqlSafe(format!("INSERT INTO effects VALUES ({id})"))).await.map(drop)
+}
+
+pub(crate) struct Fixture {
+    pub(crate) app: Application,
+    pub(crate) pool: AnyPool,
+    pub(crate) template: JmsTemplate,
+    pub(crate) broker: Broker,
+}
+
+impl Fixture {
+    pub(crate) async fn start(url: &str) -> Self {
+        Self::start_with(url, |builder| builder).await
+    }
+
+    pub(crate) async fn start_with(
+        url: &str,
+        configure: impl FnOnce(ApplicationBuilder) -> ApplicationBuilder,
+    ) -> Self {
+        let broker = broker();
+        Self::new(configure(builder(&broker, url)).start().await.unwrap(), broker).await
+    }
+
+    pub(crate) async fn new(app: Application, broker: Broker) -> Self {
+        let pool: AnyPool = app.bean("db").unwrap();
+        pool.execute("CREATE TABLE IF NOT EXISTS effects (id BIGINT)").await.unwrap();
+        Self { template: app.template().unwrap(), app, pool, broker }
+    }
+
+    pub(crate) async fn effects(&self) -> Vec<i64> {
+        sqlx::query_scalar("SELECT id FROM effects ORDER BY id").fetch_all(&self.pool).await.unwrap()
+    }
+
+    /// Waits until `rows`, which is a table name with an optional `WHERE` clause, selects `expected` rows.
+    pub(crate) async fn wait_for_count(&self, rows: &str, expected: i64) {
+        println!("waiting for {expected} rows in {rows}");
+        let count = || sqlx::query_scalar::<_, i64>(AssertSqlSafe(format!("SELECT COUNT(*) FROM {rows}")));
+        or_timeout(async {
+            while count().fetch_one(&self.pool).await.ok() != Some(expected) {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        })
+        .await;
+    }
+
+    pub(crate) async fn wait_until_consumed(&self, name: &str) {
+        let is_empty = || self.broker.counts(&queue(name)).is_none_or(|stats| stats.pending == 0);
+        corriere_tests::client_helpers::wait_until("the queue is empty", is_empty).await;
+    }
+
+    /// Receives all messages that are in the queue now.
+    pub(crate) async fn drain(&self, name: &str) -> Vec<i64> {
+        let (template, mut values) = (self.template.with_receive_timeout(ReceiveTimeout::NoWait), Vec::new());
+        while let Some(value) = template.receive_and_convert_from(name).await.unwrap() {
+            values.push(value);
+        }
+        values
+    }
+}
