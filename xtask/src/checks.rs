@@ -36,7 +36,7 @@ enum Check {
     Clippy,
     /// Run the unit tests, integration tests and examples.
     Tests,
-    /// Check the thread interleavings of the broker's effect queue with loom.
+    /// Check the thread interleavings of the effect queue and the journal's write queue with loom.
     Loom,
     /// Run the documentation tests.
     Doctests,

@@ -3,4 +3,5 @@
 pub(super) mod committer;
 pub(super) mod queue;
 pub(super) mod submission;
+mod sync;
 pub(super) mod writer;

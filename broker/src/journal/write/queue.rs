@@ -1,10 +1,9 @@
 //! The queue of submissions waiting to be written. Queuing never does I/O.
 
-use std::time::{Duration, Instant};
-
-use parking_lot::{Condvar, Mutex, MutexGuard};
+use std::time::Duration;
 
 use super::submission::Submission;
+use super::sync::{Condvar, Instant, Mutex, MutexGuard};
 use crate::store::{Completion, Durability, StoreError, StoreTransaction};
 
 /// Maximum time that the writer thread may postpone a write or fsync when no caller is waiting for the
