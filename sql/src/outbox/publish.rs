@@ -16,6 +16,7 @@ use parking_lot::Mutex;
 use tokio::sync::OnceCell;
 use tokio::time::{Instant, timeout};
 
+use super::keys;
 use super::tables::{BatchResult, OutboxRow};
 
 /// Publishes `rows`, and returns within 60% of `lease`.
@@ -50,13 +51,9 @@ struct Batch<'a> {
 
 impl Batch<'_> {
     async fn publish_group(&self, rows: Vec<OutboxRow>) {
-        let limit = self.lease / 2;
         for row in rows {
             let id = row.id;
-            let timed_out = |_| {
-                Err(format!("the broker did not confirm the send within {limit:?} (half of `outbox_lease`)"))
-            };
-            match timeout(limit, self.publish_row(row)).await.unwrap_or_else(timed_out) {
+            match self.publish_row(row).await {
                 Ok(()) => self.result.lock().published.push(id),
                 Err(error) => return self.result.lock().failed.push((id, error)),
             }
@@ -85,12 +82,21 @@ impl Batch<'_> {
                 producer.get_or_try_init(|| self.session.create_producer(Some(destination))).await?;
             producer.send_with(None, &message, &options).await
         };
-        match send.await {
-            Err(Error::Provider(ProviderError::InvalidDestination { .. })) if destination.is_temporary() => {
+        let limit = self.lease / 2;
+        let error = match timeout(limit, send).await {
+            Ok(Ok(_)) => return Ok(()),
+            Ok(Err(Error::Provider(ProviderError::InvalidDestination { .. })))
+                if destination.is_temporary() =>
+            {
                 tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
-                Ok(())
+                return Ok(());
             }
-            result => result.map(drop).map_err(|error| error.to_string()),
-        }
+            Ok(Err(error)) => error.to_string(),
+            Err(_) => {
+                format!("the broker did not confirm the send within {limit:?} (half of `outbox_lease`)")
+            }
+        };
+        *self.result.lock().rejections.entry(keys::bounded(destination.to_string())).or_default() += 1;
+        Err(error)
     }
 }

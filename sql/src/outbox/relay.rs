@@ -7,7 +7,7 @@ use std::time::Duration;
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Session};
 use parking_lot::Mutex;
 use tokio::sync::Notify;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use super::publish::publish;
@@ -15,6 +15,9 @@ use super::tables::{OutboxStatus, Tables};
 use crate::data_source::DataSource;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of rejected sends in one batch that suspends a destination for the duration of the lease. The rows
+/// for a full destination would otherwise fill every batch and starve the other destinations.
+const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a database or a broker that does not respond is considered unavailable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
@@ -52,16 +55,23 @@ pub(super) struct Relay {
     pub(super) last_status: Mutex<OutboxStatus>,
 }
 
+#[derive(Default)]
+struct PublisherState {
+    broker: Option<(Connection, Session)>,
+    /// The suspended destinations, with the time at which each was suspended.
+    suspended: Vec<(String, Instant)>,
+}
+
 impl Relay {
     pub(super) async fn run(self: Arc<Self>) {
         tokio::join!(self.publish_until_stopped(), self.stop.run_until_cancelled(self.maintain()));
     }
 
     async fn publish_until_stopped(&self) {
-        let (mut broker, mut is_failing) = (None, false);
+        let (mut state, mut is_failing) = (PublisherState::default(), false);
         while !self.stop.is_cancelled() {
             let limit = self.options.lease.saturating_add(RESPONSE_TIMEOUT);
-            let result = timeout(limit, self.publish_batch(&mut broker)).await;
+            let result = timeout(limit, self.publish_batch(&mut state)).await;
             let result = result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
@@ -79,7 +89,7 @@ impl Relay {
             };
             self.stop.run_until_cancelled(pause).await;
         }
-        if let Some((connection, _)) = broker {
+        if let Some((connection, _)) = state.broker {
             _ = connection.close().await;
         }
     }
@@ -87,39 +97,44 @@ impl Relay {
     /// Publishes the next batch. Returns `false` if no rows are due, or if another relay holds the lease.
     async fn publish_batch(
         &self,
-        broker: &mut Option<(Connection, Session)>,
+        state: &mut PublisherState,
     ) -> Result<bool, Box<dyn StdError + Send + Sync>> {
         // Connect before taking the lease, so that an instance without a broker does not block the others.
-        let Some(session) = self.stop.run_until_cancelled(self.session_if_rows_are_due(broker)).await else {
+        let Some(session) = self.stop.run_until_cancelled(self.session_if_rows_are_due(state)).await else {
             return Ok(false);
         };
         let Some(session) = session? else { return Ok(false) };
-        let Some(rows) = self.tables.claim(self.options.lease).await? else { return Ok(false) };
+        state.suspended.retain(|(_, since)| since.elapsed() < self.options.lease);
+        let skipped = state.suspended.iter().map(|(destination, _)| destination.clone()).collect();
+        let Some(rows) = self.tables.claim(self.options.lease, skipped).await? else { return Ok(false) };
+        let has_rows = !rows.is_empty();
         let result = publish(&session, rows, self.options.lease).await;
         if let Some((first_id, error)) = result.failed.first() {
             let rows = result.failed.len();
             tracing::warn!(database = %self.source, rows, first_id, error, "cannot publish outbox rows; they will be retried");
             // Closing the connection discards any sends that are still waiting in it.
-            *broker = None;
+            state.broker = None;
         }
         self.tables.complete(&result).await?;
-        Ok(true)
+        let rejecting = result.rejections.into_iter().filter(|(_, count)| *count >= REJECTIONS_TO_SUSPEND);
+        state.suspended.extend(rejecting.map(|(destination, _)| (destination, Instant::now())));
+        Ok(has_rows)
     }
 
     async fn session_if_rows_are_due(
         &self,
-        broker: &mut Option<(Connection, Session)>,
+        state: &mut PublisherState,
     ) -> Result<Option<Session>, Box<dyn StdError + Send + Sync>> {
         if !self.tables.has_due_rows().await? {
             return Ok(None);
         }
-        if !broker.as_ref().is_some_and(|(_, session)| session.is_open()) {
+        if !state.broker.as_ref().is_some_and(|(_, session)| session.is_open()) {
             // A client id is exclusive, so the relay must not compete with the application for it.
             let connection = self.factory.clone().without_client_id().create_connection().await?;
             let session = connection.create_session(AcknowledgeMode::Auto).await?;
-            *broker = Some((connection, session));
+            state.broker = Some((connection, session));
         }
-        Ok(broker.as_ref().map(|(_, session)| session.clone()))
+        Ok(state.broker.as_ref().map(|(_, session)| session.clone()))
     }
 
     /// Runs separately from publishing, so that the lag is reported while the broker is unavailable.

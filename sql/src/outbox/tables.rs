@@ -1,8 +1,10 @@
 //! The outbox and inbox tables, and the statements that the background tasks run on them.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
+use sqlx::query::Query;
 use sqlx::{AnyPool, Executor, Row};
 
 use crate::dialect::Dialect;
@@ -26,13 +28,12 @@ pub(super) const SCHEMA: Schema = Schema {
     ]],
 };
 
-/// MariaDB turns an `IN` list of 1,000 or more ids into a join, which can scan and lock the whole table.
-const MAX_BATCH_ROWS: usize = 999;
+const MAX_BATCH_ROWS: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
 /// Selects the rows that can be published now. A row that is waiting for a retry blocks only its own group.
 const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at <= {now} AND (message_group = '' OR NOT EXISTS \
-    (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group AND b.retry_at > {now})) ORDER BY id";
+    (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group AND b.retry_at > {now}))";
 
 /// The backlog of an outbox.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
@@ -60,6 +61,8 @@ pub(super) struct BatchResult {
     pub(super) published: Vec<i64>,
     /// The id and the error text of each failed row.
     pub(super) failed: Vec<(i64, String)>,
+    /// The number of sends that the broker did not accept, per destination.
+    pub(super) rejections: HashMap<String, usize>,
 }
 
 #[derive(Debug)]
@@ -72,13 +75,17 @@ pub(super) struct Tables {
 
 impl Tables {
     pub(super) async fn has_due_rows(&self) -> sqlx::Result<bool> {
-        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} LIMIT 1"));
+        let select = self.dialect.sql(&format!("SELECT id {DUE_ROWS} ORDER BY id LIMIT 1"));
         Ok(sqlx::query(select).fetch_optional(&self.pool).await?.is_some())
     }
 
-    /// Takes the lease and returns the next batch in insertion order. Returns `None` if another relay holds the
-    /// lease.
-    pub(super) async fn claim(&self, lease: Duration) -> sqlx::Result<Option<Vec<OutboxRow>>> {
+    /// Takes the lease and returns the next batch in insertion order, without the `skipped` destinations. Returns
+    /// `None` if another relay holds the lease.
+    pub(super) async fn claim(
+        &self,
+        lease: Duration,
+        skipped: Vec<String>,
+    ) -> sqlx::Result<Option<Vec<OutboxRow>>> {
         let mut connection = self.pool.acquire().await?;
         let acquire = "UPDATE corriere_outbox_lease SET holder = ?, expires_at = {now} + ? \
                        WHERE holder = ? OR expires_at < {now}";
@@ -88,9 +95,12 @@ impl Tables {
             return Ok(None);
         }
         let select = format!(
-            "SELECT id, message_group, {{now}} - created_at, message {DUE_ROWS} LIMIT {MAX_BATCH_ROWS}"
+            "SELECT id, message_group, {{now}} - created_at, message {DUE_ROWS} {} \
+             ORDER BY id LIMIT {MAX_BATCH_ROWS}",
+            "AND destination <> ? ".repeat(skipped.len())
         );
-        let mut rows = sqlx::query(self.dialect.sql(&select)).fetch(&mut *connection);
+        let select = skipped.into_iter().fold(sqlx::query(self.dialect.sql(&select)), Query::bind);
+        let mut rows = select.fetch(&mut *connection);
         let (mut batch, mut bytes) = (Vec::new(), 0);
         while bytes < MAX_BATCH_BYTES
             && let Some(row) = rows.try_next().await?
@@ -110,44 +120,35 @@ impl Tables {
     pub(super) async fn complete(&self, result: &BatchResult) -> sqlx::Result<()> {
         let mut connection = self.pool.acquire().await?;
         if !result.published.is_empty() {
-            let delete = format!(
-                "DELETE {} IN ({})",
-                self.by_id(
-                    "FROM corriere_outbox WHERE id",
-                    "o FROM corriere_outbox o FORCE INDEX (PRIMARY) WHERE id"
-                ),
-                id_list(result.published.iter())
-            );
-            connection.execute(self.dialect.sql(&delete)).await?;
+            connection.execute(self.dialect.sql(&self.delete_statement(&result.published))).await?;
         }
-        if !result.failed.is_empty() {
+        for (id, error) in &result.failed {
             // The delay grows from 1 s to about 1 min. The jitter separates a row that breaks the connection from
             // the rows that failed only because they were in the same batch.
-            let errors: Vec<_> = result.failed.iter().map(|(id, _)| format!("WHEN {id} THEN ?")).collect();
-            let postpone = format!(
-                "UPDATE {} SET last_error = CASE id {} END, retry_at = {{now}} + \
-                 (1000 + id * (attempts + 1) * 131 % 500) * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
-                 attempts = attempts + 1 WHERE id IN ({})",
-                self.by_id("corriere_outbox", "corriere_outbox FORCE INDEX (PRIMARY)"),
-                errors.join(" "),
-                id_list(result.failed.iter().map(|(id, _)| id))
-            );
-            let mut postpone = sqlx::query(self.dialect.sql(&postpone)).persistent(false);
-            for (_, error) in &result.failed {
-                // Printable ASCII is valid in every database encoding.
-                let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
-                postpone = postpone.bind(error.chars().take(1_000).map(printable).collect::<String>());
-            }
-            postpone.execute(&mut *connection).await?;
+            let postpone = "UPDATE corriere_outbox SET last_error = ?, \
+                retry_at = {now} + (1000 + id * (attempts + 1) * 131 % 500) \
+                    * CASE WHEN attempts < 7 THEN 1 + attempts * attempts ELSE 40 END, \
+                attempts = attempts + 1 WHERE id = ?";
+            // Printable ASCII is valid in every database encoding.
+            let printable = |c| if (' '..='~').contains(&c) { c } else { '?' };
+            let error: String = error.chars().take(1_000).map(printable).collect();
+            sqlx::query(self.dialect.sql(postpone)).bind(error).bind(id).execute(&mut *connection).await?;
         }
         let release = self.dialect.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
         sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
     }
 
-    /// Chooses the clause that accesses rows by id. MySQL needs an index hint, because a table scan would wait
-    /// for every uncommitted outbox row.
-    fn by_id(&self, standard: &'static str, mysql: &'static str) -> &'static str {
-        if self.dialect == Dialect::MySql { mysql } else { standard }
+    fn delete_statement(&self, ids: &[i64]) -> String {
+        let ids: Vec<_> = ids.iter().map(i64::to_string).collect();
+        if self.dialect != Dialect::MySql {
+            return format!("DELETE FROM corriere_outbox WHERE id IN ({})", ids.join(","));
+        }
+        // MySQL can execute an `IN` list as a table scan, which would wait for every uncommitted outbox row.
+        format!(
+            "DELETE o FROM (SELECT {} AS id) published \
+             STRAIGHT_JOIN corriere_outbox o FORCE INDEX (PRIMARY) ON o.id = published.id",
+            ids.join(" AS id UNION ALL SELECT ")
+        )
     }
 
     pub(super) async fn status(&self) -> sqlx::Result<OutboxStatus> {
@@ -192,10 +193,6 @@ impl Tables {
         }
         Ok(())
     }
-}
-
-fn id_list<'a>(ids: impl Iterator<Item = &'a i64>) -> String {
-    ids.map(i64::to_string).collect::<Vec<_>>().join(",")
 }
 
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.

@@ -21,6 +21,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
     relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
+    relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
     inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
     inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;
     inbox::batch_skips_only_its_duplicates(&create("batch")).await;

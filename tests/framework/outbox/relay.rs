@@ -94,3 +94,19 @@ pub(crate) async fn open_transaction_does_not_block_the_relay(url: &str) {
     assert_eq!(fixture.drain("orders").await.len(), 1_001);
     fixture.app.stop().await;
 }
+
+pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) {
+    let fixture = Fixture::start_with(url, |builder| builder.set("data_sources.db.outbox_lease", "1h")).await;
+    let mut transaction = fixture.pool.begin().await.unwrap();
+    for number in 0..1_001 {
+        let invalid = fixture.template.to("reminders").property("AMQ_SCHEDULED_DELAY", "never");
+        invalid.convert_and_send_in(&mut transaction, &number).await.unwrap();
+    }
+    fixture.template.to("orders").convert_and_send_in(&mut transaction, &1).await.unwrap();
+    transaction.commit().await.unwrap();
+    fixture.wait_for_count("corriere_outbox", 1_001).await;
+    assert_eq!(fixture.drain("orders").await, [1]);
+    fixture.app.bean::<Bean<Outbox>>("db").unwrap().stop().await;
+    // The second batch skipped the rest of the rejecting destination.
+    fixture.wait_for_count("corriere_outbox WHERE attempts = 0", 1).await;
+}
