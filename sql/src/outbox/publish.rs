@@ -75,6 +75,8 @@ impl Batch<'_> {
             time_to_live: headers.expiration.map(|expiration| remaining(expiration.since(headers.timestamp))),
             timeout: Some(self.lease / 10),
             synchronous: Some(true),
+            // The message already carries its delivery time.
+            delivery_delay: None,
         };
         let producer = Arc::clone(self.producers.lock().entry(destination.clone()).or_default());
         let send = async {

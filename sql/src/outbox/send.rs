@@ -1,7 +1,7 @@
 //! Writes messages to the outbox in the caller's transaction.
 
 use corriere_broker::journal::encode_message;
-use corriere_core::{Message, MessageId};
+use corriere_core::{Message, MessageId, Schedule};
 use corriere_templates::{Carries, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;
@@ -87,6 +87,7 @@ pub(super) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
 ) -> sqlx::Result<()> {
+    Schedule::of(&message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let recurs = message

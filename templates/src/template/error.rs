@@ -63,7 +63,7 @@ pub enum TemplateError {
         source: Box<Error>,
     },
     /// The database rejected the outbox row of a transactional send.
-    #[error("cannot write to the outbox (is the database configured in `[data_sources.NAME]`?): {0}")]
+    #[error("cannot write to the outbox: {0}")]
     Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.
     #[error(transparent)]

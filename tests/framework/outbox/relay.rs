@@ -99,7 +99,7 @@ pub(crate) async fn rejecting_destination_does_not_starve_the_others(url: &str) 
     let fixture = Fixture::start_with(url, |builder| builder.set("data_sources.db.outbox_lease", "1h")).await;
     let mut transaction = fixture.pool.begin().await.unwrap();
     for number in 0..1_001 {
-        let invalid = fixture.template.to("reminders").property("AMQ_SCHEDULED_DELAY", "never");
+        let invalid = fixture.template.to("reminders").duplicate_id("too long".repeat(100));
         invalid.convert_and_send_in(&mut transaction, &number).await.unwrap();
     }
     fixture.template.to("orders").convert_and_send_in(&mut transaction, &1).await.unwrap();
