@@ -13,6 +13,8 @@ pub(super) struct Pulls {
     granted: u32,
     /// Unused credit that is being taken back from the provider by a pending drain request.
     draining: u32,
+    /// The number of drain requests that the provider has not completed yet.
+    pending_drains: u32,
     /// Whether the latest pull has timed out.
     timed_out: bool,
 }
@@ -31,6 +33,7 @@ impl Pulls {
     /// the caller must revoke the credit with a drain request.
     pub(super) fn expire(&mut self) -> bool {
         let is_waiting = self.granted > 0;
+        self.pending_drains += u32::from(is_waiting);
         self.draining += self.granted;
         self.granted = 0;
         self.timed_out = true;
@@ -55,8 +58,10 @@ impl Pulls {
     /// Records that the provider has completed a drain request. Returns `true` if the pull ended without a
     /// message.
     pub(super) fn on_drained(&mut self) -> bool {
-        let found_nothing = self.draining > 0;
-        self.draining = self.draining.saturating_sub(1);
+        self.pending_drains = self.pending_drains.saturating_sub(1);
+        // The client can pull again as soon as it has a message, so unused credit may belong to a later drain.
+        let found_nothing = self.draining > self.pending_drains;
+        self.draining -= u32::from(found_nothing);
         found_nothing
     }
 }
@@ -264,6 +269,15 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
+
+    #[test]
+    fn late_drain_of_a_successful_pull_does_not_end_the_next_pull() {
+        let mut pulls = Pulls::default();
+        assert!(pulls.begin() && pulls.expire());
+        pulls.on_delivery();
+        assert!(pulls.begin() && pulls.expire());
+        assert_eq!([pulls.on_drained(), pulls.on_drained()], [false, true]);
+    }
 
     #[test]
     fn pull_is_answered_with_a_message_or_an_empty_dispatch() {
