@@ -72,6 +72,8 @@ async fn import_durably_restores_every_message_type_and_subscription() {
     let options = ConsumerOptions { selector, no_local: true, ..Default::default() };
     // The messages of this subscription are in flight during the export.
     let _late = subscriber.create_durable_consumer_with(&topic, "late", &options).await.unwrap();
+    let pattern = Destination::topic("news.>").unwrap();
+    subscriber.create_shared_durable_consumer(&pattern, "workers").await.unwrap().close().await.unwrap();
     let time_to_live = Some(Duration::from_secs(3600));
     let options = SendOptions { priority: Priority::new(6).ok(), time_to_live, ..Default::default() };
     for message in message_of_every_type() {
@@ -89,7 +91,7 @@ async fn import_durably_restores_every_message_type_and_subscription() {
     let target = start_target().await;
     let bystander = session(&target, "").await.create_consumer(&topic).await.unwrap();
     let result = AdminClient::new(&target).ok("POST import", &export);
-    assert_eq!(result, json!({ "queues": 1, "subscriptions": 2, "messages": 1022 }));
+    assert_eq!(result, json!({ "queues": 1, "subscriptions": 3, "messages": 1029 }));
     assert!(bystander.receive_no_wait().await.unwrap().is_none());
     assert_conserved(target.broker().unwrap());
     target.stop().await;

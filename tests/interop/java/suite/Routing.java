@@ -6,6 +6,7 @@ import static suite.TestContext.expectTexts;
 import static suite.TestContext.receiveNext;
 import static suite.TestContext.text;
 
+import javax.jms.BytesMessage;
 import javax.jms.InvalidDestinationException;
 import javax.jms.JMSException;
 import javax.jms.Message;
@@ -128,7 +129,9 @@ final class Routing {
         assertEquals("latest", text(replayed), "the retained text");
         assertEquals(true, replayed.getBooleanProperty("ActiveMQ.Retained"), "ActiveMQ.Retained");
 
-        Message empty = session.createBytesMessage();
+        BytesMessage empty = session.createBytesMessage();
+        // ActiveMQ throws a NullPointerException unless the body has been written.
+        empty.writeBytes(new byte[0]);
         empty.setBooleanProperty("ActiveMQ.Retain", true);
         producer.send(empty);
         MessageConsumer consumer = session.createConsumer(retroactive);
