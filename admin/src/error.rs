@@ -7,7 +7,7 @@ use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use corriere_broker::QueueError;
 use corriere_core::provider::ProviderError;
-use corriere_core::{DestinationError, MessageError, SelectorError};
+use corriere_core::{Destination, DestinationError, MessageError, SelectorError};
 use corriere_net::BindError;
 use corriere_net::security::AccessDenied;
 
@@ -82,6 +82,12 @@ impl From<ProviderError> for ApiError {
     fn from(error: ProviderError) -> Self {
         let status = match &error {
             ProviderError::Unsupported(_) | ProviderError::InvalidMessage(_) => StatusCode::BAD_REQUEST,
+            // A rejected wildcard or composite is invalid regardless of the broker's state.
+            ProviderError::InvalidDestination { destination, .. }
+                if destination.parse::<Destination>().is_ok_and(|it| !it.is_physical()) =>
+            {
+                StatusCode::BAD_REQUEST
+            }
             ProviderError::UnknownSubscription { .. } => StatusCode::NOT_FOUND,
             ProviderError::InvalidDestination { .. }
             | ProviderError::Xa { .. }

@@ -15,7 +15,7 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
     ("GET queues/work/purge", "", 405, "does not support GET"),
     ("GET queues/wrok/messages", "", 404, "did you mean `work`"),
     ("GET queues/%FF", "", 400, "UTF-8"),
-    ("PUT queues/a,b", "", 400, "comma"),
+    ("PUT queues/a,b", "", 400, "composite destination cannot be created"),
     ("DELETE topics/queue%3A%2F%2Fwork", "", 400, "prefix"),
     ("DELETE topics/work", "", 404, "topic://work does not exist"),
     ("DELETE subscriptions/a/b", "", 404, "subscription `b`"),
