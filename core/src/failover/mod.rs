@@ -23,7 +23,8 @@ use self::state::State;
 use self::supervisor::Supervisor;
 pub(crate) use self::url::{FailoverUrl, SCHEME};
 use crate::provider::{
-    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, Receipt,
+    Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
+    ProviderError, Receipt,
 };
 
 /// A provider that connects to one of several brokers and reconnects after a failure.
@@ -39,7 +40,8 @@ impl Provider for FailoverProvider {
     ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
         let connector = Connector::new(self.0.clone(), options)?;
         let (link, inbox) = connector.connect().await?;
-        let capabilities = link.connection.capabilities();
+        // An XA branch can outlive its link, so only its transaction manager can decide how to continue.
+        let capabilities = link.connection.capabilities().without(Capability::DistributedTransactions);
         let state = Arc::new(Mutex::new(State::new(link, &self.0)));
         let supervisor = Supervisor { connector, state: Arc::clone(&state), sink };
         let task = tokio::spawn(supervisor.run(inbox)).abort_handle();

@@ -21,9 +21,7 @@ use super::link::{Link, Outcome};
 use super::subscriptions::Subscriptions;
 use super::url::FailoverUrl;
 use crate::id::TransactionId;
-use crate::provider::{
-    AckKind, Capability, Command, Confirmation, Dispatch, Event, ProviderError, Receipt, SendMessage,
-};
+use crate::provider::{AckKind, Command, Confirmation, Dispatch, Event, ProviderError, Receipt};
 
 /// The number of links that may fail before a request is abandoned. The request itself may cause the failures.
 const MAX_INTERRUPTIONS: u32 = 12;
@@ -82,13 +80,6 @@ impl State {
                 if !translation.is_relevant {
                     return Receipt::ready(fixed_outcome.unwrap_or(DONE));
                 }
-            }
-            // An XA branch outlives its connection, so only its transaction manager can recover it.
-            Command::Begin { transaction: TransactionId::Xa(_) }
-            | Command::Commit { transaction: TransactionId::Xa(_), .. }
-            | Command::Rollback { transaction: TransactionId::Xa(_), .. }
-            | Command::Send(SendMessage { transaction: Some(TransactionId::Xa(_)), .. }) => {
-                return Receipt::ready(Err(ProviderError::Unsupported(Capability::DistributedTransactions)));
             }
             Command::Begin { transaction } => _ = self.intact_transactions.insert(transaction.clone()),
             Command::Commit { transaction, .. } => {
@@ -262,6 +253,7 @@ impl State {
                     Some(DONE)
                 }
                 command if matches!(role(command), Role::Close | Role::LinkState) => Some(DONE),
+                Command::OpenProducer { destination: None, .. } => None,
                 _ => (entry.is_pending() && entry.interruptions >= MAX_INTERRUPTIONS).then_some(Err(
                     ProviderError::Interrupted {
                         consequence: "no broker responded to the request after several reconnects",
@@ -280,6 +272,11 @@ impl State {
                 Command::Send(send) => timeout.into_iter().chain(send.timeout).min()?,
                 // A transaction expires through its sends, which report the timeout to the application.
                 Command::Begin { .. } => return None,
+                // A session ignores the outcome for its internal producer, and uses it for all later sends.
+                Command::OpenProducer { destination: None, .. } => {
+                    entry.complete(DONE);
+                    return None;
+                }
                 _ => timeout?,
             };
             (entry.is_pending() && now - *entry.waiting_since.get_or_insert(now) >= limit).then(|| {

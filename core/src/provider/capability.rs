@@ -87,6 +87,10 @@ impl Capabilities {
         Self(capabilities.iter().fold(0, |set, capability| set | 1 << *capability as u8))
     }
 
+    pub(crate) fn without(self, capability: Capability) -> Self {
+        Self(self.0 & !Self::of(&[capability]).0)
+    }
+
     /// Returns `true` if the set contains `capability`.
     #[must_use]
     pub fn has(self, capability: Capability) -> bool {

@@ -1,13 +1,16 @@
 //! Tests `failover:` connections. A proxy in front of the broker injects the failures.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::Application;
 use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus;
+use corriere_broker::store::MemoryStore;
+use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Error, Message, SendOptions, Session};
+use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Error, Message, SendOptions, Session};
 use corriere_tests::fault_proxy::FaultProxy;
 use futures_util::FutureExt;
 
@@ -179,14 +182,22 @@ async fn commit_whose_confirmation_was_lost_is_in_doubt() {
 
 #[tokio::test]
 async fn send_that_timed_out_during_an_outage_is_not_sent_later() {
-    let peer = Peer::corriere().await;
-    let (client, queue) = (Client::connect(&peer, Auto, "jms.sendTimeout=1").await, peer.queue("late"));
-    client.go_offline().await;
-    let sent = or_timeout(client.session.send(&queue, &Message::text("late"), &SendOptions::default())).await;
-    assert!(matches!(sent, Err(Error::Provider(ProviderError::Unreachable { .. }))), "{sent:?}");
-    client.go_online().await;
-    send_text(&client.session, &queue, "m1").await;
-    assert_eq!(peer.drain(&queue, 1).await, [first("m1")]);
+    // An embedded broker accepts the first connection within any timeout.
+    let start = || {
+        Broker::start("failover-timeout", BrokerConfig::default(), Arc::new(MemoryStore), Clock::system())
+            .unwrap()
+    };
+    let (mut broker, queue) = (start(), queue("late"));
+    for option in ["timeout=1", "jms.sendTimeout=1"] {
+        let session = open_session("vm://failover-timeout", Auto, option).await;
+        broker.stop();
+        let sent = or_timeout(session.send(&queue, &Message::text("late"), &SendOptions::default())).await;
+        assert!(matches!(sent, Err(Error::Provider(ProviderError::Unreachable { .. }))), "{sent:?}");
+        broker = start();
+        wait_until("the connection has resumed", || !session.connection().is_interrupted()).await;
+        send_text(&session, &queue, "m1").await;
+        assert_eq!(broker.counts(&queue).unwrap().pending, 1);
+    }
 }
 
 #[tokio::test]

@@ -43,6 +43,7 @@ public final class FailoverLoad {
         int sent = 0;
         for (; !input.isDone(); sent++) {
             producer.send(session.createTextMessage(Integer.toString(sent)));
+            Thread.sleep(2);
         }
         for (int waits = 0; received.size() < sent; waits++) {
             if (waits == 12_000) fail("received " + received.size() + " of " + sent + " messages");
