@@ -36,10 +36,10 @@ pub(crate) use source::definition::ListenerDefaults;
 pub(crate) use source::environment::parse_list;
 pub(crate) use tables::transacted_conflict;
 pub use tables::{
-    ApplicationConfig, BeanConfig, BeanSettings, Configuration, ConnectionFactoryConfig, DataSourceConfig,
-    DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig, ListenerContainerConfig,
-    ManagementConfig, MessageConverterConfig, Named, NetworkConfig, PermissionConfig, PolicyConfig, Preset,
-    StoreConfig, TemplateConfig, TlsConfig, UserConfig,
+    ApplicationConfig, BeanConfig, BeanSettings, BridgeConfig, Configuration, ConnectionFactoryConfig,
+    DataSourceConfig, DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig,
+    ListenerContainerConfig, ManagementConfig, MessageConverterConfig, Named, NetworkConfig,
+    PermissionConfig, PolicyConfig, Preset, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
 };
 pub(crate) use value::boolean;
 

@@ -51,6 +51,9 @@ pub(crate) struct Components {
     pub(crate) outboxes: Vec<(String, crate::beans::Bean<corriere_sql::Outbox>)>,
     #[cfg(feature = "embedded")]
     pub(crate) broker: Option<corriere_broker::Broker>,
+    /// The bridges of the embedded broker, with their component names.
+    #[cfg(feature = "bridge")]
+    pub(crate) bridges: Vec<(String, corriere_bridge::BridgeStatus)>,
 }
 
 impl Health {
@@ -127,6 +130,12 @@ fn local_checks(phase: &Phase, unavailable: HealthStatus) -> BTreeMap<String, Co
         };
         checks.insert("broker".to_owned(), health);
     }
+    // A broker still serves its own clients while another broker is unreachable.
+    #[cfg(feature = "bridge")]
+    for (name, bridge) in &components.bridges {
+        let degraded = |problem| ComponentHealth::new(HealthStatus::Degraded, problem);
+        checks.insert(name.clone(), bridge.problem().map_or(ComponentHealth::UP, degraded));
+    }
     for container in components.listeners.all() {
         let health = check_listener(&container.status(), unavailable);
         checks.insert(format!("listeners.{}", container.listener().id), health);
@@ -197,7 +206,8 @@ async fn check_database(
 pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
-    /// The components by name: `application`, `broker`, `listeners.ID` and `connection_factories.NAME`.
+    /// The components by name: `application`, `broker`, `bridges.NAME.DIRECTION`, `listeners.ID` and
+    /// `connection_factories.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }
 

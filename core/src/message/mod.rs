@@ -50,6 +50,11 @@ pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
 /// Name of the string property that holds an application's id for duplicate detection. The broker drops a
 /// message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
+/// The property that takes the place of [`DUPLICATE_ID`] in a [bridged](Message::is_bridged) message. It has no
+/// effect on a copy that an application sends.
+pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
+/// The text that identifies the connection ids, and therefore the message ids, of a bridge between brokers.
+pub const BRIDGE_MARKER: &str = "~bridge~";
 
 /// A JMS message. Cloning is cheap because the body and properties are copy-on-write.
 ///
@@ -183,6 +188,13 @@ impl Message {
     #[must_use]
     pub fn group_id(&self) -> Option<&str> {
         if let Value::String(id) = self.properties.get(GROUP_ID)? { Some(id) } else { None }
+    }
+
+    /// Returns `true` if a bridge forwarded the message from another broker.
+    #[must_use]
+    pub fn is_bridged(&self) -> bool {
+        self.properties().get(BRIDGE_DUPLICATE_ID).is_some()
+            && self.headers().message_id.as_ref().is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
     }
 
     /// Returns the body.

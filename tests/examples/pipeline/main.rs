@@ -10,6 +10,7 @@ mod program;
 
 mod failures;
 mod mails;
+mod network;
 mod poison_message;
 mod resume;
 mod small_examples;

@@ -7,7 +7,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_core::message::DUPLICATE_ID;
+use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -26,12 +26,10 @@ pub(crate) struct DuplicateKey {
 
 impl DuplicateKey {
     pub(crate) fn of(message: &Message) -> Result<Option<Self>, MessageError> {
-        let Some(id) = message.property::<String>(DUPLICATE_ID)? else { return Ok(None) };
+        let name = if message.is_bridged() { BRIDGE_DUPLICATE_ID } else { DUPLICATE_ID };
+        let Some(id) = message.property::<String>(name)? else { return Ok(None) };
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
-            return Err(MessageError::property_value(
-                DUPLICATE_ID,
-                format!("expected 1 to {MAX_ID_BYTES} bytes"),
-            ));
+            return Err(MessageError::property_value(name, format!("expected 1 to {MAX_ID_BYTES} bytes")));
         }
         let destination =
             message.headers().destination.clone().map(|to| internal::job_target(&to).unwrap_or(to));

@@ -4,6 +4,8 @@
 mod acceptors;
 #[cfg(feature = "admin")]
 mod admin;
+#[cfg(feature = "bridge")]
+mod bridges;
 #[cfg(feature = "openwire")]
 mod network;
 #[cfg(feature = "openwire")]
@@ -44,6 +46,8 @@ pub(super) struct EmbeddedBroker {
     acceptors: Option<Acceptors>,
     #[cfg(feature = "admin")]
     pub(super) admin: Option<admin::Admin>,
+    #[cfg(feature = "bridge")]
+    pub(super) bridges: bridges::Bridges,
     pub(super) broker: Broker,
 }
 
@@ -54,6 +58,8 @@ impl EmbeddedBroker {
             acceptors: None,
             #[cfg(feature = "admin")]
             admin: None,
+            #[cfg(feature = "bridge")]
+            bridges: bridges::Bridges::default(),
             broker,
         }
     }
@@ -81,6 +87,16 @@ impl EmbeddedBroker {
         if let Some(setting) = &table.admin {
             let reason = "requires the `admin` feature, which is not enabled in this build".to_owned();
             problems.push(crate::config::ConfigError::Admin { location: setting.location.clone(), reason });
+        }
+        #[cfg(feature = "bridge")]
+        bridges::Bridges::check(table, problems);
+        #[cfg(not(feature = "bridge"))]
+        for bridge in &table.bridges {
+            problems.push(crate::config::ConfigError::Value {
+                location: bridge.location.clone(),
+                found: "set".to_owned(),
+                expected: "a build with the Cargo feature `bridge`".to_owned(),
+            });
         }
         Acceptors::check(table, problems);
     }
@@ -119,6 +135,10 @@ impl EmbeddedBroker {
                 admin::Admin::start(setting, &embedded.broker, acceptors.network(), acceptors.urls()).await?,
             );
         }
+        #[cfg(feature = "bridge")]
+        {
+            embedded.bridges = bridges::Bridges::start(table)?;
+        }
         Ok(embedded)
     }
 
@@ -132,6 +152,8 @@ impl EmbeddedBroker {
         if let Some(admin) = self.admin.take() {
             admin.server.stop().await;
         }
+        #[cfg(feature = "bridge")]
+        std::mem::take(&mut self.bridges).stop().await;
         if let Some(acceptors) = self.acceptors.take() {
             acceptors.stop().await;
         }

@@ -354,6 +354,8 @@ impl ApplicationBuilder {
                 .collect(),
             #[cfg(feature = "embedded")]
             broker: app.broker().ok().cloned(),
+            #[cfg(feature = "bridge")]
+            bridges: app.broker.as_ref().map(|broker| broker.bridges.statuses()).unwrap_or_default(),
         });
         #[cfg(feature = "admin")]
         if let Some(admin) = app.broker.as_ref().and_then(|broker| broker.admin.as_ref()) {

@@ -98,7 +98,7 @@ pub(crate) fn factories(
         match result {
             Ok(factory) => {
                 let brokers = if inputs.url.is_some() { &[] } else { factory.broker_urls() };
-                let checked = brokers.iter().try_for_each(|url| check_address(url, table));
+                let checked = brokers.iter().try_for_each(|url| check_address(url, &table.url.location));
                 match checked {
                     Ok(()) => factories.push(NamedFactory {
                         name: name.to_owned(),
@@ -166,14 +166,14 @@ fn without_option(url: &str, name: &str) -> Option<String> {
 
 /// Checks that a broker's URL has a known scheme and a valid address. `vm:` addresses are not checked here,
 /// because the broker may not have started yet.
-fn check_address(url: &str, table: &ConnectionFactoryConfig) -> Result<(), ConfigError> {
+pub(crate) fn check_address(url: &str, location: &Location) -> Result<(), ConfigError> {
     let Some((scheme, target)) = url.split_once(':') else { return Ok(()) };
     let scheme = scheme.to_lowercase();
     let mut schemes: Vec<_> =
         inventory::iter::<ProviderScheme>().map(|provider| provider.scheme.to_owned()).collect();
     schemes.sort_unstable();
     if !schemes.contains(&scheme) {
-        let named = Setting { location: table.url.location.narrow_to(&scheme), value: scheme };
+        let named = Setting { location: location.narrow_to(&scheme), value: scheme };
         return Err(unknown_name("URL scheme", &named, schemes));
     }
     if scheme == "vm" {
@@ -181,7 +181,7 @@ fn check_address(url: &str, table: &ConnectionFactoryConfig) -> Result<(), Confi
     }
     provider_for(&scheme, target).map(drop).map_err(|source| {
         let expected = || "a broker URL such as \"tcp://127.0.0.1:61616\"".to_owned();
-        table.url.location.error(expected, |location| ConfigError::ConnectionFactory {
+        location.error(expected, |location| ConfigError::ConnectionFactory {
             location,
             source: Box::new(source.into()),
         })

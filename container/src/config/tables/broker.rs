@@ -5,6 +5,7 @@ use std::time::Duration;
 use corriere_core::RedeliveryPolicy;
 use linkme::distributed_slice;
 
+use super::bridges::{self, BridgeConfig};
 use super::network::{self, NetworkConfig};
 use super::policies::{self, PolicyConfig};
 use super::preset::{self, Preset};
@@ -143,6 +144,13 @@ static SCHEMA: TableSchema = TableSchema {
         )
         .equivalent("`destinationPolicy`, `policyEntry`"),
         KeySchema::new(
+            "bridges",
+            Kind::Tables(bridges::KEYS),
+            "Bridges that forward messages to or from other brokers. Each table has the name of the other \
+             broker. Requires the `bridge` feature.",
+        )
+        .equivalent("`networkConnectors`"),
+        KeySchema::new(
             "data_directory",
             store::DIRECTORY,
             "Directory for persistent messages. The broker uses a subdirectory with its own name. A \
@@ -252,6 +260,8 @@ pub struct EmbeddedBrokerConfig {
     pub redelivery: RedeliveryPolicy,
     /// The destination policies, from the `[broker.policies.NAME]` tables.
     pub policies: Vec<PolicyConfig>,
+    /// The bridges to other brokers, from the `[broker.bridges.NAME]` tables.
+    pub bridges: Vec<BridgeConfig>,
     /// Whether the broker waits for a store that another broker has locked.
     pub standby: bool,
     /// How often a standby broker tries to lock the store.
@@ -295,6 +305,7 @@ impl Default for EmbeddedBrokerConfig {
             scheduler_time_zone: None,
             redelivery: RedeliveryPolicy::default(),
             policies: Vec::new(),
+            bridges: Vec::new(),
             standby: false,
             lock_acquire_interval: DEFAULT_LOCK_ACQUIRE_INTERVAL,
             store: StoreConfig::default(),
@@ -333,6 +344,7 @@ impl EmbeddedBrokerConfig {
             scheduler_time_zone: table.setting("scheduler_time_zone", value::string),
             redelivery: redelivery::read(&table).apply_to(&RedeliveryPolicy::default()),
             policies: policies::read(&table),
+            bridges: bridges::read(&table),
             standby: table.value("standby", value::boolean).unwrap_or(false),
             lock_acquire_interval: table
                 .value("lock_acquire_interval", |value| value::duration(value).filter(|it| !it.is_zero()))

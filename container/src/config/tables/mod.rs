@@ -2,6 +2,7 @@
 
 mod application;
 mod beans;
+mod bridges;
 mod broker;
 mod connection_factories;
 mod data_sources;
@@ -21,6 +22,7 @@ mod templates;
 
 pub use application::ApplicationConfig;
 pub use beans::{BeanConfig, BeanSettings};
+pub use bridges::BridgeConfig;
 pub use broker::{DeadLetterConfig, EmbeddedBrokerConfig};
 pub use connection_factories::ConnectionFactoryConfig;
 pub use data_sources::DataSourceConfig;

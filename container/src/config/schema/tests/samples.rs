@@ -89,6 +89,9 @@ pub(crate) fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema
     {
         text.push_str("queue = \"orders.>\"\n");
     }
+    if inner.is_some_and(|inner| inner.starts_with("bridges.")) && key.name != "url" {
+        text.push_str("url = \"tcp://127.0.0.1:61616\"\n");
+    }
     if key.name == "store_limit" {
         text.push_str("max_file_length = \"16KiB\"\n");
     }

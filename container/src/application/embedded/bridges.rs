@@ -1,0 +1,85 @@
+//! The bridges that connect the embedded broker to other brokers.
+
+use corriere_bridge::{Bridge, BridgeOptions, BridgeStatus, Peer};
+use corriere_core::ConnectionFactory;
+use futures_util::future::join_all;
+
+use crate::application::plan::factories::check_address;
+use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig};
+
+/// The running bridges, with their names in health reports. Dropping them stops them abruptly.
+#[derive(Debug, Default)]
+pub(in crate::application) struct Bridges(Vec<(String, Bridge)>);
+
+impl Bridges {
+    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+        table
+            .bridges
+            .iter()
+            .filter_map(|bridge| peers(table, bridge).err())
+            .for_each(|error| problems.push(error));
+    }
+
+    pub(super) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
+        let mut bridges = Vec::new();
+        for config in &table.bridges {
+            let (local, remote) = peers(table, config)?;
+            for (is_enabled, direction, source, target) in [
+                (config.is_outbound, "outbound", &local, &remote),
+                (config.is_inbound, "inbound", &remote, &local),
+            ] {
+                if is_enabled {
+                    let bridge = Bridge::start(source.clone(), target.clone(), options(config));
+                    bridges.push((format!("bridges.{}.{direction}", config.name), bridge));
+                }
+            }
+        }
+        Ok(Self(bridges))
+    }
+
+    pub(in crate::application) fn statuses(&self) -> Vec<(String, BridgeStatus)> {
+        self.0.iter().map(|(name, bridge)| (name.clone(), bridge.status())).collect()
+    }
+
+    pub(super) async fn stop(self) {
+        join_all(self.0.into_iter().map(|(_, bridge)| bridge.stop())).await;
+    }
+}
+
+/// Returns the embedded broker and the other broker of a bridge.
+fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, Peer), ConfigError> {
+    let invalid_name = || ConfigError::Value {
+        location: config.location.clone(),
+        found: format!("named `{}`", config.name),
+        expected:
+            "the name of the other broker, which must differ from `broker.name` and consist of letters, \
+                   digits, `.`, `_` and `-`"
+                .to_owned(),
+    };
+    let peer = |name: &str, url: &str| {
+        let location = &config.url.location;
+        let factory = ConnectionFactory::from_url(url).map_err(|source| {
+            location.error(
+                || "a broker URL such as \"tcp://mq2.example.com:61616\"".to_owned(),
+                |location| ConfigError::ConnectionFactory { location, source: Box::new(source) },
+            )
+        })?;
+        factory.broker_urls().iter().try_for_each(|url| check_address(url, location))?;
+        Peer::new(name, factory).map_err(|_| invalid_name())
+    };
+    if config.name == table.name {
+        return Err(invalid_name());
+    }
+    Ok((peer(&table.name, &format!("vm://{}", table.name))?, peer(&config.name, &config.url.value)?))
+}
+
+fn options(config: &BridgeConfig) -> BridgeOptions {
+    let default = BridgeOptions::default();
+    BridgeOptions {
+        destinations: config.destinations.clone().unwrap_or(default.destinations),
+        excluded_destinations: config.excluded_destinations.clone(),
+        static_destinations: config.static_destinations.clone(),
+        max_hops: config.max_hops.unwrap_or(default.max_hops),
+        prefetch: config.prefetch.unwrap_or(default.prefetch),
+    }
+}

@@ -1,0 +1,242 @@
+//! Moves messages along the open routes of a bridge.
+
+use std::collections::{HashMap, HashSet};
+use std::future::pending;
+use std::time::Duration;
+
+use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Credit, Dispatch, ProviderError};
+use corriere_core::{Destination, Error, MessageId, ProducerId, SubscriptionId};
+use futures_util::future::BoxFuture;
+use futures_util::stream::{FuturesUnordered, StreamExt};
+use hashlink::{LinkedHashMap, LruCache};
+
+use crate::demand::{Route, RouteKind};
+use crate::endpoint::{Endpoint, Producer};
+use crate::options::Settings;
+use crate::provenance;
+
+/// The delay before a message that the target rejected is sent again.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// The number of temporary reply destinations that can be reached through one bridge.
+const MAX_REPLY_ROUTES: usize = 1_024;
+/// The number of topic messages that are remembered in case another route delivers them too.
+const RECENT_TOPIC_MESSAGES: usize = 16_384;
+
+pub(crate) struct Forwarder<'a> {
+    settings: &'a Settings,
+    source: &'a Endpoint,
+    target: &'a Endpoint,
+    routes: HashMap<SubscriptionId, OpenRoute<'a>>,
+    last_route: u64,
+    /// The queue on the target that represents each temporary destination of the source, least recently used
+    /// first.
+    reply_queues: LinkedHashMap<Destination, (Destination, SubscriptionId)>,
+    /// The route that forwarded each recent topic message. Wildcard subscriptions can overlap.
+    recent: LruCache<(Destination, Option<MessageId>), SubscriptionId>,
+    operations: FuturesUnordered<BoxFuture<'a, Completion<'a>>>,
+}
+
+struct OpenRoute<'a> {
+    route: Route,
+    from: &'a Endpoint,
+    to: &'a Endpoint,
+    /// Each route has its own producer, so that a full destination does not block the others.
+    producer: Producer,
+    last_delivered: u64,
+    is_failing: bool,
+}
+
+/// A message that has not been acknowledged yet, and the endpoint that delivered it.
+struct Transfer<'a>(&'a Endpoint, Dispatch);
+
+enum Completion<'a> {
+    Subscribed(Route, Result<(), Error>),
+    Sent(Transfer<'a>, Result<(), ProviderError>),
+    RetryDue(Transfer<'a>),
+}
+
+impl<'a> Forwarder<'a> {
+    /// Creates a forwarder without routes. Its subscription ids are greater than `last_subscription`.
+    pub(crate) fn new(
+        settings: &'a Settings,
+        source: &'a Endpoint,
+        target: &'a Endpoint,
+        last_subscription: SubscriptionId,
+    ) -> Self {
+        Self {
+            settings,
+            source,
+            target,
+            routes: HashMap::new(),
+            last_route: last_subscription.0,
+            reply_queues: LinkedHashMap::new(),
+            recent: LruCache::new(RECENT_TOPIC_MESSAGES),
+            operations: FuturesUnordered::new(),
+        }
+    }
+
+    pub(crate) fn open(&mut self, route: Route) -> SubscriptionId {
+        tracing::debug!(?route, "bridge opens a route");
+        self.last_route += 1;
+        let id = SubscriptionId(self.last_route);
+        let is_reply = matches!(route.kind, RouteKind::Reply(_));
+        let (from, to) = if is_reply { (self.target, self.source) } else { (self.source, self.target) };
+        let credit = Credit::Window { prefetch: self.settings.options.prefetch.max(1), extension: Some(0) };
+        let (receipt, producer) = (from.subscribe(id, &route, credit), to.open_producer(ProducerId(id.0)));
+        self.routes.insert(
+            id,
+            OpenRoute { route: route.clone(), from, to, producer, last_delivered: 0, is_failing: false },
+        );
+        let subscribed = async { receipt?.await.map(drop).map_err(Error::from) };
+        self.operations.push(Box::pin(async { Completion::Subscribed(route, subscribed.await) }));
+        id
+    }
+
+    /// Closes a route. Its unconfirmed messages are still settled when the outcome of their sends is known.
+    fn close(&mut self, subscription: SubscriptionId) {
+        let Some(open) = self.routes.remove(&subscription) else { return };
+        tracing::debug!(route = ?open.route, "bridge closes a route");
+        drop(
+            open.from
+                .submit(Command::CloseSubscription { subscription, last_delivered: open.last_delivered }),
+        );
+        drop(open.to.submit(Command::CloseProducer { producer: open.producer.id }));
+    }
+
+    /// Opens and closes dynamic routes until they are equal to `wanted`.
+    pub(crate) fn set_dynamic_routes(&mut self, mut wanted: HashSet<Route>) {
+        let dynamic = self.routes.iter().filter(|(_, open)| open.route.kind == RouteKind::Dynamic);
+        let obsolete: Vec<_> =
+            dynamic.filter(|(_, open)| !wanted.remove(&open.route)).map(|(id, _)| *id).collect();
+        obsolete.into_iter().for_each(|id| self.close(id));
+        for route in wanted {
+            self.open(route);
+        }
+    }
+
+    /// Sends a delivered message to the other broker, unless it is a topic message that must be skipped.
+    pub(crate) fn forward(&mut self, dispatch: Dispatch) -> Result<(), Error> {
+        let (id, headers) = (dispatch.subscription, dispatch.message.headers());
+        // The broker has requeued the remaining deliveries of a closed route.
+        let Some(open) = self.routes.get_mut(&id) else { return Ok(()) };
+        open.last_delivered = open.last_delivered.max(dispatch.number);
+        let Settings { source, target, options } = self.settings;
+        let (route, from) = (&open.route, open.from);
+        let (destination, origin) = match (&route.kind, &headers.destination) {
+            (RouteKind::Reply(requester), _) => (requester.clone(), target),
+            (_, Some(physical)) if route.destination.is_wildcard() => (physical.clone(), source),
+            _ => (route.destination.clone(), source),
+        };
+        if route.destination.is_topic() {
+            let key = (destination.clone(), headers.message_id.clone());
+            let is_wanted =
+                route.is_durable() || route.destination.is_physical() || options.is_dynamic(&destination);
+            if !is_wanted
+                || !provenance::may_visit(&dispatch.message, &target.name, options.max_hops)
+                || self.recent.peek(&key).is_some_and(|first| *first != id)
+            {
+                from.settle(id, dispatch.number, AckKind::Individual);
+                return Ok(());
+            }
+            self.recent.insert(key, id);
+        }
+        let mut message = provenance::forwarded(&dispatch.message, &origin.name, destination.is_topic());
+        if let Some(reply_to) =
+            headers.reply_to.as_ref().filter(|to| to.is_temporary() && !destination.is_temporary())
+        {
+            message.headers_mut().reply_to = Some(self.reply_queue(reply_to)?);
+        }
+        message.headers_mut().destination = Some(destination);
+        if let Some(open) = self.routes.get_mut(&id) {
+            let receipt = open.to.send(&mut open.producer, message);
+            self.operations.push(Box::pin(async move {
+                Completion::Sent(Transfer(from, dispatch), receipt.await.map(drop))
+            }));
+        }
+        Ok(())
+    }
+
+    /// Returns a queue on the target whose messages the bridge forwards to the temporary destination `requester`.
+    fn reply_queue(&mut self, requester: &Destination) -> Result<Destination, Error> {
+        if let Some((queue, _)) = self.reply_queues.to_back(requester) {
+            return Ok(queue.clone());
+        }
+        if self.reply_queues.len() >= MAX_REPLY_ROUTES
+            && let Some((_, (destination, route))) = self.reply_queues.pop_front()
+        {
+            self.close(route);
+            drop(self.target.submit(Command::DeleteTemporary { destination }));
+        }
+        let queue = self.target.create_temporary_queue(self.last_route)?;
+        let kind = RouteKind::Reply(requester.clone());
+        let route = self.open(Route { destination: queue.clone(), selector: None, distance: 1, kind });
+        self.reply_queues.insert(requester.clone(), (queue.clone(), route));
+        Ok(queue)
+    }
+
+    /// Waits until an operation completes and handles its outcome. Cancel safe.
+    pub(crate) async fn complete_next(&mut self) -> Result<(), Error> {
+        let Some(completion) = self.operations.next().await else { return pending().await };
+        match completion {
+            Completion::Subscribed(_, Ok(())) => {}
+            Completion::Subscribed(Route { kind: RouteKind::Static, .. }, Err(error)) => return Err(error),
+            // A consumer that the bridge cannot serve must not interrupt the other routes.
+            Completion::Subscribed(Route { destination, .. }, Err(error)) => {
+                tracing::warn!(%destination, %error, "bridge cannot subscribe");
+            }
+            Completion::Sent(_, Err(error)) if error.ends_connection() => return Err(error.into()),
+            Completion::Sent(transfer, outcome) => self.on_sent(transfer, outcome),
+            Completion::RetryDue(Transfer(_, dispatch))
+                if self.routes.contains_key(&dispatch.subscription) =>
+            {
+                self.forward(dispatch)?;
+            }
+            Completion::RetryDue(Transfer(from, dispatch)) => {
+                let cause = Cause {
+                    kind: CauseKind::Resource,
+                    ..Cause::failure("the bridge's target rejected the message")
+                };
+                from.settle(
+                    dispatch.subscription,
+                    dispatch.number,
+                    AckKind::Redelivered { delay: None, cause },
+                );
+            }
+        }
+        Ok(())
+    }
+
+    fn on_sent(&mut self, transfer: Transfer<'a>, outcome: Result<(), ProviderError>) {
+        let Transfer(from, dispatch) = &transfer;
+        let mut error = outcome.err();
+        if let Some(open) = self.routes.get_mut(&dispatch.subscription) {
+            let destination = &open.route.destination;
+            // A reply is discarded if the requester has deleted its temporary destination.
+            error.take_if(|error| {
+                destination.is_temporary() && matches!(error, ProviderError::InvalidDestination { .. })
+            });
+            if let Some(error) = error.as_ref().filter(|_| !open.is_failing) {
+                tracing::warn!(%destination, %error, "bridge cannot forward a message; retrying");
+            }
+            open.is_failing = error.is_some();
+        }
+        if error.is_none() {
+            return from.settle(dispatch.subscription, dispatch.number, AckKind::Individual);
+        }
+        self.operations.push(Box::pin(async {
+            tokio::time::sleep(RETRY_DELAY).await;
+            Completion::RetryDue(transfer)
+        }));
+    }
+
+    /// Closes all routes and waits until every unconfirmed message is settled.
+    pub(crate) async fn finish(mut self) -> Result<(), Error> {
+        for id in self.routes.keys().copied().collect::<Vec<_>>() {
+            self.close(id);
+        }
+        while !self.operations.is_empty() {
+            self.complete_next().await?;
+        }
+        Ok(())
+    }
+}

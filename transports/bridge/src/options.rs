@@ -1,0 +1,91 @@
+//! The settings of a bridge.
+
+use corriere_core::advisory::is_advisory_topic;
+use corriere_core::{ConnectionFactory, Destination, DestinationPattern};
+
+/// A broker at one end of a bridge.
+#[derive(Clone, Debug)]
+pub struct Peer {
+    pub(crate) name: String,
+    pub(crate) factory: ConnectionFactory,
+}
+
+/// The error for a broker name that cannot be recorded in a message's path.
+#[derive(Clone, Debug, thiserror::Error)]
+#[error("invalid broker name `{0}`: expected letters, digits, `.`, `_` and `-`")]
+pub struct InvalidName(String);
+
+impl Peer {
+    /// Describes the broker that `factory` connects to. Loop prevention requires that each broker of a network
+    /// has its own `name`, and that all bridges use that name for it.
+    ///
+    /// # Errors
+    /// Fails unless the name consists of ASCII letters, digits, `.`, `_` and `-`.
+    pub fn new(name: &str, factory: ConnectionFactory) -> Result<Self, InvalidName> {
+        if name.is_empty() || !name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-".contains(&byte))
+        {
+            return Err(InvalidName(name.to_owned()));
+        }
+        Ok(Self { name: name.to_owned(), factory })
+    }
+}
+
+/// Selects the messages that a bridge forwards. All destinations may contain wildcards.
+#[derive(Clone, Debug)]
+pub struct BridgeOptions {
+    /// The destinations that are forwarded while the target has a consumer for them. Default: all queues and
+    /// topics.
+    pub destinations: Vec<Destination>,
+    /// The exceptions from `destinations`. Default: none.
+    pub excluded_destinations: Vec<Destination>,
+    /// The destinations that are always forwarded. The bridge creates a durable subscription on the source for
+    /// each topic in this list. Default: none.
+    pub static_destinations: Vec<Destination>,
+    /// The maximum number of bridges between a message and a consumer that can receive it. Default: 1.
+    pub max_hops: u8,
+    /// The maximum number of unconfirmed messages per destination. Default: 100.
+    pub prefetch: u32,
+}
+
+impl Default for BridgeOptions {
+    fn default() -> Self {
+        Self {
+            destinations: [Destination::queue(">"), Destination::topic(">")].into_iter().flatten().collect(),
+            excluded_destinations: Vec::new(),
+            static_destinations: Vec::new(),
+            max_hops: 1,
+            prefetch: 100,
+        }
+    }
+}
+
+impl BridgeOptions {
+    /// Returns whether the bridge subscribes to `destination` when the target has a consumer for it.
+    pub(crate) fn is_dynamic(&self, destination: &Destination) -> bool {
+        let covers = |pattern: DestinationPattern| pattern.matches(destination);
+        let overlaps = |pattern: DestinationPattern| pattern.overlaps(destination);
+        // The bridge can skip a topic message. It cannot skip a queue message, so the filters must allow every
+        // queue that a wildcard can match.
+        let is_allowed = if destination.is_topic() {
+            patterns(&self.destinations).any(overlaps) && !patterns(&self.excluded_destinations).any(covers)
+        } else {
+            patterns(&self.destinations).any(covers) && !patterns(&self.excluded_destinations).any(overlaps)
+        };
+        is_allowed && !is_advisory_topic(destination) && !patterns(&self.static_destinations).any(covers)
+    }
+}
+
+fn patterns(destinations: &[Destination]) -> impl Iterator<Item = DestinationPattern> {
+    destinations.iter().flat_map(Destination::members).filter_map(|member| {
+        let parse = if member.is_topic() { DestinationPattern::topic } else { DestinationPattern::queue };
+        parse(member.name()).ok()
+    })
+}
+
+/// The complete description of a bridge.
+#[derive(Debug)]
+pub(crate) struct Settings {
+    pub(crate) source: Peer,
+    pub(crate) target: Peer,
+    pub(crate) options: BridgeOptions,
+}

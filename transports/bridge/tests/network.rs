@@ -1,0 +1,241 @@
+//! Tests the routing decisions of bridges between embedded brokers.
+
+#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
+
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::time::Duration;
+
+use corriere_bridge::{Bridge, BridgeOptions, Peer};
+use corriere_broker::store::MemoryStore;
+use corriere_broker::{Broker, BrokerConfig};
+use corriere_core::{
+    AcknowledgeMode, Clock, ConnectionFactory, Consumer, Destination, DestinationKind, Message, SendOptions,
+    Session,
+};
+
+const TIMEOUT: Duration = Duration::from_secs(60);
+
+struct Node {
+    broker: Broker,
+    peer: Peer,
+    session: Session,
+}
+
+impl Node {
+    async fn start(name: &str) -> Self {
+        Self::with_config(name, BrokerConfig::default()).await
+    }
+
+    async fn with_config(name: &str, config: BrokerConfig) -> Self {
+        static NUMBER: AtomicU64 = AtomicU64::new(1);
+        let unique = format!("node-{}", NUMBER.fetch_add(1, Ordering::Relaxed));
+        let broker = Broker::start(&unique, config, Arc::new(MemoryStore), Clock::system()).unwrap();
+        let factory = ConnectionFactory::from_url(&format!("vm://{unique}")).unwrap();
+        let connection = factory.create_connection().await.unwrap();
+        connection.start().unwrap();
+        let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+        Self { broker, peer: Peer::new(name, factory).unwrap(), session }
+    }
+
+    fn bridge_to(&self, target: &Self, options: &BridgeOptions) -> Bridge {
+        Bridge::start(self.peer.clone(), target.peer.clone(), options.clone())
+    }
+
+    async fn send(&self, name: &str, message: &Message) {
+        self.session.send(&destination(name), message, &SendOptions::default()).await.unwrap();
+    }
+
+    /// Opens a consumer that takes messages only when the test asks for them.
+    async fn consumer(&self, name: &str) -> Consumer {
+        self.session.create_consumer_with_prefetch(&destination(name), 0).await.unwrap()
+    }
+
+    fn pending(&self, name: &str) -> u64 {
+        self.broker.counts(&destination(name)).unwrap_or_default().pending
+    }
+
+    /// Waits until the bridges from this broker know all current consumers of `other`. Advisories are ordered,
+    /// so it is enough that a message reaches a new consumer.
+    async fn sync_with(&self, other: &Self) {
+        let name = format!("sync.{}", corriere_core::ConnectionId::unique().as_str().replace(':', "-"));
+        let consumer = other.consumer(&name).await;
+        self.send(&name, &Message::text("sync")).await;
+        next(&consumer).await;
+    }
+}
+
+fn destination(name: &str) -> Destination {
+    Destination::parse(name, DestinationKind::Queue).unwrap()
+}
+
+/// Connects each pair of brokers in both directions.
+fn connect(pairs: &[(&Node, &Node)], max_hops: u8) -> Vec<Bridge> {
+    let options = BridgeOptions { max_hops, ..BridgeOptions::default() };
+    pairs.iter().flat_map(|(a, b)| [a.bridge_to(b, &options), b.bridge_to(a, &options)]).collect()
+}
+
+async fn next(consumer: &Consumer) -> Message {
+    consumer.receive_timeout(TIMEOUT).await.unwrap().expect("a message should arrive").into_message()
+}
+
+fn text(message: &Message) -> &str {
+    message.as_text().unwrap().unwrap()
+}
+
+fn path(message: &Message) -> String {
+    message.property("bridgePath").unwrap().unwrap_or_default()
+}
+
+async fn wait_until(condition: impl Fn() -> bool) {
+    let poll = async {
+        while !condition() {
+            tokio::time::sleep(Duration::from_millis(1)).await;
+        }
+    };
+    tokio::time::timeout(TIMEOUT, poll).await.unwrap();
+}
+
+#[tokio::test]
+async fn message_stays_with_a_busy_consumer_and_returns_when_the_consumer_closes() {
+    let (a, b) = (Node::start("a").await, Node::start("b").await);
+    let _bridges = connect(&[(&a, &b)], 1);
+    a.send("work", &Message::text("job")).await;
+    a.sync_with(&b).await;
+    assert_eq!(b.pending("work"), 0, "there is no demand yet");
+
+    let (on_a, on_b) = (a.consumer("work").await, b.consumer("work").await);
+    wait_until(|| b.pending("work") == 1).await;
+    b.sync_with(&a).await;
+    on_b.close().await.unwrap();
+    assert_eq!(path(&next(&on_a).await), ",a,b,");
+}
+
+#[tokio::test]
+async fn demand_and_its_selector_travel_up_to_the_hop_limit() {
+    let (a, b, c, d) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"), Node::start("d"));
+    let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &d)], 2);
+    for region in ["us", "eu"] {
+        a.send("work", Message::text(region).set_property("region", region).unwrap()).await;
+    }
+    let _too_far = d.consumer("work").await;
+    b.sync_with(&d).await;
+    a.sync_with(&b).await;
+    let selector = "region IS NOT NULL AND (region = 'eu')";
+    let consumer = c.session.create_consumer_with_selector(&destination("work"), selector).await.unwrap();
+    let message = next(&consumer).await;
+    assert_eq!((text(&message), &*path(&message)), ("eu", ",a,b,"));
+    wait_until(|| a.pending("work") == 1).await;
+}
+
+#[tokio::test]
+async fn each_subscriber_in_a_ring_receives_a_topic_message_once() {
+    let (a, b, c) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"));
+    let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &a)], 3);
+    let mut subscribers = Vec::new();
+    for node in [&a, &b, &c] {
+        subscribers
+            .extend([node.consumer("topic://prices.>").await, node.consumer("topic://prices.tea").await]);
+    }
+    for round in ["first", "second"] {
+        for (from, to) in [(&a, &b), (&a, &c), (&b, &c), (&c, &b), (&b, &a), (&c, &a)] {
+            from.sync_with(to).await;
+        }
+        a.send("topic://prices.tea", &Message::text(round)).await;
+        for subscriber in &subscribers {
+            assert_eq!(text(&next(subscriber).await), round);
+        }
+    }
+}
+
+#[tokio::test]
+async fn filters_also_apply_to_wildcard_consumers() {
+    let (a, b) = (Node::start("a").await, Node::start("b").await);
+    let options = BridgeOptions {
+        destinations: ["sync.>", "shop.>", "topic://shop.>"].map(destination).into(),
+        excluded_destinations: ["shop.secret", "topic://shop.secret"].map(destination).into(),
+        ..BridgeOptions::default()
+    };
+    let _bridge = a.bridge_to(&b, &options);
+    let _ignored = (b.consumer("other").await, b.consumer("shop.>").await);
+    for (scheme, wildcard) in [("queue", "shop.public.*"), ("topic", ">")] {
+        let consumer = b.consumer(&format!("{scheme}://{wildcard}")).await;
+        a.sync_with(&b).await;
+        for name in ["other", "shop.secret", "shop.public.news"] {
+            a.send(&format!("{scheme}://{name}"), &Message::text(name)).await;
+        }
+        assert_eq!(text(&next(&consumer).await), "shop.public.news");
+    }
+    assert_eq!([b.pending("other"), b.pending("shop.secret")], [0, 0]);
+}
+
+#[tokio::test]
+async fn static_routes_in_a_cycle_forward_a_message_once() {
+    let (a, b) = (Node::start("node_a").await, Node::start("node_b").await);
+    let options = BridgeOptions {
+        static_destinations: vec![destination("work")],
+        max_hops: 5,
+        ..BridgeOptions::default()
+    };
+    let _bridges = [a.bridge_to(&b, &options), b.bridge_to(&a, &options)];
+    a.send("work", &Message::text("job")).await;
+    wait_until(|| b.pending("work") == 1).await;
+    b.sync_with(&a).await;
+    let forwarded = next(&b.consumer("work").await).await;
+    assert_eq!(path(&forwarded), ",node_a,");
+
+    // An application's copy is a new message, although it has the properties of the forwarded one.
+    b.send("work", &forwarded).await;
+    assert_eq!(path(&next(&a.consumer("work").await).await), ",node_b,");
+}
+
+#[tokio::test]
+async fn static_topic_is_retained_while_the_target_is_unreachable() {
+    let (a, b) = (Node::start("a").await, Node::start("b").await);
+    let static_destinations = ["topic://audit.>", "topic://news"].map(destination).into();
+    let options = BridgeOptions { static_destinations, ..BridgeOptions::default() };
+    let unreachable = Peer::new("b", ConnectionFactory::from_url("vm://missing").unwrap()).unwrap();
+    let bridge = Bridge::start(a.peer.clone(), unreachable, options.clone());
+    wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains("missing"))).await;
+    a.send("topic://audit.login", &Message::text("kept")).await;
+    bridge.stop().await;
+
+    let subscriber = b.consumer("topic://audit.login").await;
+    let _bridge = a.bridge_to(&b, &options);
+    assert_eq!(text(&next(&subscriber).await), "kept");
+}
+
+#[tokio::test]
+async fn message_that_a_full_target_rejects_stays_on_the_source_and_is_retried() {
+    let config =
+        BrokerConfig { memory_limit: 1 << 20, send_timeout: Duration::ZERO, ..BrokerConfig::default() };
+    let (a, b) = (Node::start("a").await, Node::with_config("b", config).await);
+    let _bridge = a.bridge_to(&b, &BridgeOptions::default());
+    let consumer = b.consumer("work").await;
+    for _ in 0..4 {
+        a.send("work", &Message::bytes(vec![0; 400 << 10])).await;
+    }
+    a.sync_with(&b).await;
+    assert!(b.pending("work") < 4 && a.pending("work") > 0);
+    for _ in 0..4 {
+        next(&consumer).await;
+    }
+    wait_until(|| a.pending("work") == 0).await;
+}
+
+#[tokio::test]
+async fn reply_reaches_a_temporary_queue_two_brokers_away() {
+    let (a, b, c) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"));
+    let options = BridgeOptions { max_hops: 2, ..BridgeOptions::default() };
+    let _bridges = [a.bridge_to(&b, &options), b.bridge_to(&c, &options)];
+    let (replies, mut request) =
+        (a.session.create_temporary_queue().await.unwrap(), Message::text("question"));
+    request.headers_mut().reply_to = Some(Destination::clone(&replies));
+    let id = a.session.send(&destination("quotes"), &request, &SendOptions::default()).await.unwrap();
+
+    let request = next(&c.consumer("quotes").await).await;
+    assert_eq!(request.headers().correlation_id.as_deref(), Some(&*id.to_string()));
+    let reply_to = request.headers().reply_to.as_ref().unwrap();
+    c.session.send(reply_to, &Message::text("answer"), &SendOptions::default()).await.unwrap();
+    assert_eq!(text(&next(&a.session.create_consumer(&replies).await.unwrap()).await), "answer");
+}
