@@ -6,15 +6,16 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use corriere::prelude::*;
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
 use corriere_tests::admin_client::admin_application;
-use corriere_tests::client_helpers::queue;
+use corriere_tests::client_helpers::{queue, send_text};
 use serde_json::Value;
 
 const CONFIG: &str = "
 listen = ['tcp://127.0.0.1:0']
 redelivery.maximum_redeliveries = 0
 users.operator = { password = 'sécret', groups = ['admins'] }
+xa_groups = ['*']
 users.billing = { password = 'secret' }
 ";
 
@@ -53,6 +54,12 @@ async fn operator_retries_a_dead_letter_and_visits_every_page() {
     let prices = Destination::topic("prices").unwrap();
     session.create_durable_consumer(&prices, "price-archive").await.unwrap().close().await.unwrap();
     let _invoices = session.create_consumer_with_selector(&queue("invoices"), "region = 'us'").await.unwrap();
+    let xa = connection.create_xa_session().await.unwrap();
+    let xid = Xid { format: 1, global: vec![0xab; 64].into(), branch: "b".into() };
+    xa.start(&xid).await.unwrap();
+    send_text(&xa, &queue("invoices"), "in doubt").await;
+    xa.end(&xid).await.unwrap();
+    xa.prepare(&xid).await.unwrap();
 
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/node/console.js");
     let status = Command::new("node").arg(script).arg(app.admin_url().unwrap()).status().unwrap();

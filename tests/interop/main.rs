@@ -18,3 +18,4 @@ mod security;
 mod selectors;
 mod suite;
 mod test_broker;
+mod xa;

@@ -16,7 +16,8 @@ use std::time::{Duration, Instant};
 
 /// Debian packages required by the Java programs.
 const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
-                        libspring-messaging-java libslf4j-java libjackson2-databind-java";
+                        libspring-messaging-java libslf4j-java libjackson2-databind-java libbtm-java \
+                        libgeronimo-j2ee-connector-1.5-spec-java";
 
 /// The jars on the class path, as named in Debian's `/usr/share/java`. They provide ActiveMQ, Spring and
 /// their dependencies.
@@ -28,6 +29,12 @@ const JARS: &[&str] = &[
     "activemq-stomp",
     "activemq-protobuf",
     "hawtbuf",
+    "activemq-kahadb-store",
+    "activemq-protobuf",
+    "activemq-ra",
+    "aopalliance",
+    "btm",
+    "geronimo-j2ee-connector-1.5-spec",
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",
     "geronimo-j2ee-management-1.1-spec",

@@ -13,6 +13,11 @@ const PACKAGES: &[(&str, &str)] = &[
     ("chromium", "command -v chromium"),
     ("default-jdk-headless", "javac -version"),
     ("libactivemq-java", "test -e /usr/share/java/activemq-client.jar"),
+    ("libbtm-java", "test -e /usr/share/java/btm.jar"),
+    (
+        "libgeronimo-j2ee-connector-1.5-spec-java",
+        "test -e /usr/share/java/geronimo-j2ee-connector-1.5-spec.jar",
+    ),
     ("libspring-jms-java", "test -e /usr/share/java/spring3-jms.jar"),
     ("libspring-context-java", "test -e /usr/share/java/spring3-context.jar"),
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),

@@ -169,6 +169,18 @@ async function browseMoveAndPurge() {
   await see("Deleted 23 messages.");
 }
 
+async function resolveTransaction() {
+  await open("Transactions");
+  await check("transactions", "XID:1:abab");
+  await click("Roll back");
+  await click("Roll back branch");
+  await see("Rolled back by operator");
+  await click("Forget");
+  await click("Forget branch");
+  await see("No XA branch is in doubt.");
+  await open("Overview");
+}
+
 async function displayHostileContent() {
   const attack = `"><img src=x onerror=alert(1)><script>alert(1)</script>`;
   const properties = { dlqDeliveryFailureCause: attack, dlqOriginalDestination: "javascript:alert(1)", dlqListener: attack };
@@ -200,7 +212,7 @@ async function main() {
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
     await page.goto(base);
-    for (const step of [seed, signIn, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent]) await step();
+    for (const step of [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent]) await step();
 
     await page.emulateMedia({ colorScheme: "dark" });
     await open("Overview");

@@ -32,6 +32,9 @@ public final class Suite {
         Transactions.addTo(this);
         Redelivery.addTo(this);
         Scheduling.addTo(this);
+        XaTransactions.addTo(this);
+        SpringContainers.addTo(this);
+        Advisories.addTo(this);
         Consumers.addTo(this);
         TemporaryDestinations.addTo(this);
         Topics.addTo(this);

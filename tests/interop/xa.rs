@@ -1,0 +1,58 @@
+//! Kills the broker while the Bitronix transaction manager commits. See `java/BitronixRecovery.java`.
+
+use std::io::{BufRead, BufReader, Write};
+use std::process::{Child, Command, Stdio};
+
+use corriere_tests::java::command;
+
+/// A process that is killed with SIGKILL on drop.
+struct Process(Child);
+
+impl Process {
+    fn start(command: &mut Command) -> (Self, impl Iterator<Item = String> + use<>) {
+        let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+        let output = BufReader::new(process.0.stdout.take().unwrap());
+        (process, output.lines().map(Result::unwrap))
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        _ = self.0.kill();
+        _ = self.0.wait();
+    }
+}
+
+/// Runs the scenario. The broker takes its data directory as an argument and prints its URL.
+fn assert_recovers(mut broker: Command) {
+    let directory = tempfile::tempdir().unwrap();
+    broker.arg(directory.path().join("broker"));
+    let (mut manager, lines) = Process::start(&mut command("BitronixRecovery", &[directory.path()]));
+    let (mut running, mut results) = (None, Vec::new());
+    for line in lines {
+        if line == "restart" {
+            drop(running.take());
+            let (_, output) = running.insert(Process::start(&mut broker));
+            writeln!(manager.0.stdin.as_mut().unwrap(), "{}", output.next().unwrap()).unwrap();
+        } else {
+            results.push(line);
+        }
+    }
+    let expected = [
+        "before prepare: 0 in doubt, 0 after recovery, in=1, out=0",
+        "between the phases: 2 in doubt, 0 after recovery, in=0, out=1",
+    ];
+    assert_eq!(results, expected);
+}
+
+#[test]
+#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask interop`"]
+fn bitronix_recovers_after_corriere_is_killed() {
+    assert_recovers(Command::new(env!("CARGO_BIN_EXE_chaos_broker")));
+}
+
+#[test]
+#[ignore = "needs Java, ActiveMQ and Bitronix; run `cargo xtask interop`"]
+fn bitronix_recovers_after_activemq_is_killed() {
+    assert_recovers(command("PersistentBroker", &[""; 0]));
+}
