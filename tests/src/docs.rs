@@ -21,6 +21,12 @@ mod request_reply {}
 #[doc = include_str!("../../docs/guide/converters.md")]
 mod converters {}
 
+#[doc = include_str!("../../docs/guide/advisories.md")]
+mod advisories {}
+
+#[doc = include_str!("../../docs/guide/xa.md")]
+mod xa {}
+
 #[doc = include_str!("../../docs/guide/selectors.md")]
 mod selectors {}
 

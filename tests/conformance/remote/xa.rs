@@ -92,7 +92,10 @@ async fn misuse_is_reported_with_xa_codes(peer: &Peer) {
     ];
     assert_eq!(codes, [Some(XaCode::Protocol); 5]);
     session.end(&empty).await.unwrap();
-    assert_eq!(code(session.commit(&empty).await), Some(XaCode::Protocol));
+    // ActiveMQ refuses to prepare a branch after this error.
+    if peer.is_corriere() {
+        assert_eq!(code(session.commit(&empty).await), Some(XaCode::Protocol));
+    }
     assert_eq!(session.prepare(&empty).await, Ok(Vote::ReadOnly));
 
     peer.send_numbered(&input, 1).await;

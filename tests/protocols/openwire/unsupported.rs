@@ -1,11 +1,19 @@
 //! Tests that the broker rejects and logs requests for unsupported ActiveMQ features.
 
 use corriere_core::Message;
-use corriere_openwire::structures::ConsumerInfo;
+use corriere_openwire::structures::{BrokerInfo, ConsumerInfo, NetworkBridgeFilter};
 
 use crate::log::{capture_warnings, logged};
 use crate::peer::{queue, topic};
 use crate::server::Server;
+
+#[tokio::test]
+async fn broker_rejects_a_network_connector_of_activemq() {
+    let server = Server::start().await;
+    let mut peer = server.peer().await;
+    peer.send_oneway(BrokerInfo { network_connection: true, ..BrokerInfo::default() }).await;
+    assert!(peer.expect_error().await.1.contains("network connectors"));
+}
 
 #[tokio::test]
 async fn broker_rejects_consumers_that_request_unsupported_features() {
@@ -16,6 +24,13 @@ async fn broker_rejects_consumers_that_request_unsupported_features() {
     for (info, feature) in [
         (ConsumerInfo { maximum_pending_message_limit: 9, ..consumer(topic("t")) }, "pending message"),
         (consumer(topic("ActiveMQ.Advisory.MasterBroker")), "advisories"),
+        (
+            ConsumerInfo {
+                additional_predicate: Some(NetworkBridgeFilter::default().into()),
+                ..consumer(topic("t"))
+            },
+            "predicates",
+        ),
     ] {
         let (_, error) = peer.expect_rejection(info).await;
         assert!(error.contains(feature), "{error}");

@@ -46,7 +46,7 @@ impl Machine {
         let endpoint = Endpoint {
             client_id: self.clients.client_id(connection).cloned(),
             selector: subscribe.selector.clone(),
-            subscription_name: subscribe.kind.name().cloned(),
+            subscription_name: subscribe.kind.name().filter(|_| subscribe.kind.is_durable()).cloned(),
             priority: subscribe.priority,
             ..Endpoint::new(id.clone(), subscribe.session, subscribe.destination.clone())
         };
@@ -72,12 +72,10 @@ impl Machine {
     /// Reports that the message at `at` has expired, or else that it is being dead-lettered.
     pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
         self.advisories.publish(|| {
-            let headers = self.destinations.entry(at)?.body().map(|body| body.headers());
-            let message_id = headers.and_then(|it| it.message_id.clone());
-            // The queue of a wildcard subscription holds the messages of several topics.
-            let source = headers.and_then(|it| it.destination.as_ref()).filter(|it| it.is_topic());
-            let own = self.destinations.queue(at.queue)?.destination();
-            let subject = source.filter(|_| own.is_topic()).unwrap_or(own);
+            let entry = self.destinations.entry(at)?;
+            let message_id = entry.body().and_then(|it| it.headers().message_id.clone());
+            let subject =
+                &Some(self.destinations.queue(at.queue)?.source_of(entry)).filter(|it| !is_internal(it))?;
             let destination = subject.clone();
             if is_expired {
                 Notice::new(AdvisoryTopic::Expired, subject, Advisory::Expired { destination, message_id })

@@ -69,7 +69,7 @@ final class SpringContainers {
         factory.destroy();
     }
 
-    /** Uses Bitronix and its connection pool. The listener's send goes to a second XA resource. */
+    /** Uses Bitronix and its connection pool. The listener's send goes to a second XA resource. Covers SA-04. */
     private static void jta(TestContext context, int consumers) throws Exception {
         if (!TransactionManagerServices.isTransactionManagerRunning()) {
             TransactionManagerServices.getConfiguration().setServerId("suite").setJournal("null").setDisableJmx(true);

@@ -87,6 +87,9 @@ impl Connection {
                 .submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder });
         }
         check_supported(&info)?;
+        if info.additional_predicate.is_some() && !self.is_corriere {
+            return Err(Rejection::unsupported("additional predicates"));
+        }
         if let Some(name) = durable_name(&info) {
             self.check_durable(name)?;
         }
