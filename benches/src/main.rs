@@ -1,5 +1,8 @@
 //! Benchmarks Corriere against other brokers and frameworks. See `benches/README.md`.
 
+#[expect(dead_code, unreachable_pub, reason = "the tests use the rest of this fixture")]
+#[path = "../../tests/src/databases.rs"]
+mod databases;
 mod directory;
 mod disk;
 mod driver;

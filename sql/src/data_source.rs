@@ -55,7 +55,8 @@ impl DataSource {
             return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
         }
         sqlx::any::install_default_drivers();
-        Ok(Self { options, dialect })
+        // The statements of the message store are too long to log.
+        Ok(Self { options: options.disable_statement_logging(), dialect })
     }
 
     /// Returns the kind of database.

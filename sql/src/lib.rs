@@ -5,6 +5,7 @@ mod dialect;
 mod error;
 mod outbox;
 mod schema;
+pub mod store;
 
 pub use data_source::DataSource;
 pub use dialect::Dialect;

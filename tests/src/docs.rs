@@ -60,6 +60,9 @@ mod configuration {}
 #[doc = include_str!("../../docs/guide/testing.md")]
 mod testing {}
 
+#[doc = include_str!("../../docs/guide/sql-store.md")]
+mod sql_store {}
+
 #[doc = include_str!("../../docs/guide/flow-control.md")]
 mod flow_control {}
 

@@ -23,6 +23,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libspring-messaging-java", "test -e /usr/share/java/spring3-messaging.jar"),
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
+    ("libcommons-dbcp2-java", "test -e /usr/share/java/commons-dbcp2.jar"),
+    ("libpostgresql-jdbc-java", "test -e /usr/share/java/postgresql.jar"),
     ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
     ("prometheus", "command -v prometheus && command -v promtool"),
@@ -40,9 +42,11 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
 }
 
-/// Installs the JDK, ActiveMQ and Spring if they are missing.
-pub(crate) fn install_java(shell: &Shell) -> Result<()> {
-    install_missing(shell, |package| package.ends_with("-java") || package.contains("-jdk"))
+/// Installs the JDK, ActiveMQ, Spring and PostgreSQL if they are missing.
+pub(crate) fn install_for_benchmarks(shell: &Shell) -> Result<()> {
+    install_missing(shell, |package| {
+        package.ends_with("-java") || package.contains("-jdk") || package == "postgresql"
+    })
 }
 
 fn install_missing(shell: &Shell, is_needed: fn(&str) -> bool) -> Result<()> {

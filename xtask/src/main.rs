@@ -52,7 +52,7 @@ fn run(task: Task) -> Result<()> {
 }
 
 fn bench(workspace: &Workspace, args: &[String]) -> Result<()> {
-    interop::install_java(&workspace.shell)?;
+    interop::install_for_benchmarks(&workspace.shell)?;
     // Applications are measured with Cargo's default release settings, and the server as it is deployed.
     workspace
         .cargo(

@@ -1,4 +1,5 @@
 import java.io.File;
+import java.net.URI;
 import java.util.ArrayList;
 import java.util.HashMap;
 import java.util.List;
@@ -27,7 +28,9 @@ import org.apache.activemq.ActiveMQConnectionFactory;
 import org.apache.activemq.broker.BrokerService;
 import org.apache.activemq.command.ActiveMQQueue;
 import org.apache.activemq.command.ActiveMQTopic;
+import org.apache.activemq.store.jdbc.JDBCPersistenceAdapter;
 import org.apache.activemq.store.kahadb.KahaDBPersistenceAdapter;
+import org.apache.commons.dbcp2.BasicDataSource;
 import org.springframework.jms.connection.CachingConnectionFactory;
 import org.springframework.jms.core.JmsTemplate;
 import org.springframework.jms.core.ProducerCallback;
@@ -41,7 +44,8 @@ import org.springframework.jms.listener.SessionAwareMessageListener;
  */
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
-            "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval");
+            "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval",
+            "database");
     /** Maximum number of deliveries in flight. */
     private static final int WINDOW = 10_000;
     private static final int TIMESTAMP_DIGITS = 20;
@@ -106,7 +110,9 @@ public final class Bench {
         broker.setUseJmx(false);
         broker.setDataDirectory(options.get("data"));
         broker.setPersistent(persistent);
-        if (persistent) {
+        if (options.containsKey("database")) {
+            broker.setPersistenceAdapter(jdbcStore(URI.create(options.get("database"))));
+        } else if (persistent) {
             KahaDBPersistenceAdapter store = new KahaDBPersistenceAdapter();
             store.setDirectory(new File(options.get("data"), "kahadb"));
             store.setJournalDiskSyncStrategy("always");
@@ -118,6 +124,21 @@ public final class Bench {
         // Adding a connector opens its port, which tells the benchmark runner that the broker is ready.
         if (options.containsKey("serve")) broker.startTransportConnector(broker.addConnector(options.get("serve")));
         return broker;
+    }
+
+    /** Creates a JDBC store with cached statements and enough pooled connections for 64 producers. */
+    private static JDBCPersistenceAdapter jdbcStore(URI database) {
+        BasicDataSource pool = new BasicDataSource();
+        pool.setUrl("jdbc:postgresql://" + database.getHost() + ":" + database.getPort() + database.getPath());
+        pool.setUsername(database.getUserInfo().split(":")[0]);
+        pool.setPassword(database.getUserInfo().split(":")[1]);
+        pool.setMaxTotal(80);
+        pool.setMaxIdle(80);
+        pool.setTestOnBorrow(false);
+        pool.setPoolPreparedStatements(true);
+        JDBCPersistenceAdapter store = new JDBCPersistenceAdapter();
+        store.setDataSource(pool);
+        return store;
     }
 
     private JmsTemplate template(ConnectionFactory factory) {

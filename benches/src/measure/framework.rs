@@ -4,7 +4,7 @@ use std::fmt::Write;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use corriere::config::Document;
 use corriere::core::Destination;
 use corriere::listener::ListenerDef;
@@ -133,6 +133,10 @@ async fn start(
         writeln!(config, "[broker]\nname = 'local'")?;
         if load.shape.persistent {
             writeln!(config, "data_directory = '{}'", directory.display())?;
+        }
+        if load.postgres {
+            let url = load.database.as_ref().context("only the `load` workload supports --postgres")?;
+            writeln!(config, "store.url = '{url}'\nstore.journaled = {}", load.journaled)?;
         }
     }
     let document = Document::from_text("config.toml", &config)?;

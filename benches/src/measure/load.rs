@@ -8,6 +8,7 @@ use serde_json::Value;
 use super::options::{Client, Load, ServerKind};
 use super::programs::{self, Server};
 use super::{framework, stomp};
+use crate::databases::Database;
 use crate::process::run_for_json;
 
 const JVM_WARM_UP_SECONDS: f64 = 4.0;
@@ -24,6 +25,8 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
     }
+    let database = load.postgres.then(Database::postgres);
+    load.database = database.as_ref().map(Database::url);
     if load.client == Client::Spring || load.server == Some(ServerKind::Activemq) {
         load.shape.warm_up = load.shape.warm_up.max(JVM_WARM_UP_SECONDS);
     }
@@ -53,6 +56,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .args(shape.persistent.then_some("--persistent"))
         .args(shape.rate.map(|rate| format!("--rate={rate}")))
         .args(shape.url.map(|url| format!("--url={url}{query}")))
+        .args(load.database.map(|url| format!("--database={url}")))
         .args(load.subscribers.map(|count| format!("--subscribers={count}")))
         .args(load.selectors.map(|count| format!("--selectors={count}")))
         .args((load.connections > 1).then(|| format!("--connections={}", load.connections)));

@@ -30,6 +30,15 @@ pub(crate) struct Load {
     /// Start this broker in a separate process and connect over TCP. By default, the client embeds its broker.
     #[arg(long, value_enum, conflicts_with = "url")]
     pub(crate) server: Option<ServerKind>,
+    /// Start a PostgreSQL server, with its data in `/tmp`, and use it as the embedded broker's message store.
+    #[arg(long, requires = "persistent", conflicts_with_all = ["server", "url"])]
+    pub(crate) postgres: bool,
+    /// Confirm writes with a local journal, and checkpoint to PostgreSQL.
+    #[arg(long, requires = "postgres", conflicts_with = "client")]
+    pub(crate) journaled: bool,
+    /// The URL of the running PostgreSQL server.
+    #[arg(skip)]
+    pub(crate) database: Option<String>,
     /// Publish to a topic with this many subscribers. The reported rate is deliveries per second, summed over
     /// all subscribers.
     #[arg(long)]

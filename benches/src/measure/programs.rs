@@ -17,7 +17,8 @@ const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
 const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store activemq-openwire-legacy activemq-protobuf \
     activemq-jaas activemq-stomp hawtbuf hawtbuf-proto geronimo-jms_1.1_spec geronimo-jta-1.2-spec geronimo-j2ee-management-1.1-spec \
     slf4j-api slf4j-nop jcl-over-slf4j commons-net jackson-core jackson-databind jackson-annotations spring3-core \
-    spring3-beans spring3-context spring3-aop spring3-expression spring3-transaction spring3-messaging spring3-jms";
+    spring3-beans spring3-context spring3-aop spring3-expression spring3-transaction spring3-messaging spring3-jms \
+    activemq-jdbc-store commons-dbcp2 commons-pool2 postgresql";
 
 /// A persistent broker that runs in a child process and listens on a loopback port.
 #[derive(Debug)]

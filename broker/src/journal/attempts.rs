@@ -19,8 +19,9 @@ const SLOT_BYTES: usize = 32;
 
 const MIN_FILE_BYTES: usize = 128 * SLOT_BYTES;
 
+/// An open attempts file. The journaled SQL store also uses this type.
 #[derive(Debug)]
-pub(crate) struct AttemptsFile {
+pub struct AttemptsFile {
     file: Arc<dyn DataFile>,
     path: PathBuf,
     warned: AtomicBool,
@@ -28,14 +29,16 @@ pub(crate) struct AttemptsFile {
 
 /// The delivery attempts and the ids of dispatched messages, as read from the attempts file.
 #[derive(Debug, Default)]
-pub(crate) struct InFlight {
-    pub(crate) attempts: Vec<Attempt>,
-    pub(crate) dispatched: BTreeSet<StoredId>,
+pub struct InFlight {
+    /// The recorded delivery attempts.
+    pub attempts: Vec<Attempt>,
+    /// The messages that were dispatched.
+    pub dispatched: BTreeSet<StoredId>,
 }
 
 impl AttemptsFile {
     /// Opens or creates the attempts file. Returns the file and the delivery attempts that it contains.
-    pub(crate) fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
+    pub fn open(files: &dyn FileSystem, path: &Path) -> io::Result<(Self, InFlight)> {
         let file = files.open(path, OpenMode::OpenOrCreate)?;
         let found = read(&*file)?;
         Ok((Self { file, path: path.to_owned(), warned: AtomicBool::new(false) }, found))
@@ -54,13 +57,13 @@ impl AttemptsFile {
     }
 
     /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not fsync.
-    pub(crate) fn record(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
+    pub fn record(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
         let bytes = attempt.map_or([0; SLOT_BYTES], |it| encode(it.stored, it.delivery, 0));
         self.write(2 * u64::from(slot.0), &bytes);
     }
 
     /// Writes `mark`, a bitmap of dispatched messages, to the given slot of the file. Does not fsync.
-    pub(crate) fn mark(&self, slot: u32, mark: DispatchMark) {
+    pub fn mark(&self, slot: u32, mark: DispatchMark) {
         self.write(2 * u64::from(slot) + 1, &encode(mark.first, 0, mark.bits));
     }
 
@@ -78,7 +81,7 @@ impl AttemptsFile {
 
     /// Erases all recorded delivery attempts. Also preallocates 128 slots, so that attempts can be recorded
     /// even if the disk fills up later.
-    pub(crate) fn clear(&self) -> io::Result<()> {
+    pub fn clear(&self) -> io::Result<()> {
         let length = self.file.len()?;
         if length > MIN_FILE_BYTES as u64 {
             self.file.set_len(MIN_FILE_BYTES as u64)?;

@@ -24,6 +24,8 @@ mod store;
 mod tests;
 mod write;
 
+#[doc(hidden)]
+pub use attempts::{AttemptsFile, InFlight};
 pub use error::OpenError;
 pub use format::message::{decode_message, encode_message};
 pub use options::JournalOptions;

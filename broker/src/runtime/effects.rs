@@ -43,8 +43,8 @@ impl BrokerRuntime {
                 if let Some(record) = &self.opened.attempts {
                     attempts.into_iter().for_each(|update| record(update.slot, update.attempt));
                 }
-                if let Some(record) = &self.opened.dispatches {
-                    marks.into_iter().for_each(|(slot, mark)| record(slot, mark));
+                if let Some(record) = self.opened.dispatches.as_ref().filter(|_| !marks.is_empty()) {
+                    record(&marks);
                 }
             }
             Work::Load(ids) => {

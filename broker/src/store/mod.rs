@@ -97,12 +97,12 @@ impl Debug for OpenedStore {
 /// must not call into the broker.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
-/// Callback that records which messages were dispatched. It writes a [`DispatchMark`] to a numbered slot,
+/// Callback that records which messages were dispatched. It writes each [`DispatchMark`] to a numbered slot,
 /// replacing the slot's previous mark.
 ///
 /// The durability and blocking rules of [`AttemptLog`] also apply to this callback. The two logs do not share
 /// slots.
-pub type DispatchLog = Box<dyn Fn(u32, DispatchMark) + Send + Sync>;
+pub type DispatchLog = Box<dyn Fn(&[(u32, DispatchMark)]) + Send + Sync>;
 
 /// Operations that are applied together.
 #[derive(Clone, Debug)]

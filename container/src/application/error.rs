@@ -57,6 +57,15 @@ pub enum Error {
         /// The underlying error.
         source: Box<corriere_broker::journal::OpenError>,
     },
+    /// The embedded broker's SQL message store could not be opened.
+    #[cfg(feature = "sql")]
+    #[error("{location}: cannot open the message store: {source}")]
+    SqlStore {
+        /// The location of the configuration key that sets the database URL.
+        location: Location,
+        /// The underlying error.
+        source: Box<corriere_sql::store::SqlStoreError>,
+    },
     /// The embedded broker failed at runtime and has stopped.
     #[cfg(feature = "embedded")]
     #[error("the embedded broker failed: {0}")]

@@ -29,7 +29,7 @@ pub(crate) struct Options {
     /// Keep all messages in memory. The messages are lost when the broker stops.
     #[arg(long, conflicts_with = "data")]
     in_memory: bool,
-    /// Wait as a standby if another broker uses the data directory, and take over when that broker stops.
+    /// Wait as a standby if another broker uses the data directory or database, and take over when that broker stops.
     #[arg(long, conflicts_with = "in_memory")]
     standby: bool,
     /// Address of the admin API and web console. Default: `127.0.0.1:8161`.
@@ -98,6 +98,8 @@ impl Options {
         let has_directory = has_alias || document.contains(&["broker", "data_directory"]);
         if self.in_memory {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
+            let has_database = document.contains(&["broker", "store", "url"]);
+            ensure!(!has_database, "--in-memory conflicts with the configured `broker.store.url`");
         } else if self.data.is_some() || !has_directory {
             let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
             // A configuration must not contain both keys, so override the key that is in use.

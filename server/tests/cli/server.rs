@@ -20,6 +20,17 @@ fn broker_persists_messages_by_default_and_stops_cleanly_on_sigterm() {
 }
 
 #[test]
+#[cfg(feature = "sqlite")]
+fn broker_recovers_messages_from_a_database_after_it_was_killed() {
+    let directory = tempdir().unwrap();
+    let config = "[broker.store]\nurl = 'sqlite:broker.db'\nlease_duration = '1s'";
+    std::fs::write(directory.path().join("sql.toml"), config).unwrap();
+    Server::start(directory.path(), "--config sql.toml").run("send orders before-kill", 0);
+    let server = Server::start(directory.path(), "--config sql.toml --data elsewhere");
+    assert_eq!(server.run("receive orders", 0), "before-kill\n");
+}
+
+#[test]
 fn config_precedence_is_command_line_then_file_then_defaults() {
     let directory = tempdir().unwrap();
     let check = |options: &str| finish(&mut corriere(directory.path(), &format!("check {options}")), "", 0);

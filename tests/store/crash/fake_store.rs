@@ -142,10 +142,12 @@ impl MessageStore for FakeStore {
             }
         };
         let store = self.clone();
-        let mark = move |slot, mark| {
+        let mark = move |marks: &[_]| {
             let mut state = store.state();
-            if state.try_operation() && store.bug != StoreBug::ForgetsDispatches {
-                state.marks.insert(slot, mark);
+            for &(slot, mark) in marks {
+                if state.try_operation() && store.bug != StoreBug::ForgetsDispatches {
+                    state.marks.insert(slot, mark);
+                }
             }
         };
         Ok(OpenedStore {

@@ -310,7 +310,7 @@ impl Harness {
         for (slot, mark) in effects.marks {
             if !self.has_crashed() {
                 self.marked.extend(mark.ids());
-                self.opened.dispatches.as_ref().expect("the store has a dispatch log")(slot, mark);
+                self.opened.dispatches.as_ref().expect("the store has a dispatch log")(&[(slot, mark)]);
             }
         }
         self.resumes_appends |= effects.resume_appends;

@@ -148,9 +148,9 @@ impl MessageStore for JournalStore {
         let core = Arc::clone(&self.core);
         let attempts = move |slot, attempt| core.record_attempt(slot, attempt);
         let core = Arc::clone(&self.core);
-        let dispatches = move |slot, mark| {
+        let dispatches = move |marks: &[_]| {
             if !core.status.has_failed() {
-                core.attempts.mark(slot, mark);
+                marks.iter().for_each(|&(slot, mark)| core.attempts.mark(slot, mark));
             }
         };
         Ok(OpenedStore {

@@ -303,8 +303,10 @@ impl Machine {
         if let Some(reason) = self.admission.store_full_reason()
             && self.warnings.is_due(destination, WarningKind::Full, self.context.now())
         {
-            let text =
-                format!("producer blocked: free disk space or raise `broker.store.store_limit` ({reason})");
+            let text = format!(
+                "producer blocked: {reason}; if the store is full, free disk space or raise \
+                 `broker.store.store_limit`"
+            );
             self.advise_full(destination, "the store is full");
             self.warn(destination.clone(), self.destinations.find(destination), text);
         }

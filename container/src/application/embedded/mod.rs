@@ -6,6 +6,8 @@ mod acceptors;
 mod admin;
 #[cfg(feature = "bridge")]
 mod bridges;
+#[cfg(feature = "sql")]
+mod database;
 #[cfg(feature = "openwire")]
 mod network;
 #[cfg(feature = "openwire")]
@@ -15,7 +17,7 @@ mod reload;
 
 use std::fmt;
 use std::future::{pending, ready};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -67,11 +69,27 @@ impl EmbeddedBroker {
     /// Reports the configuration errors that can be detected before startup.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         table.network.check_features(problems);
-        if table.standby && table.store.data_directory.is_none() {
+        for unmet in &table.store.unmet_requirements {
+            let (location, reason) =
+                (unmet.location.clone(), format!("this setting requires {}", unmet.value));
+            problems.push(crate::config::ConfigError::Store { location, reason });
+        }
+        #[cfg(feature = "sql")]
+        if let Some(url) = &table.store.url
+            && let Err(error) = database::options(table, &url.value, local_journal(table))
+        {
+            problems.push(crate::config::ConfigError::Store {
+                location: url.location.clone(),
+                reason: error.to_string(),
+            });
+        }
+        if table.standby && table.store.data_directory.is_none() && table.store.url.is_none() {
             problems.push(crate::config::ConfigError::Value {
                 location: crate::config::Location::in_code("broker.standby"),
                 found: "true, but the broker keeps its messages in memory".to_owned(),
-                expected: "a store that is shared with the master (`broker.data_directory`)".to_owned(),
+                expected:
+                    "a store that is shared with the master (`broker.data_directory` or `broker.store.url`)"
+                        .to_owned(),
             });
         }
         if let Err(error) = settings(table).validate() {
@@ -107,12 +125,12 @@ impl EmbeddedBroker {
         standby: &Standby,
     ) -> Result<Self, Error> {
         let name = &table.name;
-        let (store, store_directory) = open_store(table, standby).await?;
-        let temp_directory = store_directory.as_ref().map(|directory| directory.join("tmp-storage"));
+        let (store, description) = open_store(table, standby).await?;
+        let temp_directory = local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
         let broker = Broker::start(name, BrokerConfig { temp_directory, ..settings(table) }, store, clock)?;
-        match store_directory {
+        match description {
             None => tracing::info!("broker `{name}` started with an in-memory store"),
-            Some(directory) => {
+            Some(description) => {
                 let backlogs = broker.destinations().into_iter().filter_map(|queue| {
                     let counts = broker.counts(&queue)?;
                     (counts.pending > 0).then_some(counts.pending)
@@ -120,9 +138,7 @@ impl EmbeddedBroker {
                 let (messages, queues) =
                     backlogs.fold((0, 0), |(sum, queues), count| (sum + count, queues + 1));
                 tracing::info!(
-                    "broker `{name}` started with data directory {}; recovered {messages} messages \
-                     in {queues} queues",
-                    directory.display()
+                    "broker `{name}` started with {description}; recovered {messages} messages in {queues} queues"
                 );
             }
         }
@@ -172,26 +188,31 @@ impl Drop for EmbeddedBroker {
     }
 }
 
-/// Opens the configured message store and returns it with its directory. The directory is `None` for an
+/// Opens the configured message store and returns it with a description, which is `None` for an
 /// in-memory store. A standby broker waits here until the master releases the store.
 async fn open_store(
     table: &EmbeddedBrokerConfig,
     standby: &Standby,
-) -> Result<(Arc<dyn MessageStore>, Option<PathBuf>), Error> {
-    let Some(data_directory) = &table.store.data_directory else {
+) -> Result<(Arc<dyn MessageStore>, Option<String>), Error> {
+    #[cfg(feature = "sql")]
+    if let Some(url) = &table.store.url {
+        return match database::open(table, &url.value, local_journal(table), standby).await {
+            Ok(store) => Ok((Arc::new(store), Some("a SQL store".to_owned()))),
+            Err(source) => Err(Error::SqlStore { location: url.location.clone(), source: Box::new(source) }),
+        };
+    }
+    let (Some(data_directory), Some(options)) = (&table.store.data_directory, local_journal(table)) else {
         if table.store.is_present {
             tracing::warn!("`broker.store` has no effect without `broker.data_directory`");
         }
         return Ok((Arc::new(MemoryStore), None));
     };
-    // Use an absolute path so that logs and errors show the actual directory.
-    let absolute = std::path::absolute(&data_directory.value);
-    let directory = absolute.unwrap_or_else(|_| data_directory.value.clone()).join(&table.name);
+    let description = format!("data directory {}", options.directory.display());
     loop {
-        let options = journal_options(&table.store, &directory);
+        let options = options.clone();
         // Journal recovery blocks.
         match tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await {
-            Ok(Ok(store)) => return Ok((Arc::new(store), Some(directory))),
+            Ok(Ok(store)) => return Ok((Arc::new(store), Some(description))),
             Ok(Err(locked @ OpenError::Locked { .. })) if table.standby => {
                 standby.wait(&locked.to_string(), table.lock_acquire_interval).await;
             }
@@ -203,6 +224,14 @@ async fn open_store(
             Err(error) => std::panic::resume_unwind(error.into_panic()),
         }
     }
+}
+
+/// Returns the options of a journal in the broker's directory, or `None` if no data directory is configured.
+fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptions> {
+    let configured = &table.store.data_directory.as_ref()?.value;
+    // Use an absolute path so that logs and errors show the actual directory.
+    let directory = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
+    Some(journal_options(&table.store, &directory.join(&table.name)))
 }
 
 /// Returns the journal options for `directory`, using the journal's defaults for unset keys.

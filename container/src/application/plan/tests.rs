@@ -39,6 +39,7 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(format!("{:?}", configuration.management.health_timeout));
     effective_settings.push(format!("{:?}", broker_settings(&broker)));
     effective_settings.push(format!("{:?}", journal_options(&store, Path::new("data"))));
+    effective_settings.push(format!("{} {:?}", store.journaled, store.lease_duration()));
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
         let (queue, topic) = (factory.prefetch(&queue), factory.prefetch(&topic));

@@ -253,6 +253,14 @@ pub enum ConfigError {
         /// secret from an environment variable.
         error: Box<corriere_net::BindError>,
     },
+    /// The settings of the SQL message store are invalid.
+    #[error("{location}: {reason}")]
+    Store {
+        /// Where the setting appears in the configuration.
+        location: Location,
+        /// A description of the problem.
+        reason: String,
+    },
     /// The admin server cannot be started on the address in `broker.admin`.
     #[error("{location}: {reason}")]
     Admin {

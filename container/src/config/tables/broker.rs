@@ -177,7 +177,7 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "store",
             Kind::Table(store::KEYS),
-            "Message store settings. Ignored without a `data_directory`.",
+            "Message store settings. Ignored without a `data_directory` or a database `url`.",
         )
         .equivalent("`persistenceAdapter`"),
     ],

@@ -11,8 +11,20 @@ use crate::config::{ConfigError, Setting, value};
 
 const FILE_LENGTHS: std::ops::RangeInclusive<u64> = 16 << 10..=1 << 30;
 const DEFAULT_FILE_LENGTH: u64 = 32 << 20;
+const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 /// The names of the files and subdirectories that the store reserves in its directory.
 const RESERVED_NAMES: [&str; 5] = ["lock", "attempts", "journal", "kr-store", "tmp-storage"];
+/// The keys that have no meaning for a SQL store without a journal.
+const JOURNAL_KEYS: [&str; 8] = [
+    "sync_on_write",
+    "max_file_length",
+    "store_limit",
+    "ack_sync",
+    "checkpoint_size",
+    "cleanup_interval",
+    "archive_data_logs",
+    "directory_archive",
+];
 
 pub(super) const DIRECTORY: Kind = Kind::Text("a directory path");
 pub(super) const SYNC_ON_WRITE: KeySchema = KeySchema::new(
@@ -26,6 +38,29 @@ const NO_INDEX_FILE: &str = "the index has a fixed layout";
 /// The keys of `[broker.store]`. For compatibility, they include the options of ActiveMQ's original AMQ
 /// message store.
 pub(super) const KEYS: &[KeySchema] = &[
+    KeySchema::new(
+        "url",
+        Kind::Text("a database URL"),
+        "The database in which the broker stores messages: `postgres://…`, `mysql://…` or `sqlite:FILE`. \
+         Requires the Cargo feature for the database. If unset, the broker uses its journal.",
+    )
+    .equivalent("`jdbcPersistenceAdapter`, `dataSource`"),
+    KeySchema::new(
+        "journaled",
+        Kind::Boolean,
+        "Whether a journal in `data_directory` confirms writes, and only unconsumed messages are written to \
+         the database at each checkpoint. Cannot be combined with `broker.standby`.",
+    )
+    .default("false")
+    .equivalent("`journaledJDBC`"),
+    KeySchema::new(
+        "lease_duration",
+        Kind::Duration { may_be_zero: false },
+        "How long the database stays reserved for a broker that has stopped responding, from 1 second to 1 \
+         hour. A longer lease tolerates a slower database, but delays a takeover or a restart after a crash.",
+    )
+    .default("\"10s\"")
+    .equivalent("`lease-database-locker`"),
     KeySchema::new("directory", DIRECTORY, "Alias of `broker.data_directory`.").equivalent("`directory`"),
     KeySchema::new("sync_on_write", Kind::Boolean, "Alias of `broker.sync_on_write`.")
         .equivalent("`syncOnWrite`"),
@@ -103,8 +138,13 @@ pub(super) const KEYS: &[KeySchema] = &[
 #[derive(Clone, Debug, Default, PartialEq)]
 #[non_exhaustive]
 pub struct StoreConfig {
-    /// The directory in which the broker creates its store directory. If `None`, messages are held only in
-    /// memory.
+    /// The URL of the database that stores the messages.
+    pub url: Option<Setting<String>>,
+    /// Whether a local journal confirms writes before they reach the database.
+    pub journaled: bool,
+    lease_duration: Option<Duration>,
+    /// The directory in which the broker creates its store directory. If this field and `url` are `None`,
+    /// messages are held only in memory.
     pub data_directory: Option<Setting<PathBuf>>,
     /// Whether a persistent send waits for fsync before it completes.
     pub sync_on_write: Option<bool>,
@@ -127,9 +167,17 @@ pub struct StoreConfig {
     pub directory_archive: Option<PathBuf>,
     /// Whether the `[broker.store]` table is present.
     pub is_present: bool,
+    /// The settings that cannot take effect, each with a description of its unmet requirement.
+    pub(crate) unmet_requirements: Vec<Setting<&'static str>>,
 }
 
 impl StoreConfig {
+    /// Returns the duration of the broker's lease on the database.
+    #[must_use]
+    pub fn lease_duration(&self) -> Duration {
+        self.lease_duration.unwrap_or(DEFAULT_LEASE_DURATION)
+    }
+
     pub(super) fn read(broker: &TableReader<'_>) -> Self {
         let mut parsed = Self {
             data_directory: broker.setting("data_directory", directory),
@@ -167,7 +215,35 @@ impl StoreConfig {
         parsed.directory_archive = store.value("directory_archive", |value| {
             directory(value).filter(|archive| is_valid_archive_path(archive))
         });
+        parsed.read_database(broker, &store);
         parsed
+    }
+
+    fn read_database(&mut self, broker: &TableReader<'_>, store: &TableReader<'_>) {
+        self.url = store.setting("url", value::string);
+        self.journaled = store.value("journaled", value::boolean).unwrap_or(false);
+        self.lease_duration =
+            store.value("lease_duration", |value| value::duration(value).filter(|it| !it.is_zero()));
+        let mut reject = |table: &TableReader<'_>, keys: &[&str], value: &'static str| {
+            let present = keys.iter().filter(|key| table.values().contains_key(**key));
+            self.unmet_requirements
+                .extend(present.map(|key| Setting { value, location: table.location(key) }));
+        };
+        if !store.values().contains_key("url") {
+            reject(
+                store,
+                &[if self.journaled { "journaled" } else { "lease_duration" }],
+                "`broker.store.url`",
+            );
+        } else if !cfg!(feature = "sql") {
+            reject(store, &["url"], "the Cargo feature `postgres`, `mysql` or `sqlite`");
+        } else if !self.journaled {
+            let requirement = "`broker.store.journaled = true`, because it configures the journal";
+            reject(store, &JOURNAL_KEYS, requirement);
+            reject(broker, &["sync_on_write"], requirement);
+        } else if self.data_directory.is_none() {
+            reject(store, &["journaled"], "`broker.data_directory`");
+        }
     }
 }
 

@@ -1,6 +1,7 @@
 //! The broker process of the chaos tests. It takes a data directory as its argument, prints its URL, and
 //! reads commands from stdin: `stats` prints the statistics and `stop` shuts down gracefully. It exits when
-//! stdin closes, so it cannot outlive a test.
+//! stdin closes, so it cannot outlive a test. With a database URL as its second argument, the process is a
+//! master or standby on that database.
 
 #[path = "../broker_stats.rs"]
 mod broker_stats;
@@ -13,7 +14,7 @@ use tokio::sync::mpsc;
 #[corriere::main]
 async fn main() -> Result<(), Box<dyn std::error::Error>> {
     let directory = std::env::args().nth(1).ok_or("expected a directory")?;
-    let app = Application::builder()
+    let builder = Application::builder()
         .set("broker.name", "chaos")
         .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         .set("broker.data_directory", directory)
@@ -21,15 +22,24 @@ async fn main() -> Result<(), Box<dyn std::error::Error>> {
         .set("broker.redelivery.maximum_redeliveries", -1)
         .set("broker.redelivery.initial_delay", "5ms")
         .set("broker.redelivery.delay", "5ms")
-        .set("broker.store.max_file_length", "1MiB")
-        .set("broker.store.checkpoint_size", "4MiB")
-        .set("broker.store.cleanup_interval", "1s")
-        .listeners([])
-        .start()
-        .await?;
+        .listeners([]);
+    let builder = match std::env::args().nth(2) {
+        Some(url) => builder
+            .set("broker.store.url", url)
+            .set("broker.store.lease_duration", "3s")
+            .set("broker.standby", true),
+        None => builder
+            .set("broker.store.max_file_length", "1MiB")
+            .set("broker.store.checkpoint_size", "4MiB")
+            .set("broker.store.cleanup_interval", "1s"),
+    };
+    let mut commands = stdin_lines();
+    let app = tokio::select! {
+        app = builder.start() => app?,
+        _ = commands.recv() => std::process::exit(1),
+    };
     let broker = app.broker()?.clone();
     println!("{}", app.listen_urls().concat());
-    let mut commands = stdin_lines();
     let failed = broker.failed();
     tokio::pin!(failed);
     loop {

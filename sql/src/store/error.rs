@@ -1,0 +1,72 @@
+//! The errors of the SQL store.
+
+use std::path::PathBuf;
+
+use thiserror::Error;
+
+use crate::error::SqlError;
+
+pub(super) type Result<T, E = SqlStoreError> = std::result::Result<T, E>;
+
+/// An error that prevents a [`SqlStore`](super::SqlStore) from opening, or that stops it. The text never
+/// contains the password.
+#[derive(Debug, Error)]
+#[non_exhaustive]
+pub enum SqlStoreError {
+    /// The database is unreachable, has rejected a statement or has a newer schema.
+    #[error(transparent)]
+    Database(#[from] SqlError),
+    /// Another broker is using the database.
+    #[error("database `{database}` is in use by {holder}; set `broker.standby = true` to wait for its lease")]
+    LeaseHeld {
+        /// The database URL without credentials and options.
+        database: String,
+        /// A description of the other broker.
+        holder: String,
+    },
+    /// Another broker has taken over the database, or may have done so.
+    #[error("lost the database lease: {0}")]
+    LeaseLost(String),
+    /// The contents of the database do not match the store's state or its local journal.
+    #[error("database `{database}` {problem}")]
+    Inconsistent {
+        /// The database URL without credentials and options.
+        database: String,
+        /// The problem and its remedy.
+        problem: String,
+    },
+    /// The local journal cannot be used.
+    #[error("cannot use the journal in {}: {source}", directory.display())]
+    Journal {
+        /// The journal's directory.
+        directory: PathBuf,
+        /// The underlying error.
+        source: Box<dyn std::error::Error + Send + Sync>,
+    },
+    /// The options are invalid.
+    #[error("{0}")]
+    InvalidOptions(&'static str),
+    /// The store's thread could not be started or has stopped.
+    #[error("the SQL store's thread has stopped: {0}")]
+    Stopped(String),
+}
+
+impl SqlStoreError {
+    /// Returns whether the error may disappear by itself, for example when a database has finished restarting.
+    #[must_use]
+    pub fn is_transient(&self) -> bool {
+        const SQLITE_BUSY: u16 = 5;
+        const SQLITE_FULL: u16 = 13;
+        /// The SQLSTATE classes for invalid data, constraints, credentials, missing objects and privileges.
+        const PERMANENT_CLASSES: [&str; 5] = ["22", "23", "28", "3D", "42"];
+        let Self::Database(SqlError::Database { source, .. }) = self else { return false };
+        match source {
+            sqlx::Error::Database(error) => error.code().is_none_or(|code| match code.parse::<u16>() {
+                // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
+                Ok(number) if code.len() < 5 => matches!(number & 0xff, SQLITE_BUSY | SQLITE_FULL),
+                _ => !PERMANENT_CLASSES.iter().any(|class| code.starts_with(class)),
+            }),
+            other => matches!(other, sqlx::Error::Io(_) | sqlx::Error::Tls(_) | sqlx::Error::Protocol(_)),
+        }
+    }
+}

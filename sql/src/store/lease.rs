@@ -1,0 +1,156 @@
+//! The lease that makes one broker the only writer of a database.
+//!
+//! The single row of `corriere_store` holds the lease. Its expiry is written and compared only with the database's
+//! clock. Expiry merely permits a takeover, which increments the fencing token. Safety comes from the token: each
+//! write transaction first locks the row and checks the token, so the transaction either commits before the
+//! takeover or not at all.
+
+use std::time::Duration;
+
+use super::changes::Changes;
+use super::error::{Result, SqlStoreError};
+use super::journal::Journal;
+use super::options::SqlStoreOptions;
+use super::session::{RETRY_INTERVAL, Session};
+use super::tables::{Row, Table};
+use crate::dialect::Dialect;
+
+const SELECT_LEASE: &str = "SELECT fencing_token, revision, journal_id, lease_expires, {now}, holder AS data \
+                            FROM corriere_store WHERE id = 1";
+const MIN_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
+
+#[derive(Debug)]
+pub(super) struct Lease {
+    pub(super) session: Session,
+    /// The last revision that is known to be committed.
+    pub(super) revision: u64,
+    token: u64,
+    duration: Duration,
+}
+
+impl Lease {
+    /// Acquires the lease. If the lease is held, waits until it expires or until its holder proves to be alive
+    /// by renewing it.
+    pub(super) async fn acquire(options: &SqlStoreOptions, journal: Option<&Journal>) -> Result<Self> {
+        let (source, duration) = (&options.source, options.lease_duration);
+        let mut session = Session::new(source, "write to", MIN_ACQUIRE_TIMEOUT.max(2 * duration));
+        check_privileges(&mut session).await?;
+        let mut first_expiry = None;
+        loop {
+            let row = read(&mut session, "").await?;
+            let [token, revision, journal_id, expires, now] = row.required();
+            let holder = String::from_utf8_lossy(&row.data).into_owned();
+            if expires <= now {
+                check_journal(&session, journal_id, journal)?;
+                let update = format!(
+                    "UPDATE corriere_store SET holder = ?, journal_id = {}, fencing_token = {token} + 1, \
+                     lease_expires = {{now}} + {} \
+                     WHERE id = 1 AND fencing_token = {token} AND revision = {revision} AND lease_expires = {expires}",
+                    journal.map_or(0, |journal| journal.id),
+                    duration.as_millis(),
+                );
+                let update = sqlx::query(source.dialect().sql(&update)).bind(options.holder.as_bytes());
+                if session.run(async |connection| update.execute(connection).await).await?.rows_affected()
+                    == 1
+                {
+                    session.close().await;
+                    let (session, token) = (Session::new(source, "write to", duration), token + 1);
+                    tracing::info!(database = %source, fencing_token = token, "acquired the database lease");
+                    return Ok(Self { session, revision, token, duration });
+                }
+            } else if first_expiry.is_none() && !options.has_standby {
+                tracing::info!(holder, "waiting up to {} ms for the database lease to expire", expires - now);
+            }
+            if *first_expiry.get_or_insert(expires) < expires {
+                session.close().await;
+                return Err(SqlStoreError::LeaseHeld { database: source.to_string(), holder });
+            }
+            tokio::time::sleep(RETRY_INTERVAL).await;
+        }
+    }
+
+    /// Advances the database to `revision` in one transaction, and renews the lease.
+    ///
+    /// After an error the transaction may or may not have committed, and the caller repeats the call. The row
+    /// lock then waits for the earlier transaction to end, and the stored revision reveals its outcome.
+    pub(super) async fn commit(&mut self, changes: &Changes, revision: u64) -> Result<()> {
+        let begin = match self.session.source.dialect() {
+            Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
+            Dialect::MySql => "BEGIN",
+            Dialect::Sqlite => "BEGIN IMMEDIATE",
+        };
+        let renewal = format!("lease_expires = {{now}} + {}", self.duration.as_millis());
+        let lock = format!("{begin}; {};", self.update(&renewal));
+        let row = read(&mut self.session, &lock).await?;
+        let [token, stored] = row.required();
+        let error = if token > self.token {
+            SqlStoreError::LeaseLost(format!("{} has taken over", String::from_utf8_lossy(&row.data)))
+        } else if token < self.token || (stored != self.revision && stored != revision) {
+            self.session.inconsistent(format!(
+                "is at revision {stored} instead of {}: it has lost committed transactions, for example in a \
+                 failover to an asynchronous replica; restart the broker to continue with the remaining data",
+                self.revision
+            ))
+        } else {
+            if stored == revision {
+                self.session.query("COMMIT").await?;
+            } else {
+                let ending = self.update(&format!("revision = {revision}, {renewal}")) + "; COMMIT";
+                self.session.write(changes, &ending).await?;
+            }
+            self.revision = revision;
+            return Ok(());
+        };
+        _ = self.session.query("ROLLBACK").await;
+        Err(error)
+    }
+
+    /// Lets another broker take over at once. `is_complete` records that no journal holds newer changes.
+    pub(super) async fn release(&mut self, is_complete: bool) -> Result<()> {
+        let update =
+            self.update(if is_complete { "lease_expires = 0, journal_id = 0" } else { "lease_expires = 0" });
+        self.session.query(&update).await?;
+        self.session.close().await;
+        Ok(())
+    }
+
+    fn update(&self, assignments: &str) -> String {
+        format!("UPDATE corriere_store SET {assignments} WHERE id = 1 AND fencing_token = {}", self.token)
+    }
+}
+
+/// Runs the statements in `prefix` and then reads the lease.
+async fn read(session: &mut Session, prefix: &str) -> Result<Row> {
+    let row = session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop();
+    row.ok_or_else(|| session.inconsistent("has no row in table `corriere_store`"))
+}
+
+/// Detects a missing privilege at startup instead of at the first operation that needs the privilege.
+async fn check_privileges(session: &mut Session) -> Result<()> {
+    let probes = Table::ALL.map(Table::name).map(|table| {
+        format!(
+            "INSERT INTO {table} SELECT * FROM {table} WHERE 1 = 0; UPDATE {table} SET id = id WHERE 1 = 0; \
+             DELETE FROM {table} WHERE 1 = 0;"
+        )
+    });
+    session.query(&(probes.concat() + "UPDATE corriere_store SET id = id WHERE 1 = 0")).await.map(drop)
+}
+
+/// Checks that the database and the local journal belong together. `expected` is 0 unless a journaled broker
+/// stopped without a final checkpoint.
+fn check_journal(session: &Session, expected: u64, journal: Option<&Journal>) -> Result<()> {
+    match journal {
+        Some(journal) if journal.id == expected => Ok(()),
+        Some(journal) if journal.has_records() => Err(session.inconsistent(format!(
+            "does not belong to the journal in {}, which holds unwritten changes; correct the database URL, or \
+             delete that directory to discard the changes",
+            journal.directory.display()
+        ))),
+        _ if expected == 0 => Ok(()),
+        _ => Err(session.inconsistent(
+            "lacks the latest changes of a journaled broker that did not stop cleanly; start the broker with \
+             `journaled = true` and its data directory, or run `UPDATE corriere_store SET journal_id = 0` to \
+             continue from the last checkpoint",
+        )),
+    }
+}

@@ -1,0 +1,202 @@
+//! Rebuilds the store's state at startup.
+
+use std::cmp::Reverse;
+use std::collections::BTreeMap;
+
+use corriere_broker::store::{
+    DeliveryState, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,
+    RecoveredSubscription, StoreTransaction, StoredId,
+};
+use corriere_core::{MessageId, Timestamp};
+
+use super::changes::Change;
+use super::error::Result;
+use super::index::Index;
+use super::producers::Producers;
+use super::reader::Reader;
+use super::records::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, priority};
+use super::tables::{Row, Table};
+
+const ALL_ROWS: &str = "1 = 1";
+/// The number of sequence numbers that a [`PageSummary`] covers.
+const PAGE_SPAN: u64 = 1_024;
+/// The condition for a committed message without delivery state, which the broker can page in on demand.
+const IS_PAGED: &str = "seq > 0 AND failures = 0 AND flags = 0 AND delayed_at = 0 AND not_before IS NULL";
+
+/// Recovers the store. The writer must be running, to commit changes and to renew the lease.
+pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
+    let pipeline = reader.pipeline;
+    if let Some(journal) = &pipeline.journal {
+        journal.replay(|record| pipeline.state.lock().index.buffer.replay(record)).await?;
+        pipeline.checkpoint().await?;
+    }
+    restore_index(&mut reader).await?;
+    count_interrupted_deliveries(&mut reader).await?;
+
+    let staged = pipeline
+        .state
+        .lock()
+        .index
+        .transactions
+        .values()
+        .flat_map(|it| &it.operations)
+        .map(Staged::id)
+        .collect();
+    let in_doubt = reader.entries(staged).await?;
+    let listed = reader.session.select(Table::Messages, &format!("NOT ({IS_PAGED})")).await?;
+    let summarize = format!(
+        "SELECT queue_id, seq - (seq - 1) % {PAGE_SPAN}, priority, COUNT(*), MIN(expiration) \
+         FROM corriere_messages WHERE {IS_PAGED} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3"
+    );
+    let pages = reader.session.query(&summarize).await?;
+    reader.session.close().await;
+    let recovered = assemble(&mut pipeline.state.lock().index, &listed, &pages, &in_doubt);
+    pipeline.checkpoint().await?;
+    Ok(recovered)
+}
+
+async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<()> {
+    let counters = session.select(Table::Counters, ALL_ROWS).await?;
+    let producers = session.select(Table::Producers, ALL_ROWS).await?;
+    let queues = session.select(Table::Queues, ALL_ROWS).await?;
+    let prepared = session.select(Table::Prepared, ALL_ROWS).await?;
+    let invalid = |table: Table, id, error| {
+        session.inconsistent(format!("has an invalid row with id {id} in table `{}`: {error}", table.name()))
+    };
+    let index = &mut pipeline.state.lock().index;
+    [index.last_message, index.last_row] = counters.values().next().map_or([0; 2], Row::required);
+    index.producers = Producers::from_rows(producers);
+    for (id, row) in queues {
+        index.restore_queue(id, Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?);
+    }
+    for (id, row) in prepared {
+        let (xid, operations) =
+            PreparedPart::parse(&row).map_err(|error| invalid(Table::Prepared, id, error))?;
+        let transaction = index.transaction(&StoreTransaction::Xa(xid));
+        transaction.operations.extend(operations);
+        transaction.rows.push(id);
+    }
+    Ok(())
+}
+
+/// Moves the records of deliveries in progress into the delivery state of their messages.
+async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
+    let pipeline = reader.pipeline;
+    let slots = reader.session.select(Table::Deliveries, ALL_ROWS).await?;
+    let mut attempts: Vec<_> = slots.values().flat_map(deliveries).collect();
+    attempts.extend(pipeline.journal.iter().flat_map(|journal| &journal.interrupted));
+    // A message with a counted attempt does not also need the flag for a dispatch.
+    attempts.sort_by_key(|attempt| Reverse(attempt.delivery));
+    let entries = reader.entries(attempts.iter().map(|attempt| attempt.stored.0).collect()).await?;
+    {
+        let index = &mut pipeline.state.lock().index;
+        index.cache(entries);
+        attempts.into_iter().for_each(|attempt| index.interrupt(attempt));
+        slots.into_keys().for_each(|id| index.buffer.push(Table::Deliveries, id, Change::Delete));
+    }
+    pipeline.checkpoint().await?;
+    pipeline.journal.iter().try_for_each(|journal| journal.deliveries.clear().map_err(|it| journal.error(it)))
+}
+
+#[derive(Default)]
+struct Backlog {
+    messages: Vec<RecoveredMessage>,
+    pages: Vec<PageSummary>,
+}
+
+impl Backlog {
+    /// Lists a message individually, and removes it from the page summary that counts it.
+    fn list(&mut self, message: RecoveredMessage) {
+        if message.state == DeliveryState::default() {
+            let pages = self.pages.iter_mut().filter(|page| page.priority == message.priority);
+            pages.filter(|page| page.sequences.contains(&message.sequence)).for_each(|page| page.count -= 1);
+        }
+        self.messages.push(message);
+    }
+}
+
+/// Builds the broker's view of the store. Also deletes the messages of unfinished transactions and deleted queues.
+fn assemble(
+    index: &mut Index,
+    listed: &BTreeMap<u64, Row>,
+    pages: &[Row],
+    in_doubt: &BTreeMap<u64, Entry>,
+) -> Recovered {
+    let mut backlogs = BTreeMap::<u64, Backlog>::new();
+    for page in pages {
+        let ([queue, first, level, count], [expiration]) = (page.required(), page.nullable());
+        let last = index.queues().get(&queue).map_or(0, |queue| queue.state.last_sequence);
+        backlogs.entry(queue).or_default().pages.push(PageSummary {
+            priority: priority(level),
+            sequences: first..=last.min(first + PAGE_SPAN - 1),
+            count: count as u32,
+            earliest_expiration: expiration.map(Timestamp),
+        });
+    }
+    let settled = listed.iter().filter(|(id, _)| !in_doubt.contains_key(id));
+    for entry in settled.map(|(id, row)| Entry::from_row(*id, row)).chain(in_doubt.values().cloned()) {
+        if entry.message.sequence > 0 {
+            backlogs.entry(entry.queue).or_default().list(entry.message);
+        } else if !in_doubt.contains_key(&entry.id()) {
+            index.delete(&entry);
+        }
+    }
+    let mut recovered = Recovered {
+        prepared: prepared(index, in_doubt),
+        producers: index.producers.sequences(),
+        last_id: StoredId(index.last_message),
+        ..Recovered::default()
+    };
+    for (id, queue) in index.queues() {
+        add_queue(&mut recovered, queue, backlogs.remove(id).unwrap_or_default());
+    }
+    recovered.queues.sort_by(|left, right| left.destination.cmp(&right.destination));
+    index.removed_queues.extend(backlogs.into_keys());
+    recovered
+}
+
+fn add_queue(recovered: &mut Recovered, queue: &Queue, Backlog { mut messages, mut pages }: Backlog) {
+    messages.sort_by_key(|message| message.sequence);
+    pages.retain(|page| page.count > 0);
+    let (destination, QueueState { last_sequence, totals, offline_since }) =
+        (queue.destination.clone(), queue.state);
+    match &queue.subscription {
+        None => recovered.queues.push(RecoveredQueue { destination, totals, last_sequence, messages, pages }),
+        Some(subscription) => recovered.subscriptions.push(RecoveredSubscription {
+            subscription: subscription.name(),
+            topic: destination,
+            no_local: subscription.no_local,
+            selector: subscription.selector.as_deref().map(Into::into),
+            shared: subscription.shared,
+            offline_since,
+            totals,
+            last_sequence,
+            messages,
+            pages,
+        }),
+    }
+}
+
+fn prepared(index: &Index, entries: &BTreeMap<u64, Entry>) -> Vec<PreparedTransaction> {
+    let mut in_order = BTreeMap::new();
+    for (id, transaction) in &index.transactions {
+        let StoreTransaction::Xa(xid) = id else { continue };
+        let (mut sends, mut ids, mut acknowledged) = (Vec::new(), Vec::new(), Vec::new());
+        for operation in transaction.operations.iter().cloned() {
+            let Some(entry) = entries.get(&operation.id()) else { continue };
+            let Some(queue) = index.queues().get(&entry.queue) else { continue };
+            match operation {
+                Staged::Enqueue { message_id, .. } => {
+                    sends.push((queue.recipient(), entry.message.clone()));
+                    ids.push(
+                        message_id.map(|(name, sequence)| MessageId { producer: name.into(), sequence }),
+                    );
+                }
+                Staged::Remove { id, .. } => acknowledged.push(StoredId(id)),
+            }
+        }
+        in_order
+            .insert(&transaction.rows, PreparedTransaction { xid: xid.clone(), sends, ids, acknowledged });
+    }
+    in_order.into_values().collect()
+}

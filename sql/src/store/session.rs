@@ -1,0 +1,228 @@
+//! A database connection that applies timeouts, reconnects after errors and writes row changes.
+
+use std::collections::BTreeMap;
+use std::fmt::Write;
+use std::io;
+use std::mem::take;
+use std::time::Duration;
+
+use futures_util::TryStreamExt;
+use sqlx::any::AnyRow;
+use sqlx::{AnyConnection, Connection, Executor, Row as _};
+
+use super::changes::{Change, Changes};
+use super::error::{Result, SqlStoreError};
+use super::tables::{Row, Table};
+use crate::data_source::DataSource;
+use crate::dialect::Dialect;
+
+/// The pause between attempts to reach the database.
+pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
+/// The maximum number of rows in a statement that contains only integers.
+pub(super) const MAX_ROWS: usize = 1_000;
+/// The maximum number of rows in a prepared statement. Each row count needs its own statement, and the driver
+/// caches 100 statements.
+const MAX_PREPARED_ROWS: usize = 32;
+/// The size at which a statement or script takes no more rows.
+const TARGET_STATEMENT_BYTES: usize = 256 << 10;
+
+/// The statistics of a queue table are always out of date, and would make the planner scan the whole table. The
+/// store also relies on every commit being durable.
+const POSTGRES_SETUP: &str = "SET enable_seqscan = off; SET jit = off; \
+    SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
+
+#[derive(Debug)]
+pub(super) struct Session {
+    pub(super) source: DataSource,
+    /// The time after which each side gives up waiting for the other.
+    timeout: Duration,
+    /// The operation that errors mention.
+    operation: &'static str,
+    connection: Option<AnyConnection>,
+}
+
+impl Session {
+    pub(super) fn new(source: &DataSource, operation: &'static str, timeout: Duration) -> Self {
+        Self { source: source.clone(), timeout, operation, connection: None }
+    }
+
+    pub(super) fn inconsistent(&self, problem: impl Into<String>) -> SqlStoreError {
+        SqlStoreError::Inconsistent { database: self.source.to_string(), problem: problem.into() }
+    }
+
+    async fn connect(&self) -> Result<AnyConnection> {
+        // A master that stalls inside a transaction holds the lock on the lease. The server must end that
+        // transaction, or no standby could take over.
+        let (millis, seconds) = (self.timeout.as_millis(), self.timeout.as_millis().div_ceil(1_000));
+        let setup = match self.source.dialect() {
+            Dialect::Postgres => format!(
+                "SET idle_in_transaction_session_timeout = {millis}; SET lock_timeout = {millis}; \
+                 SET tcp_user_timeout = {millis}; SET tcp_keepalives_idle = {seconds}; \
+                 SET tcp_keepalives_interval = 1; {POSTGRES_SETUP}"
+            ),
+            Dialect::MySql => {
+                format!("SET wait_timeout = {seconds}, net_read_timeout = {seconds}, autocommit = 1")
+            }
+            Dialect::Sqlite => return Ok(self.source.connect().await?),
+        };
+        let mut connection = self.source.connect().await?;
+        connection
+            .execute(self.source.dialect().sql(&setup))
+            .await
+            .map_err(self.source.error("connect to"))?;
+        Ok(connection)
+    }
+
+    /// Disconnects cleanly, so that the server does not log an aborted connection.
+    pub(super) async fn close(&mut self) {
+        if let Some(connection) = self.connection.take() {
+            _ = tokio::time::timeout(self.timeout, connection.close()).await;
+        }
+    }
+
+    /// Runs a request. An error or cancellation closes the connection, which rolls back its transaction.
+    pub(super) async fn run<T>(
+        &mut self,
+        request: impl AsyncFnOnce(&mut AnyConnection) -> sqlx::Result<T>,
+    ) -> Result<T> {
+        let connection = self.connection.take();
+        let attempt = async {
+            let mut connection = match connection {
+                Some(connection) => connection,
+                None => Box::pin(self.connect()).await?,
+            };
+            let result = request(&mut connection).await.map_err(self.source.error(self.operation))?;
+            Ok::<_, SqlStoreError>((connection, result))
+        };
+        // Reconnecting cannot speed up a local file.
+        let timeout = if self.source.dialect() == Dialect::Sqlite { Duration::MAX } else { self.timeout };
+        let result = tokio::time::timeout(timeout, attempt).await;
+        let (connection, result) = result
+            .map_err(|elapsed| self.source.error(self.operation)(io::Error::from(elapsed).into()))??;
+        self.connection = Some(connection);
+        Ok(result)
+    }
+
+    /// Runs one or more statements in a single round trip, and returns the rows that they select.
+    pub(super) async fn query(&mut self, script: &str) -> Result<Vec<Row>> {
+        let sql = self.source.dialect().sql(script);
+        self.run(async |connection| {
+            let (mut stream, mut rows) = (connection.fetch(sql), Vec::new());
+            while let Some(row) = stream.try_next().await? {
+                rows.push(decode(&row)?);
+            }
+            Ok(rows)
+        })
+        .await
+    }
+
+    pub(super) async fn select(&mut self, table: Table, condition: &str) -> Result<BTreeMap<u64, Row>> {
+        let query = format!("SELECT id, {} FROM {} WHERE {condition}", table.columns(), table.name());
+        let rows = self.query(&query).await?;
+        Ok(rows.into_iter().map(|mut row| (row.values.remove(0).unwrap_or_default(), row)).collect())
+    }
+
+    /// Writes `changes` in the open transaction, followed by the statements in `ending`.
+    ///
+    /// Names and message contents are always bound as parameters. The other statements contain only integers,
+    /// so they are combined into scripts to save round trips.
+    pub(super) async fn write(&mut self, changes: &Changes, ending: &str) -> Result<()> {
+        let mut script = String::new();
+        for table in Table::ALL {
+            let changes = changes.of(table);
+            let mut rows: Vec<_> = changes.iter().filter_map(|(id, it)| Some((*id, it.row()?))).collect();
+            let deleted: Vec<_> =
+                changes.iter().filter(|(_, it)| it.row().is_none()).map(|(id, _)| *id).collect();
+            let may_exist = changes.values().any(|change| matches!(change, Change::Replace(_)));
+            let upsert = if may_exist { upsert_clause(self.source.dialect(), table) } else { String::new() };
+            let insert = |tuples: &[String]| {
+                format!(
+                    "INSERT INTO {} (id, {}) VALUES {}{upsert}",
+                    table.name(),
+                    table.columns(),
+                    tuples.join(",")
+                )
+            };
+            if table.has_data() {
+                self.insert_with_parameters(&take(&mut rows), insert).await?;
+            }
+            let inserts = rows.chunks(MAX_ROWS).map(|rows| insert(&Vec::from_iter(rows.iter().map(tuple))));
+            for statement in inserts.chain(deleted.chunks(MAX_ROWS).map(|ids| delete(table, ids))) {
+                script.extend([statement.as_str(), ";"]);
+                if script.len() >= TARGET_STATEMENT_BYTES {
+                    self.query(&take(&mut script)).await?;
+                }
+            }
+        }
+        self.query(&(script + ending)).await.map(drop)
+    }
+
+    async fn insert_with_parameters(
+        &mut self,
+        mut rows: &[(u64, &Row)],
+        insert: impl Fn(&[String]) -> String,
+    ) -> Result<()> {
+        while let Some((_, first)) = rows.first() {
+            let (mut count, mut bytes) = (0, 0);
+            while count < rows.len().min(MAX_PREPARED_ROWS) && bytes < TARGET_STATEMENT_BYTES {
+                bytes += rows[count].1.data.len();
+                count += 1;
+            }
+            let placeholders = format!("(?,{}?)", "?,".repeat(first.values.len()));
+            let mut query = sqlx::query(self.source.dialect().sql(&insert(&vec![placeholders; count])));
+            for (id, row) in &rows[..count] {
+                for value in [Some(*id)].iter().chain(&row.values) {
+                    query = query.bind(value.map(u64::cast_signed));
+                }
+                query = query.bind(&*row.data);
+            }
+            self.run(async |connection| query.execute(connection).await).await?;
+            rows = &rows[count..];
+        }
+        Ok(())
+    }
+}
+
+/// Returns the condition that selects the rows with the keys `ids`.
+pub(super) fn has_id(ids: &[u64]) -> String {
+    format!("id IN ({})", Vec::from_iter(ids.iter().map(|id| id.cast_signed().to_string())).join(","))
+}
+
+fn delete(table: Table, ids: &[u64]) -> String {
+    const IS_UNUSED: &str =
+        " AND NOT EXISTS (SELECT 1 FROM corriere_messages m WHERE m.body_id = corriere_bodies.body_id)";
+    let condition = if table == Table::Bodies { IS_UNUSED } else { "" };
+    format!("DELETE FROM {} WHERE {}{condition}", table.name(), has_id(ids))
+}
+
+fn tuple((id, row): &(u64, &Row)) -> String {
+    let mut tuple = format!("({}", id.cast_signed());
+    for value in &row.values {
+        match value {
+            Some(value) => _ = write!(tuple, ",{}", value.cast_signed()),
+            None => tuple.push_str(",NULL"),
+        }
+    }
+    tuple + ")"
+}
+
+fn upsert_clause(dialect: Dialect, table: Table) -> String {
+    let (clause, prefix, suffix) = match dialect {
+        Dialect::MySql => ("ON DUPLICATE KEY UPDATE", "VALUES(", ")"),
+        Dialect::Postgres | Dialect::Sqlite => ("ON CONFLICT (id) DO UPDATE SET", "excluded.", ""),
+    };
+    let assignments =
+        table.columns().split(", ").map(|column| format!("{column} = {prefix}{column}{suffix}"));
+    format!(" {clause} {}", Vec::from_iter(assignments).join(", "))
+}
+
+fn decode(source: &AnyRow) -> sqlx::Result<Row> {
+    let mut row = Row::default();
+    for (index, column) in source.columns().iter().enumerate() {
+        match sqlx::Column::name(column) {
+            "data" => row.data = source.try_get::<Option<Vec<u8>>, _>(index)?.unwrap_or_default().into(),
+            _ => row.values.push(source.try_get::<Option<i64>, _>(index)?.map(i64::cast_unsigned)),
+        }
+    }
+    Ok(row)
+}

@@ -1,0 +1,160 @@
+//! The SQL store as an application configures it.
+
+use corriere::config::Document;
+use corriere::prelude::*;
+use corriere_core::{ConnectionFactory, Destination};
+use corriere_tests::databases::{Database, PASSWORD};
+
+use crate::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
+use crate::operations::orders;
+
+/// Starts an application whose `[broker]` table has the additional lines `settings`.
+fn start(name: &str, url: &str, settings: &str) -> Result<Application, Error> {
+    let config = format!("[broker]\nname = '{name}'\nstore.url = '{url}'\n{settings}");
+    let document = Document::from_text("config.toml", &config).unwrap();
+    RUNTIME.block_on(Application::from_document(document).listeners([]).start())
+}
+
+pub(crate) fn template(url: &str) -> JmsTemplate {
+    let _runtime = RUNTIME.enter();
+    JmsTemplate::builder(ConnectionFactory::from_url(url).unwrap()).receive_timeout(DEADLINE).build().unwrap()
+}
+
+fn journaled(backend: &Backend) -> String {
+    let directory = backend.directory.path().display();
+    format!("data_directory = '{directory}'\nstore.journaled = true\nstore.max_file_length = '1MiB'")
+}
+
+#[test]
+fn backlog_that_exceeds_memory_survives_restarts_and_a_change_of_mode() {
+    let backend = Backend::sqlite();
+    let (url, texts) =
+        (backend.url.as_ref().unwrap(), Vec::from_iter((0..1_200).map(|it| format!("{it:2000}"))));
+    let app = start("restarted", url, "memory_limit = '1MiB'").unwrap();
+    RUNTIME.block_on(async {
+        template("vm://restarted").to("orders").convert_and_send_batch(&texts).await.unwrap();
+        app.stop().await;
+    });
+    let app = start("restarted", url, &journaled(&backend)).unwrap();
+    RUNTIME.block_on(async {
+        let template = template("vm://restarted");
+        for text in texts {
+            assert_eq!(template.receive_and_convert_from::<String>("orders").await.unwrap(), Some(text));
+        }
+        app.stop().await;
+    });
+    assert_eq!(backend.query("SELECT COUNT(*) FROM corriere_bodies"), [0]);
+}
+
+#[test]
+fn schedules_and_duplicate_ids_survive_a_restart() {
+    let (backend, reminders) = (Backend::sqlite(), Destination::queue("reminders").unwrap());
+    for is_restarted in [false, true] {
+        let app = start("scheduling", backend.url.as_ref().unwrap(), "").unwrap();
+        RUNTIME.block_on(async {
+            let (template, broker) = (template("vm://scheduling"), app.broker().unwrap().clone());
+            template
+                .to("orders")
+                .property("_AMQ_DUPL_ID", "order-1")
+                .convert_and_send("order")
+                .await
+                .unwrap();
+            assert_eq!(broker.counts(&orders()).unwrap().pending, 1);
+            if is_restarted {
+                let fired = || broker.counts(&reminders).map_or(0, |counts| counts.pending);
+                let before = fired();
+                wait_until(|| fired() > before);
+            } else {
+                let send = template
+                    .to("reminders")
+                    .property("AMQ_SCHEDULED_PERIOD", 200_i64)
+                    .property("AMQ_SCHEDULED_REPEAT", 10_000_i64);
+                send.convert_and_send("reminder").await.unwrap();
+            }
+            app.stop().await;
+        });
+    }
+}
+
+#[test]
+fn invalid_configuration_is_rejected_before_connecting() {
+    let postgres = &format!("postgres://corriere:{PASSWORD}@127.0.0.1:1/broker");
+    for (url, settings, expected) in [
+        (
+            &**postgres,
+            "standby = true\nstore.journaled = true\ndata_directory = 'data'",
+            "cannot have a standby",
+        ),
+        (postgres, "store.journaled = true", "requires `broker.data_directory`"),
+        (postgres, "store.store_limit = '1GiB'", "requires `broker.store.journaled = true`"),
+        (postgres, "store.lease_duration = '10ms'", "between 1 second and 1 hour"),
+        ("sqlite:unused.db", "standby = true", "a standby requires PostgreSQL"),
+        (&format!("jdbc:{postgres}"), "", "expected `postgres://`"),
+        (&format!("postgres://corriere:1/{PASSWORD}@db/broker"), "", "percent-encode"),
+    ] {
+        assert_fails(start("invalid", url, settings), expected);
+    }
+}
+
+pub(crate) fn startup_errors_name_the_cause_but_not_the_password(server: &Database) {
+    let url = server.create("startup");
+    let name = &format!("startup{}", server.port());
+    let fails = |url: &str, expected| assert_fails(start(name, url, "standby = true"), expected);
+    fails(&url.replace(&format!(":{}", server.port()), ":1"), "Connection refused");
+    fails(&url.replace(PASSWORD, &format!("{PASSWORD}-typo")), "password");
+    fails(&format!("{url}_typo"), "startup_typo");
+
+    let (create, grantee) = match url.starts_with("postgres") {
+        true => (format!("CREATE USER app PASSWORD '{PASSWORD}'"), "ALL TABLES IN SCHEMA public TO app"),
+        false => (format!("CREATE USER app IDENTIFIED BY '{PASSWORD}'"), "startup.* TO app"),
+    };
+    let restricted = url.replace("//corriere", "//app");
+    server.execute("startup", &format!("{create}; GRANT SELECT ON {grantee}"));
+    fails(&restricted, "cannot create or upgrade the tables");
+    RUNTIME.block_on(start(name, &url, "").unwrap().stop());
+    server.execute("startup", &format!("GRANT SELECT, INSERT, UPDATE ON {grantee}"));
+    fails(&restricted, "denied");
+    server.execute("startup", &format!("GRANT DELETE ON {grantee}"));
+    RUNTIME.block_on(start(name, &restricted, "").unwrap().stop());
+
+    server.execute("startup", "UPDATE corriere_schema SET version = 99");
+    fails(&url, "have schema version 99");
+}
+
+pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(server: &mut Database) {
+    let [(direct_app, direct, direct_backend), (journaled_app, buffered, journaled_backend)] =
+        ["direct", "journaled"].map(|mode| {
+            let (backend, name) = (Backend::sql(server.create(mode)), format!("{mode}{}", server.port()));
+            let settings =
+                if mode == "direct" { "send_timeout = '100ms'".into() } else { journaled(&backend) };
+            let app = start(&name, backend.url.as_ref().unwrap(), &settings).unwrap();
+            (app, template(&format!("vm://{name}")), backend)
+        });
+    let send = |template: &JmsTemplate| {
+        let template = template.clone();
+        RUNTIME.spawn(async move { template.send_to("orders", &Message::text("order")).await })
+    };
+    server.stop();
+    RUNTIME.block_on(send(&buffered)).unwrap().unwrap();
+    // The sends that reach the store before it detects the outage wait for the database.
+    let mut sends = Vec::new();
+    wait_until(|| {
+        sends.push(send(&template(&format!("vm://direct{}", server.port()))));
+        sends.iter().any(tokio::task::JoinHandle::is_finished)
+    });
+    server.start();
+    let mut confirmed = 1;
+    for send in sends {
+        match RUNTIME.block_on(send).unwrap() {
+            Ok(_) => confirmed += 1,
+            rejected => assert_fails(rejected, "the database is unavailable"),
+        }
+    }
+    wait_until(|| RUNTIME.block_on(send(&direct)).unwrap().is_ok());
+    for (app, backend, expected) in
+        [(direct_app, direct_backend, confirmed), (journaled_app, journaled_backend, 1)]
+    {
+        RUNTIME.block_on(app.stop());
+        assert_eq!(backend.query("SELECT COUNT(*) FROM corriere_messages"), [expected]);
+    }
+}

@@ -1,0 +1,97 @@
+//! Short constructors for store operations.
+
+use std::sync::Arc;
+
+use corriere_broker::store::{
+    EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+};
+use corriere_core::id::Xid;
+use corriere_core::message::Priority;
+use corriere_core::{Destination, Message, MessageId, Timestamp};
+
+pub(crate) fn orders() -> Destination {
+    Destination::queue("orders").unwrap()
+}
+
+/// Returns the name of a subscription. The names differ only in ways that some SQL collations ignore.
+pub(crate) fn subscription(number: usize) -> SubscriptionName {
+    SubscriptionName {
+        client_id: "o'brien? \0 {now} 📦".into(),
+        name: ["audit", "Audit", "audit "][number].into(),
+    }
+}
+
+pub(crate) fn xid(number: u64) -> Xid {
+    Xid { format: -7, global: number.to_be_bytes().to_vec().into(), branch: vec![0xff].into() }
+}
+
+pub(crate) fn transaction(number: u64) -> StoreTransaction {
+    StoreTransaction::Xa(xid(number))
+}
+
+/// Returns a message whose body and headers depend on `id`.
+pub(crate) fn message(id: u64) -> Arc<Message> {
+    let mut message = Message::text(format!("message {id}"));
+    let headers = message.headers_mut();
+    headers.message_id = Some(MessageId { producer: format!("ID:p{}", id % 5).into(), sequence: id });
+    headers.priority = Priority::new([4, 4, 9][id as usize % 3]).unwrap();
+    headers.expiration = id.is_multiple_of(4).then_some(Timestamp((1 << 42) - id));
+    if id.is_multiple_of(7) {
+        message.properties_mut_unchecked().set_unchecked("JMSXGroupID", id.to_string().as_str().into());
+    }
+    Arc::new(message)
+}
+
+pub(crate) fn send(id: u64) -> StoreOperation {
+    send_message(id, message(id))
+}
+
+pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
+    let (stored, reason) = (StoredId(id), EnqueueReason::Sent);
+    StoreOperation::Append {
+        stored,
+        queue: orders(),
+        reason,
+        message,
+        delivery_time: None,
+        transaction: None,
+    }
+}
+
+/// Publishes a message to all three subscriptions.
+pub(crate) fn publish(id: u64) -> StoreOperation {
+    StoreOperation::Publish {
+        stored: StoredId(id),
+        topic: Destination::topic("events").unwrap(),
+        subscriptions: (0..3).map(subscription).collect(),
+        reason: EnqueueReason::Sent,
+        message: message(id),
+        delivery_time: None,
+        transaction: None,
+    }
+}
+
+pub(crate) fn subscribe(number: usize) -> StoreOperation {
+    StoreOperation::CreateSubscription {
+        subscription: subscription(number),
+        topic: Destination::topic("events").unwrap(),
+        no_local: number == 0,
+        selector: (number == 1).then(|| "region = 'eu'".into()),
+        shared: number == 2,
+    }
+}
+
+pub(crate) fn ack(id: u64) -> StoreOperation {
+    StoreOperation::Remove { stored: StoredId(id), reason: RemoveReason::Acknowledged, transaction: None }
+}
+
+/// Makes a send or an acknowledgement part of the transaction `number`.
+pub(crate) fn within(number: u64, mut operation: StoreOperation) -> StoreOperation {
+    if let StoreOperation::Append { transaction: id, .. }
+    | StoreOperation::Publish { transaction: id, .. }
+    | StoreOperation::Remove { transaction: id, .. } = &mut operation
+    {
+        *id = Some(transaction(number));
+    }
+    operation
+}

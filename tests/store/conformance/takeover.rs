@@ -1,0 +1,170 @@
+//! Runs a master and a standby as separate processes, and injects faults while clients send and receive.
+
+use std::collections::BTreeSet;
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+use std::sync::{Arc, Mutex, OnceLock};
+
+use corriere::prelude::*;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
+use corriere_tests::databases::Database;
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+use tempfile::TempDir;
+
+use crate::application::template;
+use crate::harness::{RUNTIME, wait_until};
+
+const PRODUCERS: usize = 8;
+const MESSAGES_PER_PHASE: usize = 150;
+
+pub(crate) fn run(server: &mut Database) {
+    let mut cluster = Cluster { url: server.url(), nodes: Vec::new(), oracle: Arc::default() };
+    drop(cluster.take_master());
+
+    let mut stale = cluster.take_master();
+    let client = template(stale.url.get().unwrap());
+    // This send opens the connection on which the next send waits for the paused master.
+    _ = RUNTIME.block_on(client.send_to("before", &Message::text("order")));
+    stale.signal(Signal::SIGSTOP);
+    let late_send = RUNTIME.spawn(async move { client.send_to("after", &Message::text("order")).await });
+    cluster.wait_for_progress();
+    stale.signal(Signal::SIGCONT);
+    wait_until(|| stale.process.try_wait().unwrap().is_some());
+    assert_eq!(stale.process.wait().unwrap().code(), Some(1));
+    assert!(RUNTIME.block_on(late_send).unwrap().is_err());
+    assert_eq!(
+        server.execute("corriere", "SELECT COUNT(*) FROM corriere_queues WHERE data LIKE '%after%'"),
+        "0"
+    );
+
+    server.restart();
+    cluster.wait_for_progress();
+
+    cluster.oracle.lock().unwrap().is_draining = true;
+    cluster.supervise_until(|oracle| oracle.confirmed.is_subset(&oracle.received));
+    assert_eq!(cluster.oracle.lock().unwrap().resurrected, [0; 0]);
+}
+
+/// The clients' record of the numbered messages.
+#[derive(Default)]
+struct Oracle {
+    last_sent: i64,
+    confirmed: BTreeSet<i64>,
+    received: BTreeSet<i64>,
+    acknowledged: BTreeSet<i64>,
+    /// The messages that a broker delivered although they were acknowledged before the broker became master.
+    resurrected: Vec<i64>,
+    is_draining: bool,
+}
+
+struct Cluster {
+    url: String,
+    nodes: Vec<Node>,
+    oracle: Arc<Mutex<Oracle>>,
+}
+
+impl Cluster {
+    /// Keeps two brokers running, as a service manager would, until `condition` holds.
+    #[track_caller]
+    fn supervise_until(&mut self, condition: impl Fn(&Oracle) -> bool) {
+        wait_until(|| {
+            self.nodes.retain_mut(|node| node.process.try_wait().unwrap().is_none());
+            self.nodes.resize_with(2, || Node::start(&self.url, Arc::clone(&self.oracle)));
+            self.master().is_some() && condition(&self.oracle.lock().unwrap())
+        });
+    }
+
+    #[track_caller]
+    fn wait_for_progress(&mut self) {
+        let target = self.oracle.lock().unwrap().confirmed.len() + MESSAGES_PER_PHASE;
+        self.supervise_until(|oracle| oracle.confirmed.len() >= target);
+    }
+
+    fn master(&self) -> Option<usize> {
+        self.nodes.iter().position(|node| node.url.get().is_some())
+    }
+
+    /// Waits until the master is under load, and removes it from supervision.
+    #[track_caller]
+    fn take_master(&mut self) -> Node {
+        self.wait_for_progress();
+        self.nodes.remove(self.master().unwrap())
+    }
+}
+
+/// A broker process, which is killed on drop. Its clients start when it becomes the master.
+struct Node {
+    process: Child,
+    url: Arc<OnceLock<String>>,
+    _directory: TempDir,
+}
+
+impl Node {
+    fn start(database: &str, oracle: Arc<Mutex<Oracle>>) -> Self {
+        let (directory, url) = (tempfile::tempdir().unwrap(), Arc::<OnceLock<String>>::default());
+        let mut command = Command::new(env!("CARGO_BIN_EXE_chaos_broker"));
+        command.arg(directory.path()).arg(database).stdin(Stdio::piped()).stdout(Stdio::piped());
+        let mut process = command.spawn().unwrap();
+        let (output, published) = (BufReader::new(process.stdout.take().unwrap()), Arc::clone(&url));
+        std::thread::spawn(move || {
+            for url in output.lines().map_while(Result::ok).filter(|line| line.starts_with("tcp://")) {
+                for _ in 0..PRODUCERS {
+                    RUNTIME.spawn(produce(template(&url), Arc::clone(&oracle)));
+                }
+                RUNTIME.spawn(consume(url.clone(), Arc::clone(&oracle)));
+                published.set(url).unwrap();
+            }
+        });
+        Self { process, url, _directory: directory }
+    }
+
+    fn signal(&self, signal: Signal) {
+        kill(Pid::from_raw(self.process.id().cast_signed()), signal).unwrap();
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        _ = self.process.kill();
+        _ = self.process.wait();
+    }
+}
+
+/// Sends until the broker stops or the test starts to drain the queue.
+async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
+    let next = || {
+        let mut oracle = oracle.lock().unwrap();
+        oracle.last_sent += 1;
+        (!oracle.is_draining).then_some(oracle.last_sent)
+    };
+    while let Some(number) = next() {
+        template.send_to("orders", &Message::text(number.to_string())).await?;
+        oracle.lock().unwrap().confirmed.insert(number);
+    }
+    Ok(())
+}
+
+/// Receives until the broker stops. The consumer is slower than the producers, so each fault meets a backlog.
+async fn consume(url: String, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
+    let acknowledged = oracle.lock().unwrap().acknowledged.clone();
+    let connection = ConnectionFactory::from_url(&url)?.create_connection().await?;
+    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    let consumer = session.create_consumer(&Destination::queue("orders")?).await?;
+    connection.start()?;
+    while let Some(delivery) = consumer.receive().await? {
+        let number = delivery.message().as_text()?.unwrap().parse().unwrap();
+        let is_draining = {
+            let mut oracle = oracle.lock().unwrap();
+            oracle.received.insert(number);
+            oracle.resurrected.extend(acknowledged.get(&number));
+            oracle.is_draining
+        };
+        // An acknowledgement covers the earlier messages too, so occasional ones keep the prefetch window open.
+        if !is_draining || number % 10 == 0 {
+            delivery.acknowledge().await?;
+            oracle.lock().unwrap().acknowledged.insert(number);
+        }
+    }
+    Ok(())
+}
