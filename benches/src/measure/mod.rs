@@ -5,6 +5,7 @@ mod broker;
 mod framework;
 mod load;
 mod options;
+mod outbox;
 mod programs;
 mod scheduled;
 mod server;
@@ -44,6 +45,8 @@ pub(crate) enum Workload {
     },
     /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
     Fsync(Shape),
+    /// Fill an outbox on PostgreSQL, then drain it with the relay.
+    Outbox(Shape),
     /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
     Backlog { messages: u32 },
     /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are delivered.
@@ -102,6 +105,7 @@ impl Workload {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
+            Self::Outbox(shape) => outbox::measure(&shape, directory).await,
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,
             Self::Selective { backlog } => backlog::selective(directory, backlog).await,

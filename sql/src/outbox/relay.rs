@@ -22,26 +22,15 @@ const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a database or a broker that does not respond is considered unavailable.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// The settings of an [`Outbox`](crate::Outbox).
+/// The settings of an [`Outbox`](crate::Outbox). An application reads them from `[data_sources.NAME]`.
 #[derive(Clone, Debug)]
-#[non_exhaustive]
 pub struct OutboxOptions {
-    /// How often an idle relay checks for committed rows. Default: 100 ms.
+    /// How often an idle relay checks for committed rows.
     pub poll_interval: Duration,
-    /// How long other instances wait before they take over the batch of a relay that crashed. Default: 10 s.
+    /// How long other instances wait before they take over the batch of a relay that crashed.
     pub lease: Duration,
-    /// How long the inbox remembers the key of a processed message. Default: 7 days.
+    /// How long the inbox remembers the key of a processed message.
     pub inbox_retention: Duration,
-}
-
-impl Default for OutboxOptions {
-    fn default() -> Self {
-        Self {
-            poll_interval: Duration::from_millis(100),
-            lease: Duration::from_secs(10),
-            inbox_retention: Duration::from_hours(7 * 24),
-        }
-    }
 }
 
 #[derive(Debug)]

@@ -87,14 +87,10 @@ pub(super) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
 ) -> sqlx::Result<()> {
-    Schedule::of(&message).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let schedule = Schedule::of(&message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
-    let recurs = message
-        .properties()
-        .names()
-        .any(|name| matches!(name, "AMQ_SCHEDULED_REPEAT" | "AMQ_SCHEDULED_CRON"));
-    let stable_key = if recurs { "" } else { key.as_str() };
+    let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
     message.set_property(MESSAGE_KEY, stable_key).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let mut encoded = Vec::new();
     encode_message(&mut encoded, &message)

@@ -59,10 +59,11 @@ pub(super) fn define(
     let source = DataSource::from_url(&table.url.value.0).map_err(build_error)?;
     let pools = PoolType::all(source.dialect());
     let types = pools.iter().map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect();
-    let mut options = OutboxOptions::default();
-    options.poll_interval = table.outbox_poll_interval.unwrap_or(options.poll_interval);
-    options.lease = table.outbox_lease.unwrap_or(options.lease);
-    options.inbox_retention = table.inbox_retention.unwrap_or(options.inbox_retention);
+    let options = OutboxOptions {
+        poll_interval: table.outbox_poll_interval,
+        lease: table.outbox_lease,
+        inbox_retention: table.inbox_retention,
+    };
     let table = table.clone();
     let build = async move {
         let outbox = Bean::new(Outbox::start(source.clone(), factory, options).await.map_err(build_error)?);

@@ -13,10 +13,13 @@ fn on_order() -> ListenerDef {
 
 fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), String> {
     let document = Document::from_text("config.toml", text).map_err(|error| error.to_string())?;
-    let (configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
+    let (mut configuration, mut problems) = document.with_listeners([&listener]).read_partial(&["on_order"]);
     let (clock, listeners) = (Clock::system(), [listener]);
     let inputs = PlanInputs { factories: &[], beans: &[], url: None, listeners: &listeners, clock: &clock };
+    // Data sources are left out of the plan, because their beans would connect to a database.
+    let data_sources = std::mem::take(&mut configuration.data_sources);
     let plan = Plan::new(&configuration, &inputs, &mut problems);
+    configuration.data_sources = data_sources;
     problems.into_result((configuration, plan)).map_err(|error| error.to_string())
 }
 
@@ -40,6 +43,11 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(format!("{:?}", broker_settings(&broker)));
     effective_settings.push(format!("{:?}", journal_options(&store, Path::new("data"))));
     effective_settings.push(format!("{} {:?}", store.journaled, store.lease_duration()));
+    for (_, table) in configuration.data_sources.iter() {
+        let times =
+            [table.acquire_timeout, table.outbox_poll_interval, table.outbox_lease, table.inbox_retention];
+        effective_settings.push(format!("{} {times:?}", table.max_connections));
+    }
     for NamedFactory { name, factory, .. } in plan.factories {
         let [queue, topic] = ["queue://q", "topic://t"].map(|name| name.parse().expect("valid destination"));
         let (queue, topic) = (factory.prefetch(&queue), factory.prefetch(&topic));

@@ -78,11 +78,11 @@ pub struct DataSourceConfig {
     /// The name of the connection factory through which the outbox is published.
     pub connection_factory: Option<Setting<String>>,
     /// How often an idle relay checks for committed rows. Default: 100 ms.
-    pub outbox_poll_interval: Option<Duration>,
+    pub outbox_poll_interval: Duration,
     /// How long other instances wait for a relay that crashed. Default: 10 s.
-    pub outbox_lease: Option<Duration>,
+    pub outbox_lease: Duration,
     /// How long the inbox remembers a processed message. Default: 7 days.
-    pub inbox_retention: Option<Duration>,
+    pub inbox_retention: Duration,
 }
 
 impl DataSourceConfig {
@@ -100,9 +100,10 @@ impl DataSourceConfig {
                     max_connections: max_connections.unwrap_or(10),
                     acquire_timeout: duration("acquire_timeout").unwrap_or(Duration::from_secs(30)),
                     connection_factory: table.setting("connection_factory", value::string),
-                    outbox_poll_interval: duration("outbox_poll_interval"),
-                    outbox_lease: duration("outbox_lease"),
-                    inbox_retention: duration("inbox_retention"),
+                    outbox_poll_interval: duration("outbox_poll_interval")
+                        .unwrap_or(Duration::from_millis(100)),
+                    outbox_lease: duration("outbox_lease").unwrap_or(Duration::from_secs(10)),
+                    inbox_retention: duration("inbox_retention").unwrap_or(Duration::from_hours(7 * 24)),
                     url: table.required("url", |found| Some(Password(value::string(found)?.into())))?,
                 };
                 Some((name.to_owned(), parsed))

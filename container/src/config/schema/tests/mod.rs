@@ -22,6 +22,7 @@ fn every_config_table_appears_exactly_once_in_the_schema() {
             "beans",
             "broker",
             "connection_factories",
+            "data_sources",
             "destinations",
             "listener_containers",
             "listeners",
