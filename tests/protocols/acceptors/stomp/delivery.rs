@@ -100,6 +100,18 @@ async fn client_receives_its_whole_prefetch_of_large_messages_without_acknowledg
     }
 }
 
+#[tokio::test]
+async fn scheduling_header_delays_a_message() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.subscribe("/queue/q").await;
+    peer.send("/queue/q\nAMQ_SCHEDULED_DELAY:5000", &["later"]).await;
+    peer.send("/queue/q", &["now"]).await;
+    peer.message("now").await;
+    server.clock.advance(Duration::from_secs(5));
+    peer.message("later").await;
+}
+
 async fn small_server() -> Server {
     let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
     Server::start_with("stomp", "", config, Network::default()).await

@@ -44,6 +44,7 @@ over_each_peer! {
     prefetch_leaves_messages_for_other_consumers,
     selector_compares_string_headers_with_numbers,
     durable_subscription_retains_messages_until_it_is_deleted,
+    composite_send_reaches_wildcard_and_virtual_topic_consumers,
     reply_reaches_a_temporary_queue,
     browser_leaves_messages_in_the_queue,
     exclusive_consumer_receives_every_message,
@@ -206,6 +207,15 @@ async fn durable_subscription_retains_messages_until_it_is_deleted(url: &str) {
     peer.subscribe(SUBSCRIPTION).await;
     peer.send("/topic/durable", &["new"]).await;
     peer.message("new").await;
+}
+
+async fn composite_send_reaches_wildcard_and_virtual_topic_consumers(url: &str) {
+    let (mut wildcard, mut group) = (Peer::stomp(url).await, Peer::stomp(url).await);
+    wildcard.subscribe("/queue/wild.>").await;
+    group.subscribe("/queue/Consumer.A.VirtualTopic.events").await;
+    group.send("/queue/wild.a,/topic/VirtualTopic.events", &["1"]).await;
+    assert_eq!(wildcard.message("1").await.header("destination"), "/queue/wild.a");
+    group.message("1").await;
 }
 
 async fn reply_reaches_a_temporary_queue(url: &str) {

@@ -191,6 +191,13 @@ impl Session {
     }
 }
 
+impl Drop for Session {
+    /// Flags the unacknowledged messages as redelivered even if a stopping listener cancels the connection.
+    fn drop(&mut self) {
+        self.close_subscriptions();
+    }
+}
+
 fn find_transaction<'a>(
     transactions: &'a mut HashMap<String, Transaction>,
     frame: &Frame<'_>,
