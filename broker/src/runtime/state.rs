@@ -4,8 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_core::provider::{
-    Capability, Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event,
-    ProviderError, Receipt,
+    Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, Receipt,
 };
 use corriere_core::{Destination, Message, Timestamp};
 use tokio::sync::oneshot;
@@ -66,7 +65,8 @@ pub(super) enum StoreState {
 enum Warning {
     MemoryFull,
     StoreFull,
-    Unsupported(Capability),
+    InvalidMessage,
+    InvalidDestination,
 }
 
 #[derive(Debug)]
@@ -287,7 +287,11 @@ impl State {
         let kind = match error {
             ProviderError::MemoryFull { .. } => Warning::MemoryFull,
             ProviderError::StoreFull { .. } => Warning::StoreFull,
-            ProviderError::Unsupported(capability) => Warning::Unsupported(*capability),
+            ProviderError::InvalidMessage(_) => Warning::InvalidMessage,
+            // A reply to a requester that has disconnected is routine.
+            ProviderError::InvalidDestination { destination, .. } if !destination.starts_with("temp-") => {
+                Warning::InvalidDestination
+            }
             _ => return false,
         };
         let is_due = self.warned_at.get(&kind).is_none_or(|last| now.since(*last).as_secs() >= 60);

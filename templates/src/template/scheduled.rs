@@ -13,7 +13,7 @@ use super::{DestinationRef, JmsTemplate, TemplateError};
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct ScheduledMessage {
-    /// The id that [`JmsTemplate::cancel_scheduled`] accepts. It is the message id that the send returned.
+    /// The id that [`JmsTemplate::cancel_scheduled`] accepts.
     pub id: String,
     /// The schedule with which the message was sent.
     pub schedule: Schedule,
@@ -65,6 +65,9 @@ impl JmsTemplate {
     /// Cancels the future deliveries of a message that is scheduled for `destination`. `id` is the message id
     /// that the send returned, which deliveries carry in the property `scheduledJobId`. An unknown id is not an
     /// error, because the message may have just been delivered.
+    ///
+    /// ActiveMQ generates its own job ids. With that broker, take `id` from [`JmsTemplate::scheduled`] or from a
+    /// delivery, never from the send.
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
     ///

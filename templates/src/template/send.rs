@@ -132,7 +132,7 @@ impl<'a, D> SendBuilder<'a, D> {
     }
 
     /// Makes the broker deliver the message according to `schedule`, which overrides the template's delivery
-    /// delay. An invalid schedule fails the send. To stop the deliveries, pass the returned message id to
+    /// delay. An invalid schedule fails the send. To stop the deliveries, see
     /// [`JmsTemplate::cancel_scheduled`].
     pub fn schedule(mut self, schedule: Schedule) -> Self {
         self.schedule = Some(Box::new(schedule));

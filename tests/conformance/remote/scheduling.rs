@@ -27,7 +27,10 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
     }
     ids.sort();
     template.to(&other).delay(HOUR).convert_and_send("later").await.unwrap();
-    assert_eq!(listed(&q).await, ids);
+    let sent = std::mem::replace(&mut ids, listed(&q).await);
+    assert_eq!(ids.len(), 2);
+    // ActiveMQ generates its own job ids.
+    assert!(ids == sent || !peer.is_corriere(), "{ids:?} differ from {sent:?}");
     for _ in 0..2 {
         or_timeout(template.cancel_scheduled(&q, &ids[1])).await.unwrap();
         assert_eq!(listed(&q).await, ids[..1]);

@@ -7,12 +7,14 @@ import static suite.TestContext.assertTrue;
 import static suite.TestContext.expectTexts;
 import static suite.TestContext.receiveNext;
 
+import java.util.HashMap;
 import java.util.HashSet;
 import java.util.Map;
 import java.util.Set;
 import javax.jms.JMSException;
 import javax.jms.Message;
 import javax.jms.MessageConsumer;
+import javax.jms.MessageFormatException;
 import javax.jms.Queue;
 import javax.jms.Session;
 import org.apache.activemq.command.ActiveMQMessage;
@@ -26,7 +28,7 @@ final class Scheduling {
     static void addTo(Suite suite) {
         suite.add("scheduled_message_repeats_after_its_delay", Scheduling::repeats);
         suite.add("rollback_discards_schedule", Scheduling::transacted);
-        suite.add("invalid_cron_fails_send", Scheduling::invalid);
+        suite.add("misspelled_schedule_fails_send", Scheduling::invalid);
         suite.add("scheduler_lists_and_removes_jobs", Scheduling::management);
         suite.add("duplicate_id_drops_second_send", Scheduling::duplicateId);
     }
@@ -40,7 +42,9 @@ final class Scheduling {
         for (int number = 0; number < 3; number++) {
             Message message = receiveNext(consumer);
             assertTrue(ids.add(message.getJMSMessageID()), "each delivery has its own id");
-            assertEquals(sent.getJMSMessageID(), message.getStringProperty(AMQ_SCHEDULED_ID), "the job id");
+            // ActiveMQ generates its own job ids, so a sender cannot cancel a job without listing it first.
+            String job = message.getStringProperty(AMQ_SCHEDULED_ID);
+            assertTrue(context.broker.isActiveMq ? job != null : sent.getJMSMessageID().equals(job), "job id " + job);
         }
         TestContext.waitUntil("the schedule ends", () -> jobs(context).isEmpty());
     }
@@ -58,24 +62,31 @@ final class Scheduling {
 
     private static void invalid(TestContext context) throws Exception {
         Session session = context.session();
-        assertThrows(JMSException.class, "the send", () -> send(context, session, "m", Map.of(AMQ_SCHEDULED_CRON, "* *")));
+        // The client validates the values of known properties itself. ActiveMQ ignores an unknown property.
+        TestContext.Call send = () -> send(context, session, "m", Map.of("AMQ_SCHEDULED_DEALY", HOUR_MS));
+        if (context.broker.isActiveMq) {
+            send.run();
+        } else {
+            assertThrows(MessageFormatException.class, "the send", send);
+        }
     }
 
     private static void management(TestContext context) throws Exception {
         Session session = context.session();
-        String cron = send(context, session, "a", Map.of(AMQ_SCHEDULED_CRON, "0 3 * * *")).getJMSMessageID();
-        String soon = send(context, session, "b", Map.of(AMQ_SCHEDULED_DELAY, HOUR_MS)).getJMSMessageID();
-        String late = send(context, session, "c", Map.of(AMQ_SCHEDULED_DELAY, 3 * HOUR_MS)).getJMSMessageID();
-        assertEquals(Set.of(cron, soon, late), jobs(context), "the jobs");
+        send(context, session, "cron", Map.of(AMQ_SCHEDULED_CRON, "0 3 * * *"));
+        send(context, session, "soon", Map.of(AMQ_SCHEDULED_DELAY, HOUR_MS));
+        send(context, session, "late", Map.of(AMQ_SCHEDULED_DELAY, 3 * HOUR_MS));
+        assertEquals(Set.of("cron", "soon", "late"), jobs(context).keySet(), "the jobs");
+        String cron = jobs(context).get("cron");
         request(session, null, Map.of(AMQ_SCHEDULER_ACTION, AMQ_SCHEDULER_ACTION_REMOVE, AMQ_SCHEDULED_ID, cron));
-        assertEquals(Set.of(soon, late), jobs(context), "the jobs after REMOVE");
+        assertEquals(Set.of("soon", "late"), jobs(context).keySet(), "the jobs after REMOVE");
         request(session, null, Map.of(
                 AMQ_SCHEDULER_ACTION, AMQ_SCHEDULER_ACTION_REMOVEALL,
                 AMQ_SCHEDULER_ACTION_START_TIME, "0",
                 AMQ_SCHEDULER_ACTION_END_TIME, Long.toString(System.currentTimeMillis() + 2 * HOUR_MS)));
-        assertEquals(Set.of(late), jobs(context), "the jobs after REMOVEALL with a time range");
+        assertEquals(Set.of("late"), jobs(context).keySet(), "the jobs after REMOVEALL with a time range");
         request(session, null, Map.of(AMQ_SCHEDULER_ACTION, AMQ_SCHEDULER_ACTION_REMOVEALL));
-        assertEquals(Set.of(), jobs(context), "the jobs after REMOVEALL");
+        assertEquals(Set.of(), jobs(context).keySet(), "the jobs after REMOVEALL");
     }
 
     private static void duplicateId(TestContext context) throws Exception {
@@ -86,17 +97,17 @@ final class Scheduling {
         assertEquals(context.broker.isActiveMq ? 2 : 1, context.browse(context.name()), "the number of messages");
     }
 
-    /** Returns the ids of the jobs for this case's queue. */
-    private static Set<String> jobs(TestContext context) throws JMSException {
+    /** Returns the ids of the jobs for this case's queue, by message text. */
+    private static Map<String, String> jobs(TestContext context) throws JMSException {
         Session session = context.session();
         Queue replies = session.createTemporaryQueue();
         MessageConsumer consumer = session.createConsumer(replies);
         request(session, replies, Map.of(AMQ_SCHEDULER_ACTION, AMQ_SCHEDULER_ACTION_BROWSE));
         session.createProducer(replies).send(session.createMessage());
-        Set<String> ids = new HashSet<>();
+        Map<String, String> ids = new HashMap<>();
         for (Message job = receiveNext(consumer); job.propertyExists(AMQ_SCHEDULED_ID); job = receiveNext(consumer)) {
             if (((ActiveMQMessage) job).getOriginalDestination().getPhysicalName().equals(context.name())) {
-                ids.add(job.getStringProperty(AMQ_SCHEDULED_ID));
+                ids.put(TestContext.text(job), job.getStringProperty(AMQ_SCHEDULED_ID));
             }
         }
         return ids;
