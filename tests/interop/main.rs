@@ -7,12 +7,16 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
 
+mod amqp;
 mod asyncapi;
 mod broker_metrics;
+mod clients;
 mod console;
+mod external;
 mod failover;
 mod jackson;
 mod java;
+mod matrix;
 mod programs;
 mod security;
 mod selectors;

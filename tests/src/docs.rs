@@ -90,6 +90,9 @@ mod protocols {}
 #[doc = include_str!("../../docs/guide/stomp.md")]
 mod stomp {}
 
+#[doc = include_str!("../../docs/guide/amqp.md")]
+mod amqp {}
+
 #[doc = include_str!("../../docs/guide/rest.md")]
 mod rest {}
 

@@ -30,6 +30,20 @@ const PACKAGES: &[(&str, &str)] = &[
     ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("npm", "npm --version"),
+    // The clients in `examples/clients` and in the protocol matrix.
+    ("g++", "command -v cc && command -v c++"),
+    ("libnet-stomp-perl", "perl -MNet::Stomp -MJSON::PP -e 1"),
+    ("libqpid-proton11-dev", "test -e /usr/include/proton/proactor.h"),
+    ("libqpid-proton-cpp12-dev", "test -e /usr/include/proton/container.hpp"),
+    ("libsasl2-modules", "ls /usr/lib/*/sasl2/libplain.so"),
+    ("mono-mcs", "command -v mcs && command -v mono"),
+    ("php-cli", "command -v php"),
+    ("php-stomp", "php --ri stomp"),
+    ("python3-qpid-proton", "/usr/bin/python3 -c 'import proton'"),
+    ("python3-stomp", "/usr/bin/python3 -c 'import stomp'"),
+    ("python3-websocket", "/usr/bin/python3 -c 'import websocket'"),
+    ("ruby", "command -v ruby"),
+    ("ruby-stomp", "ruby -rstomp -e 1"),
 ];
 
 /// The directory whose `package.json` pins the Node.js packages that the interop tests need.

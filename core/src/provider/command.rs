@@ -87,6 +87,21 @@ pub enum Command {
     Send(SendMessage),
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
+    /// Returns one delivery to its queue, where any consumer may receive it. Completes when the provider has
+    /// requeued the message.
+    ///
+    /// Unlike [`AckKind::Redelivered`](super::AckKind::Redelivered), this command leaves the subscription's
+    /// other deliveries in flight. Only acceptors submit it, for protocols that cannot recall prefetched
+    /// messages.
+    Requeue {
+        /// The subscription that received the message.
+        subscription: SubscriptionId,
+        /// The delivery number.
+        number: u64,
+        /// The reason why processing failed, in which case the redelivery policy applies. If `None`, the
+        /// message is available immediately and its delivery count is unchanged.
+        failure: Option<Cause>,
+    },
     /// Notifies the provider that a message has been passed to the application. The provider then extends the
     /// consumer's prefetch window.
     ///

@@ -90,6 +90,31 @@ impl Machine {
         Ok(is_transacted)
     }
 
+    /// Returns one delivery to its queue without recalling the consumer's other deliveries.
+    pub(super) fn requeue_delivery(
+        &mut self,
+        key: ConsumerKey,
+        number: u64,
+        failure: Option<&Cause>,
+    ) -> Result<(), ProviderError> {
+        self.clients.try_consumer(key)?;
+        self.settle_each(key, number..=number, |machine, at| match failure {
+            Some(cause) => {
+                let policy = &machine.redelivery_policy(key, at);
+                machine.requeue_failed(at, &Failure { cause, policy, delay: None }, None);
+            }
+            None => {
+                machine.clear_attempt(key, at);
+                machine.unmark(at);
+                machine.requeue(at, None);
+            }
+        });
+        self.schedule_consumer(key);
+        self.attempts.mark_dirty(key);
+        self.remove_consumer_if_finished(key);
+        Ok(())
+    }
+
     /// Acknowledges the deliveries in `range` as part of transaction `id`. The message removals are submitted
     /// to the store now rather than at commit, so that the commit needs only a small write.
     fn acknowledge_in_transaction(

@@ -169,6 +169,9 @@ impl Machine {
                     return Ok(Reply::Now(Confirmation::Done));
                 }
             }
+            Command::Requeue { subscription, number, failure } => {
+                self.requeue_delivery((connection, subscription), number, failure.as_ref())?;
+            }
             Command::MarkDelivered { subscription, number, .. } => {
                 self.mark_delivered((connection, subscription), number)?;
             }

@@ -22,6 +22,8 @@ pub(super) fn enabled() -> Protocols {
     #[cfg(not(feature = "stomp"))]
     protocols.add_disabled("stomp", &["stomp", "ws", "wss"]);
 
+    #[cfg(feature = "amqp")]
+    protocols.add(|broker, _, options| corriere_amqp::Amqp::new(broker, options));
     #[cfg(not(feature = "amqp"))]
     protocols.add_disabled("amqp", &["amqp", "amqps"]);
 

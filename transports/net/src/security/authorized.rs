@@ -75,6 +75,7 @@ impl AuthorizedConnection {
             | Command::CloseSubscription { .. }
             | Command::AbortSubscription { .. }
             | Command::Acknowledge(_)
+            | Command::Requeue { .. }
             | Command::MarkDelivered { .. }
             | Command::MarkWritten { .. }
             | Command::GrantCredit { .. }

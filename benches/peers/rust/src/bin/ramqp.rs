@@ -1,4 +1,4 @@
-//! Benchmarks the ramqp AMQP 1.0 client against ramqp-broker.
+//! Benchmarks the ramqp AMQP 1.0 client against ramqp-broker or Corriere.
 
 #[path = "../../../../src/driver/mod.rs"]
 #[allow(dead_code, unused_imports, reason = "this driver sends only text")]

@@ -1,0 +1,30 @@
+//! Runs Qpid Proton against a broker with users, TLS and a journal. The protocol scenarios are in `transports/amqp`.
+
+use std::process::Command;
+
+use corriere_tests::admin_client::admin_application;
+use corriere_tests::certificates::Certificates;
+
+use crate::external::{address, output_of};
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs python3-qpid-proton"]
+async fn secured_broker_checks_amqp_clients_and_preserves_their_message_across_a_restart() {
+    let (certificates, directory) = (Certificates::generate(), tempfile::tempdir().unwrap());
+    let config = format!(
+        "listen = ['amqps://127.0.0.1:0']
+         data_directory = '{data}'
+         tls = {{ certificate = '{pem}', private_key = '{pem}' }}
+         users.shop = {{ password = 'secret', groups = ['shop'] }}
+         permissions.orders = {{ queue = 'orders', read = ['shop'], write = ['shop'] }}",
+        data = directory.path().display(),
+        pem = certificates.path("valid"),
+    );
+    for phase in ["BeforeRestart", "AfterRestart"] {
+        let app = admin_application(&config).set("broker.name", "amqp-restart").start().await.unwrap();
+        let arguments =
+            ["interop/python/amqp_security.py", &address(&app, "amqps"), &certificates.path("ca"), phase];
+        output_of(Command::new("/usr/bin/python3").args(arguments));
+        app.stop().await;
+    }
+}

@@ -1,0 +1,157 @@
+//! The credit of a link on which the client receives messages (AMQP 1.0, section 2.6.7).
+//!
+//! A client may grant billions of credits and then stop reading. Its credit is therefore passed on to the
+//! provider in batches, each after the previous messages have been written.
+
+use std::collections::VecDeque;
+
+use corriere_core::provider::{Dispatch, MAX_PREFETCH_BYTES};
+use fe2o3_amqp_types::definitions::SenderSettleMode;
+use fe2o3_amqp_types::messaging::Outcome;
+use fe2o3_amqp_types::performatives::{Attach, Flow};
+
+use super::session::{LinkKey, Session};
+
+/// The number of messages to request while their size is unknown.
+const INITIAL_BATCH: u32 = 16;
+const MAX_BATCH: u64 = 1_024;
+
+pub(super) struct Consumer {
+    pub(super) link: LinkKey,
+    pub(super) is_browser: bool,
+    /// Whether the client requested at-most-once delivery.
+    pub(super) is_presettled: bool,
+    /// The outcome of a delivery that the client settles without an outcome.
+    pub(super) default_outcome: Option<Outcome>,
+    pub(super) max_message_bytes: u64,
+    pub(super) is_scheduled: bool,
+    delivery_count: u32,
+    /// The number of messages that the client still accepts.
+    credit: u32,
+    /// The messages that the provider has dispatched and the connection has not written yet.
+    queue: VecDeque<Dispatch>,
+    /// The credit that the provider has not used yet.
+    granted: u32,
+    /// The limit for `granted` plus the length of `queue`.
+    batch: u32,
+    drain: Drain,
+    /// Whether a `Drain` command is in flight. The provider revokes `granted` when the command completes.
+    is_revoking: bool,
+}
+
+/// The progress of the client's request to use or discard all credit.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Drain {
+    Off,
+    Requested,
+    /// The provider is dispatching a batch for the request.
+    Running,
+    /// The provider has no more messages.
+    Exhausted,
+}
+
+/// The commands to submit for a consumer.
+#[derive(Default)]
+pub(super) struct CreditRequest {
+    pub(super) grant: u32,
+    pub(super) drain: bool,
+}
+
+impl Consumer {
+    pub(super) fn new(link: LinkKey, attach: &Attach, is_browser: bool) -> Self {
+        Self {
+            link,
+            is_browser,
+            is_presettled: attach.snd_settle_mode == SenderSettleMode::Settled,
+            default_outcome: attach.source.as_ref().and_then(|source| source.default_outcome.clone()),
+            max_message_bytes: attach.max_message_size.filter(|size| *size > 0).unwrap_or(u64::MAX),
+            is_scheduled: false,
+            delivery_count: 0,
+            credit: 0,
+            queue: VecDeque::new(),
+            granted: 0,
+            batch: INITIAL_BATCH,
+            drain: Drain::Off,
+            is_revoking: false,
+        }
+    }
+
+    pub(super) fn update_credit(&mut self, flow: &Flow) {
+        if let Some(credit) = flow.link_credit {
+            let in_transit = self.delivery_count.wrapping_sub(flow.delivery_count.unwrap_or(0));
+            self.credit = credit.saturating_sub(in_transit);
+        }
+        self.drain = if flow.drain { Drain::Requested } else { Drain::Off };
+    }
+
+    pub(super) fn flow(&self, session: &Session) -> Flow {
+        Flow {
+            drain: self.drain != Drain::Off,
+            ..session.link_flow(self.link, self.delivery_count, self.credit)
+        }
+    }
+
+    pub(super) fn push(&mut self, dispatch: Dispatch) {
+        self.granted = self.granted.saturating_sub(1);
+        self.batch = (MAX_PREFETCH_BYTES / dispatch.message.size() as u64).clamp(1, MAX_BATCH) as u32;
+        self.queue.push_back(dispatch);
+    }
+
+    pub(super) fn can_send(&self) -> bool {
+        self.credit > 0 && !self.queue.is_empty()
+    }
+
+    /// Takes the next message, which uses one credit.
+    pub(super) fn pop(&mut self) -> Option<Dispatch> {
+        let dispatch = self.queue.pop_front_if(|_| self.credit > 0)?;
+        self.credit -= 1;
+        self.delivery_count = self.delivery_count.wrapping_add(1);
+        Some(dispatch)
+    }
+
+    /// Takes a message for which the client has withdrawn its credit, so that other consumers can receive it.
+    pub(super) fn pop_excess(&mut self) -> Option<Dispatch> {
+        // While the provider has credit, it would dispatch the message to this consumer again.
+        let is_excess = self.credit == 0 && self.granted == 0 && !self.is_browser;
+        self.queue.pop_front_if(|_| is_excess)
+    }
+
+    /// Adjusts the provider's credit to the client's credit.
+    pub(super) fn request_credit(&mut self) -> CreditRequest {
+        let queued = self.queue.len() as u32;
+        let grant = self.credit.min(self.batch).saturating_sub(queued + self.granted);
+        let request = match self.drain {
+            _ if self.is_revoking => return CreditRequest::default(),
+            _ if self.granted > self.credit.saturating_sub(queued) => CreditRequest { grant: 0, drain: true },
+            Drain::Requested if queued == 0 && self.credit > 0 => {
+                self.drain = Drain::Running;
+                CreditRequest { grant, drain: true }
+            }
+            Drain::Off if self.granted <= self.batch / 2 => CreditRequest { grant, drain: false },
+            _ => CreditRequest::default(),
+        };
+        self.granted += request.grant;
+        self.is_revoking = request.drain;
+        request
+    }
+
+    /// Records that a `Drain` command has completed. The command's messages must have been pushed.
+    pub(super) fn on_revoked(&mut self) {
+        if self.drain == Drain::Running {
+            self.drain = if self.granted > 0 { Drain::Exhausted } else { Drain::Requested };
+        }
+        (self.granted, self.is_revoking) = (0, false);
+    }
+
+    /// Discards the unused credit if the client's drain request is complete, and returns the response.
+    pub(super) fn finish_drain(&mut self, session: &Session) -> Option<Flow> {
+        let is_complete = self.credit == 0 || (self.drain == Drain::Exhausted && self.queue.is_empty());
+        if self.drain == Drain::Off || !is_complete || session.is_writing() {
+            return None;
+        }
+        self.delivery_count = self.delivery_count.wrapping_add(std::mem::take(&mut self.credit));
+        let flow = self.flow(session);
+        self.drain = Drain::Off;
+        Some(flow)
+    }
+}

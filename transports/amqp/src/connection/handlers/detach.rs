@@ -1,0 +1,118 @@
+//! Detaches links and ends sessions.
+
+use corriere_core::provider::{Ack, AckKind, Command, ProviderError};
+use corriere_core::{ProducerId, SubscriptionId};
+use corriere_net::abandon_subscription;
+use fe2o3_amqp_types::definitions::Handle;
+use fe2o3_amqp_types::performatives::{Detach, End};
+
+use crate::connection::session::{Link, LinkKey, LinkRole};
+use crate::connection::state::Connection;
+use crate::connection::terminus;
+use crate::error::{Condition, Error, Result};
+
+impl Connection {
+    pub(in crate::connection) async fn on_detach(&mut self, channel: u16, detach: Detach) -> Result<()> {
+        let link = self.sessions.remove_link(LinkKey { channel, handle: detach.handle.0 })?;
+        let role = link.role;
+        let unsubscribe = self.close_link(link);
+        if matches!(role, LinkRole::Detached) {
+            return Ok(());
+        }
+        // A client that closes its link because of an error does not intend to discard its messages.
+        let error = match unsubscribe.filter(|_| detach.closed && detach.error.is_none()) {
+            Some(command) => self.unsubscribe(command, role).await.err(),
+            None => None,
+        };
+        self.output.performative(channel, &Detach { error: error.map(Into::into), ..detach })
+    }
+
+    async fn unsubscribe(&mut self, command: Command, role: LinkRole) -> Result<()> {
+        let is_shared = matches!(command, Command::UnsubscribeShared { .. });
+        match (self.upstream.submit(command).await, role) {
+            // A JMS client with a client id does not specify whether the subscription is shared.
+            (Err(ProviderError::UnknownSubscription { name, .. }), LinkRole::Unsubscriber) if !is_shared => {
+                let name = terminus::shared_name(&name, &self.container_id, None).into();
+                self.upstream.submit(Command::UnsubscribeShared { name }).await?;
+            }
+            // A shared subscription remains for its other consumers.
+            (Err(ProviderError::SubscriptionInUse { .. }), LinkRole::Consumer(_)) if is_shared => {}
+            (result, _) => drop(result?),
+        }
+        Ok(())
+    }
+
+    pub(in crate::connection) fn on_end(&mut self, channel: u16) -> Result<()> {
+        for link in self.sessions.remove_links(channel) {
+            self.close_link(link);
+        }
+        self.sessions.end(channel)?;
+        self.output.performative(channel, &End { error: None })
+    }
+
+    /// Detaches a link and reports `error` to the client. A durable subscription is retained.
+    pub(super) fn fail_link(&mut self, key: LinkKey, error: Error) -> Result<()> {
+        tracing::debug!(connection = %self.upstream.id(), "detaching AMQP link: {error}");
+        let link =
+            std::mem::replace(self.sessions.link(key)?, Link { role: LinkRole::Detached, on_close: None });
+        self.close_link(link);
+        self.output.performative(
+            key.channel,
+            &Detach { handle: Handle(key.handle), closed: true, error: Some(error.into()) },
+        )
+    }
+
+    pub(in crate::connection) fn close_all_links(&mut self, has_client_failed: bool) {
+        while let Some(&id) = self.consumers.keys().next() {
+            self.close_consumer(id, has_client_failed);
+        }
+        while let Some(&id) = self.producers.keys().next() {
+            self.close_producer(id);
+        }
+    }
+
+    /// Closes a link and deletes its dynamic node. Returns the command that would delete its durable subscription.
+    fn close_link(&mut self, link: Link) -> Option<Command> {
+        match link.role {
+            LinkRole::Producer(id) => self.close_producer(id),
+            LinkRole::Consumer(id) => self.close_consumer(id, false),
+            LinkRole::Unsubscriber | LinkRole::Detached => {}
+        }
+        let Some(command @ Command::DeleteTemporary { .. }) = link.on_close else { return link.on_close };
+        // If the node has other consumers, this command fails and the node is deleted with the connection.
+        self.upstream.submit_oneway(command);
+        None
+    }
+
+    fn close_producer(&mut self, id: ProducerId) {
+        let Some(producer) = self.producers.remove(&id) else { return };
+        self.incomplete_bytes -= producer.incomplete_bytes();
+        if let Some(delivery) = producer.incomplete {
+            let error = Condition::ILLEGAL_STATE.error("a link was detached in the middle of a message");
+            self.transactions.set_rollback_only(delivery.transaction, &error);
+        }
+        for (number, transaction) in self.transactions.remove_declared_by(id) {
+            self.roll_back(number, transaction);
+        }
+        self.upstream.submit_oneway(Command::CloseProducer { producer: id });
+    }
+
+    /// Closes a consumer and requeues its unsettled messages, flagged as redelivered. If the client has failed,
+    /// the oldest message may be the cause, so its delivery counts as a failed attempt.
+    fn close_consumer(&mut self, subscription: SubscriptionId, has_client_failed: bool) {
+        let Some(consumer) = self.consumers.remove(&subscription) else { return };
+        self.acks.flush(&self.upstream);
+        let session = self.sessions.get(consumer.link.channel).ok();
+        let mut unsettled = session.and_then(|session| session.remove_consumer(subscription));
+        if consumer.is_browser {
+            return self
+                .upstream
+                .submit_oneway(Command::CloseSubscription { subscription, last_delivered: 0 });
+        }
+        if let Some((first, last)) = unsettled.take_if(|_| !has_client_failed) {
+            let ack = Ack { subscription, first, last, kind: AckKind::PossiblyDelivered, transaction: None };
+            self.upstream.submit_oneway(Command::Acknowledge(ack));
+        }
+        drop(abandon_subscription(self.upstream.connection(), subscription, unsettled));
+    }
+}

@@ -1,0 +1,72 @@
+//! The state of an open connection.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use corriere_core::{ProducerId, SubscriptionId};
+use corriere_net::{Inbound, Upstream};
+use tokio::sync::mpsc::UnboundedReceiver;
+
+use super::acks::AckBatch;
+use super::consumer::Consumer;
+use super::producer::Producer;
+use super::receipts::Receipts;
+use super::session::Sessions;
+use super::transactions::Transactions;
+use crate::codec::Output;
+
+pub(crate) struct Connection {
+    pub(super) upstream: Upstream,
+    pub(super) inbound: UnboundedReceiver<Inbound>,
+    pub(super) output: Output,
+    pub(super) container_id: String,
+    pub(super) max_message_bytes: usize,
+    pub(super) sessions: Sessions,
+    pub(super) producers: BTreeMap<ProducerId, Producer>,
+    pub(super) consumers: BTreeMap<SubscriptionId, Consumer>,
+    /// The consumers that may have messages to write or credit to request, in round-robin order.
+    pub(super) scheduled: VecDeque<SubscriptionId>,
+    pub(super) transactions: Transactions,
+    pub(super) receipts: Receipts,
+    pub(super) acks: AckBatch,
+    /// The total size of the messages whose last frame has not arrived yet.
+    pub(super) incomplete_bytes: usize,
+    /// The number in the id of the most recent producer or consumer.
+    pub(super) last_link_number: u64,
+}
+
+impl Connection {
+    pub(crate) fn new(
+        upstream: Upstream,
+        inbound: UnboundedReceiver<Inbound>,
+        output: Output,
+        container_id: String,
+        max_message_bytes: usize,
+    ) -> Self {
+        Self {
+            upstream,
+            inbound,
+            output,
+            container_id,
+            max_message_bytes,
+            sessions: Sessions::default(),
+            producers: BTreeMap::new(),
+            consumers: BTreeMap::new(),
+            scheduled: VecDeque::new(),
+            transactions: Transactions::default(),
+            receipts: Receipts::default(),
+            acks: AckBatch::default(),
+            incomplete_bytes: 0,
+            // `Upstream` has opened the producer with the number 1.
+            last_link_number: 1,
+        }
+    }
+
+    /// Schedules a consumer and returns it, unless it has been detached.
+    pub(super) fn schedule(&mut self, id: SubscriptionId) -> Option<&mut Consumer> {
+        let consumer = self.consumers.get_mut(&id)?;
+        if !std::mem::replace(&mut consumer.is_scheduled, true) {
+            self.scheduled.push_back(id);
+        }
+        Some(consumer)
+    }
+}

@@ -1,0 +1,53 @@
+//! Converts correlation ids. JMS has only string ids, so a prefix records the AMQP type.
+
+use std::fmt::Write;
+use std::sync::Arc;
+
+use crate::codec::{Value, Writer};
+
+const PREFIX: &str = "ID:AMQP_";
+
+pub(super) fn decode(id: Value<'_>) -> Option<Arc<str>> {
+    Some(match id {
+        Value::Unsigned(number) => format!("{PREFIX}ULONG:{number}").into(),
+        Value::Uuid(bytes) => format!("{PREFIX}UUID:{}", format_uuid(bytes)).into(),
+        Value::Binary(bytes) => format!("{PREFIX}BINARY:{}", format_hex(bytes).to_uppercase()).into(),
+        Value::String(text) if text.starts_with(PREFIX) => format!("{PREFIX}STRING:{text}").into(),
+        other => other.text()?.into(),
+    })
+}
+
+pub(super) fn encode(writer: &mut Writer<'_>, id: &str) {
+    if encode_typed(writer, id).is_none() {
+        writer.string(id);
+    }
+}
+
+fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
+    match id.strip_prefix(PREFIX)?.split_once(':')? {
+        ("ULONG", text) => writer.ulong(text.parse().ok()?),
+        ("UUID", text) => {
+            writer.uuid(u128::from_be_bytes(parse_hex(&text.replace('-', ""))?.try_into().ok()?))
+        }
+        ("BINARY", text) => writer.binary(&parse_hex(text)?),
+        ("STRING", text) => writer.string(text),
+        _ => return None,
+    }
+    Some(())
+}
+
+/// Formats the 16 bytes of a UUID.
+pub(super) fn format_uuid(bytes: &[u8]) -> String {
+    [0..4, 4..6, 6..8, 8..10, 10..16].map(|group| format_hex(&bytes[group])).join("-")
+}
+
+fn format_hex(bytes: &[u8]) -> String {
+    bytes.iter().fold(String::new(), |mut text, byte| {
+        let _ = write!(text, "{byte:02x}");
+        text
+    })
+}
+
+fn parse_hex(text: &str) -> Option<Vec<u8>> {
+    (0..text.len()).step_by(2).map(|start| u8::from_str_radix(text.get(start..start + 2)?, 16).ok()).collect()
+}

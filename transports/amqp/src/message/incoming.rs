@@ -1,0 +1,122 @@
+//! Converts an AMQP message to a JMS message.
+
+use std::sync::{Arc, LazyLock};
+use std::time::Duration;
+
+use bytes::Bytes;
+use corriere_core::message::{DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::{
+    Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, Value as JmsValue, schedule,
+};
+
+use super::sections::{DESTINATION_ANNOTATION, ORIGINAL_SECTIONS, REPLY_TO_ANNOTATION, Sections};
+use super::{body, identifier, value};
+use crate::address;
+use crate::codec::Value;
+use crate::error::{Condition, Result};
+
+/// The content type of a bytes message that holds AMQP body sections which JMS cannot represent.
+const AMQP_CONTENT_TYPE: &str = "application/x-amqp-body";
+
+/// The annotations that schedule a message, and the equivalent message properties.
+const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
+    ("x-opt-delivery-time", DELIVERY_TIME),
+    ("x-opt-delivery-delay", schedule::DELAY),
+    ("x-opt-delivery-period", schedule::PERIOD),
+    ("x-opt-delivery-repeat", schedule::REPEAT),
+    ("x-opt-delivery-cron", schedule::CRON),
+];
+
+/// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
+pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp) -> Result<Message> {
+    static PROPERTY_NAME: LazyLock<Arc<str>> = LazyLock::new(|| ORIGINAL_SECTIONS.into());
+
+    let sections = Sections::parse(bytes)?;
+    let (mut message, to) = convert(&sections)?;
+    let headers = message.headers_mut();
+    headers.destination = Some(match (target, to) {
+        (Some(target), _) => target.clone(),
+        (None, Some(to)) => address::parse(to, sections.destination_kind(DESTINATION_ANNOTATION))?,
+        (None, None) => {
+            return Err(Condition::INVALID_FIELD.error("a message on an anonymous link needs a `to` address"));
+        }
+    });
+    if headers.timestamp == Timestamp::default() {
+        headers.timestamp = now;
+    }
+
+    let mut fields = sections.header.clone();
+    if fields.field("durable", Value::boolean)? != Some(true) {
+        headers.delivery_mode = DeliveryMode::NonPersistent;
+    }
+    let priority = fields.field("priority", Value::integer::<u8>)?;
+    headers.priority = priority.and_then(|level| Priority::new(level.min(9)).ok()).unwrap_or_default();
+    if let Some(ttl @ 1..) = fields.field("ttl", Value::integer::<u64>)? {
+        headers.expiration.get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
+    }
+
+    let mut original = sections.encoded_annotations.to_vec();
+    sections.write_immutable(&mut original, &[]);
+    let original = JmsValue::Bytes(original.into_boxed_slice().into());
+    message.properties_mut_unchecked().set_unchecked(Arc::clone(&PROPERTY_NAME), original);
+    Ok(message)
+}
+
+/// Converts the annotations and the bare message. Also returns the `to` address.
+pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'a str>)> {
+    let mut fields = sections.properties.clone();
+    let message_id = fields.field("message-id", Some)?;
+    fields.field("user-id", Some)?;
+    let to = fields.field("to", Value::text)?;
+    let subject = fields.field("subject", Value::text)?;
+    let reply_to = fields.field("reply-to", Value::text)?;
+    let correlation_id = fields.field("correlation-id", identifier::decode)?;
+    let mut content_type = fields.field("content-type", Value::text)?;
+    fields.field("content-encoding", Some)?;
+    let expiration = fields.field("absolute-expiry-time", Value::integer::<u64>)?;
+    let creation_time = fields.field("creation-time", Value::integer::<u64>)?;
+    let group_id = fields.field("group-id", Value::text)?;
+    let group_sequence = fields.field("group-sequence", Value::integer::<u32>)?;
+
+    let mut message = Message::new(body::decode(sections, content_type).unwrap_or_else(|| {
+        content_type = Some(AMQP_CONTENT_TYPE);
+        Body::bytes(Bytes::copy_from_slice(sections.encoded_body))
+    }));
+    let headers = message.headers_mut();
+    headers.message_type = subject.map(Arc::from);
+    // An address that is not a valid destination, such as a URL, is meaningful only to other AMQP clients.
+    headers.reply_to = reply_to
+        .and_then(|reply_to| address::parse(reply_to, sections.destination_kind(REPLY_TO_ANNOTATION)).ok());
+    // The broker assigns its own `JMSMessageID`, which the requester would not recognise in a reply.
+    headers.correlation_id = correlation_id.or_else(|| reply_to.and(message_id).and_then(identifier::decode));
+    headers.expiration = expiration.filter(|time| *time > 0).map(Timestamp);
+    headers.timestamp = creation_time.map(Timestamp).unwrap_or_default();
+
+    let properties = message.properties_mut_unchecked();
+    for (name, item) in sections.application_properties.clone().entries() {
+        let Some(name) = name.value().text() else {
+            return Err(Condition::DECODE_ERROR.error("the name of an application property is not a string"));
+        };
+        if let Some(item) = value::decode(item.value()) {
+            properties.set_unchecked(name, item);
+        }
+    }
+    if let Some(content_type) = content_type {
+        properties.set_unchecked(Properties::CONTENT_TYPE, content_type.into());
+    }
+    if let Some(group_id) = group_id {
+        properties.set_unchecked(GROUP_ID, group_id.into());
+        if let Some(sequence) = group_sequence {
+            properties.set_unchecked(GROUP_SEQUENCE, sequence.cast_signed().into());
+        }
+    }
+    for (annotation, property) in SCHEDULING_ANNOTATIONS {
+        if let Some(item) = sections.annotation(annotation) {
+            let invalid = || {
+                Condition::INVALID_FIELD.error(format_args!("annotation `{annotation}` has an invalid type"))
+            };
+            properties.set_unchecked(property, value::decode(item).ok_or_else(invalid)?);
+        }
+    }
+    Ok((message, to))
+}

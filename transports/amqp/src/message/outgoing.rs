@@ -1,0 +1,134 @@
+//! Converts a JMS message to an AMQP message.
+
+use std::collections::BTreeMap;
+
+use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::{Body, Message, Properties, Timestamp, Value as JmsValue};
+
+use super::sections::{
+    ANNOTATIONS, APPLICATION_PROPERTIES, DESTINATION_ANNOTATION, HEADER, ORIGINAL_SECTIONS, PROPERTIES,
+    REPLY_TO_ANNOTATION, Sections, TYPE_ANNOTATION,
+};
+use super::{body, identifier, incoming, value};
+use crate::address::{self, KINDS};
+use crate::codec::{Encoded, Value, Writer};
+
+const USER_ID: &str = "JMSXUserID";
+/// The prefix of an annotation that holds a property which the broker added to an AMQP message.
+const ANNOTATION_PREFIX: &str = "x-opt-";
+
+/// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery.
+pub(crate) fn encode(buffer: &mut Vec<u8>, message: &Message, delivery_count: u32, now: Timestamp) {
+    let headers = message.headers();
+    let ttl = headers.expiration.and_then(|time| u32::try_from(time.since(now).as_millis().max(1)).ok());
+    Writer::new(buffer).described(HEADER).list(|fields| {
+        fields.boolean(headers.is_persistent());
+        fields.ubyte(headers.priority.level());
+        fields.optional(ttl, Writer::uint);
+        fields.null(); // first-acquirer
+        fields.uint(delivery_count.saturating_sub(1));
+    });
+    if restore_original(buffer, message).is_none() {
+        convert(&mut Writer::new(buffer), message);
+    }
+}
+
+/// Appends the sections that an AMQP client sent. Returns `None`, and appends nothing, if the message has no
+/// such sections or if they no longer describe the message because an application changed and forwarded it.
+fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
+    let JmsValue::Bytes(bytes) = message.properties().get(ORIGINAL_SECTIONS)? else { return None };
+    let sections = Sections::parse(bytes).ok()?;
+    let (original, _) = incoming::convert(&sections).ok()?;
+    let (before, after) = (original.headers(), message.headers());
+    let is_unchanged = before.correlation_id == after.correlation_id
+        && before.reply_to == after.reply_to
+        && before.message_type == after.message_type
+        && (before.expiration.is_none() || before.expiration == after.expiration);
+    let content: &[u8] = match (sections.verbatim_body().map(Encoded::value), message.body()) {
+        _ if !is_unchanged => return None,
+        (Some(_), Body::Text(Some(text))) => text.as_bytes(),
+        (Some(Value::Binary(_)), Body::Bytes(body)) => body.as_bytes(),
+        (Some(Value::Binary(_)), Body::Object(body)) => body.as_bytes(),
+        (None, body) if body == original.body() => &[],
+        _ => return None,
+    };
+    annotate(&mut Writer::new(buffer), &sections, original.properties(), message.properties());
+    sections.write_immutable(buffer, content);
+    Some(())
+}
+
+/// Writes the sender's annotations. The bare message must not change, so the properties that the broker added,
+/// such as the cause of a dead letter, are also written as annotations.
+fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Properties, current: &Properties) {
+    let added: BTreeMap<_, _> = current
+        .iter()
+        .filter(|&(name, item)| {
+            name != ORIGINAL_SECTIONS && (name == USER_ID || original.get(name) != Some(item))
+        })
+        .collect();
+    if added.is_empty() && sections.encoded_annotations.is_empty() {
+        return;
+    }
+    writer.described(ANNOTATIONS).map(|map| {
+        for (key, item) in sections.annotations.clone().entries() {
+            let name = key.value().text().and_then(|key| key.strip_prefix(ANNOTATION_PREFIX));
+            // Only the broker may state who sent the message.
+            if !name.is_some_and(|name| name == USER_ID || added.contains_key(name)) {
+                map.encoded(key);
+                map.encoded(item);
+            }
+        }
+        for (name, item) in added {
+            map.symbol(&format!("{ANNOTATION_PREFIX}{name}"));
+            value::encode(map, item);
+        }
+    });
+}
+
+fn convert(writer: &mut Writer<'_>, message: &Message) {
+    let (headers, properties) = (message.headers(), message.properties());
+    let text = |name| properties.get(name).and_then(JmsValue::as_str);
+    writer.described(ANNOTATIONS).map(|map| {
+        map.symbol(TYPE_ANNOTATION);
+        map.byte(body::type_code(message.body()));
+        for (name, destination) in
+            [(DESTINATION_ANNOTATION, &headers.destination), (REPLY_TO_ANNOTATION, &headers.reply_to)]
+        {
+            if let Some(destination) = destination
+                && let Some(code) = KINDS.iter().position(|(kind, _)| *kind == destination.kind())
+            {
+                map.symbol(name);
+                map.byte(code as i8);
+            }
+        }
+        if let Some(user) = text(USER_ID) {
+            map.symbol(&format!("{ANNOTATION_PREFIX}{USER_ID}"));
+            map.string(user);
+        }
+    });
+
+    let default_type = matches!(message.body(), Body::Object(_)).then_some(body::JAVA_OBJECT_CONTENT_TYPE);
+    let group_sequence = properties.read::<i32>(GROUP_SEQUENCE).ok().flatten();
+    writer.described(PROPERTIES).list(|fields| {
+        fields.optional(headers.message_id.as_ref().map(ToString::to_string).as_deref(), Writer::string);
+        fields.optional(text(USER_ID).map(str::as_bytes), Writer::binary);
+        fields.optional(headers.destination.as_ref().map(address::format).as_deref(), Writer::string);
+        fields.optional(headers.message_type.as_deref(), Writer::string);
+        fields.optional(headers.reply_to.as_ref().map(address::format).as_deref(), Writer::string);
+        fields.optional(headers.correlation_id.as_deref(), identifier::encode);
+        fields.optional(text(Properties::CONTENT_TYPE).or(default_type), Writer::symbol);
+        fields.null(); // content-encoding
+        fields
+            .optional(headers.expiration.map(|time| time.0.min(i64::MAX.cast_unsigned())), Writer::timestamp);
+        fields.timestamp(headers.timestamp.0);
+        fields.optional(text(GROUP_ID), Writer::string);
+        fields.optional(group_sequence.map(i32::cast_unsigned), Writer::uint);
+    });
+
+    let excluded = [ORIGINAL_SECTIONS, USER_ID, Properties::CONTENT_TYPE, GROUP_ID, GROUP_SEQUENCE];
+    let mut remaining = properties.iter().filter(|(name, _)| !excluded.contains(name)).peekable();
+    if remaining.peek().is_some() {
+        value::encode_map(writer.described(APPLICATION_PROPERTIES), remaining);
+    }
+    body::encode(writer, message.body());
+}

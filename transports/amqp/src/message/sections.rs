@@ -1,0 +1,179 @@
+//! Splits an encoded message into its sections (AMQP 1.0, section 3.2).
+
+use corriere_core::DestinationKind;
+
+use crate::address::KINDS;
+use crate::codec::{Descriptor, Encoded, Items, Value, write_with_content};
+use crate::error::{Condition, Result};
+
+/// The name of the message property that holds the original sections.
+pub(super) const ORIGINAL_SECTIONS: &str = "JMS_AMQP_SECTIONS";
+
+pub(super) const DESTINATION_ANNOTATION: &str = "x-opt-jms-dest";
+pub(super) const REPLY_TO_ANNOTATION: &str = "x-opt-jms-reply-to";
+pub(super) const TYPE_ANNOTATION: &str = "x-opt-jms-msg-type";
+
+/// Maximum number of elements in a list or map that is converted to JMS values. A converted element uses up to
+/// 40 times the memory of its encoding.
+pub(super) const MAX_ELEMENTS: usize = 131_072;
+
+pub(super) const HEADER: Descriptor = Descriptor(0x70, "amqp:header:list");
+const DELIVERY_ANNOTATIONS: Descriptor = Descriptor(0x71, "amqp:delivery-annotations:map");
+pub(super) const ANNOTATIONS: Descriptor = Descriptor(0x72, "amqp:message-annotations:map");
+pub(super) const PROPERTIES: Descriptor = Descriptor(0x73, "amqp:properties:list");
+pub(super) const APPLICATION_PROPERTIES: Descriptor = Descriptor(0x74, "amqp:application-properties:map");
+pub(super) const DATA: Descriptor = Descriptor(0x75, "amqp:data:binary");
+pub(super) const SEQUENCE: Descriptor = Descriptor(0x76, "amqp:amqp-sequence:list");
+pub(super) const VALUE: Descriptor = Descriptor(0x77, "amqp:amqp-value:*");
+const FOOTER: Descriptor = Descriptor(0x78, "amqp:footer:map");
+
+/// The validated sections of a message. A missing section is empty.
+pub(crate) struct Sections<'a> {
+    pub(super) header: Items<'a>,
+    pub(super) annotations: Items<'a>,
+    pub(super) properties: Items<'a>,
+    pub(super) application_properties: Items<'a>,
+    pub(super) body: BodySections<'a>,
+    /// The encoding of the message annotations.
+    pub(super) encoded_annotations: &'a [u8],
+    /// The encoding of the body sections.
+    pub(super) encoded_body: &'a [u8],
+    /// The encoding of the bare message and the footer.
+    immutable: &'a [u8],
+    footer_bytes: usize,
+}
+
+#[derive(Clone, Copy)]
+pub(super) enum BodySections<'a> {
+    None,
+    Data(Encoded<'a>),
+    Sequence(Encoded<'a>),
+    Value(Encoded<'a>),
+    /// Several data sections or several sequence sections.
+    Multiple(Descriptor),
+}
+
+impl<'a> Sections<'a> {
+    pub(crate) fn parse(bytes: &'a [u8]) -> Result<Self> {
+        let mut cursor = Cursor::new(bytes)?;
+        let header = cursor.list(HEADER)?;
+        cursor.map(DELIVERY_ANNOTATIONS)?;
+        let from_annotations = cursor.rest;
+        let annotations = cursor.map(ANNOTATIONS)?;
+        let (encoded_annotations, immutable) = (cursor.consumed_of(from_annotations), cursor.rest);
+        let properties = cursor.list(PROPERTIES)?;
+        let application_properties = cursor.map(APPLICATION_PROPERTIES)?;
+        let from_body = cursor.rest;
+        let body = cursor.body()?;
+        let (encoded_body, footer_bytes) = (cursor.consumed_of(from_body), cursor.rest.len());
+        cursor.map(FOOTER)?;
+        if !cursor.rest.is_empty() {
+            return Err(
+                Condition::DECODE_ERROR.error("message has an unknown, repeated or misplaced section")
+            );
+        }
+        Ok(Self {
+            header,
+            annotations,
+            properties,
+            application_properties,
+            body,
+            encoded_annotations,
+            encoded_body,
+            immutable,
+            footer_bytes,
+        })
+    }
+
+    /// Returns the body if it is an `amqp-value` section.
+    pub(crate) fn body_value(&self) -> Option<Encoded<'a>> {
+        if let BodySections::Value(value) = self.body { Some(value) } else { None }
+    }
+
+    pub(super) fn annotation(&self, name: &str) -> Option<Value<'a>> {
+        let mut entries = self.annotations.clone().entries();
+        entries.find(|(key, _)| key.value().text() == Some(name)).map(|(_, value)| value.value())
+    }
+
+    /// Returns the kind of destination that the annotation `name` specifies.
+    pub(super) fn destination_kind(&self, name: &str) -> Option<DestinationKind> {
+        KINDS.get(self.annotation(name)?.integer::<usize>()?).map(|(kind, _)| *kind)
+    }
+
+    /// Returns the body if it is a single string or binary value, whose content the JMS body holds verbatim.
+    pub(super) fn verbatim_body(&self) -> Option<Encoded<'a>> {
+        let (BodySections::Data(body) | BodySections::Value(body)) = self.body else { return None };
+        matches!(body.value(), Value::Binary(_) | Value::String(_)).then_some(body)
+    }
+
+    /// Appends the bare message and the footer. `content` replaces the content of a verbatim body.
+    pub(super) fn write_immutable(&self, buffer: &mut Vec<u8>, content: &[u8]) {
+        let Some(body) = self.verbatim_body() else { return buffer.extend_from_slice(self.immutable) };
+        let (bare, footer) = self.immutable.split_at(self.immutable.len() - self.footer_bytes);
+        buffer.extend_from_slice(&bare[..bare.len() - body.as_bytes().len()]);
+        write_with_content(buffer, body, content);
+        buffer.extend_from_slice(footer);
+    }
+}
+
+/// A position between two sections.
+struct Cursor<'a> {
+    rest: &'a [u8],
+    /// The first section of `rest`.
+    next: Option<Encoded<'a>>,
+}
+
+impl<'a> Cursor<'a> {
+    fn new(rest: &'a [u8]) -> Result<Self> {
+        Ok(Self { rest, next: if rest.is_empty() { None } else { Some(Encoded::read(&mut &*rest)?) } })
+    }
+
+    /// Returns the bytes between an earlier position and this position.
+    fn consumed_of(&self, earlier: &'a [u8]) -> &'a [u8] {
+        &earlier[..earlier.len() - self.rest.len()]
+    }
+
+    /// Consumes the next section if it has the given descriptor.
+    fn section(&mut self, descriptor: Descriptor) -> Result<Option<Encoded<'a>>> {
+        let Some(section) = self.next else { return Ok(None) };
+        let Some(value) = section.described_as(descriptor) else { return Ok(None) };
+        *self = Self::new(&self.rest[section.as_bytes().len()..])?;
+        Ok(Some(value))
+    }
+
+    fn list(&mut self, descriptor: Descriptor) -> Result<Items<'a>> {
+        match self.section(descriptor)?.map(Encoded::value) {
+            None => Ok(Items::default()),
+            Some(Value::List(items)) => Ok(items),
+            Some(_) => {
+                Err(Condition::DECODE_ERROR.error(format_args!("section `{}` is not a list", descriptor.1)))
+            }
+        }
+    }
+
+    fn map(&mut self, descriptor: Descriptor) -> Result<Items<'a>> {
+        match self.section(descriptor)?.map(Encoded::value) {
+            None | Some(Value::Null) => Ok(Items::default()),
+            Some(Value::Map(items)) if items.len() <= MAX_ELEMENTS => Ok(items),
+            Some(_) => {
+                let (name, limit) = (descriptor.1, MAX_ELEMENTS / 2);
+                Err(Condition::DECODE_ERROR
+                    .error(format_args!("section `{name}` must be a map of at most {limit} entries")))
+            }
+        }
+    }
+
+    fn body(&mut self) -> Result<BodySections<'a>> {
+        let (descriptor, mut body) = if let Some(data) = self.section(DATA)? {
+            (DATA, BodySections::Data(data))
+        } else if let Some(sequence) = self.section(SEQUENCE)? {
+            (SEQUENCE, BodySections::Sequence(sequence))
+        } else {
+            return Ok(self.section(VALUE)?.map_or(BodySections::None, BodySections::Value));
+        };
+        while self.section(descriptor)?.is_some() {
+            body = BodySections::Multiple(descriptor);
+        }
+        Ok(body)
+    }
+}

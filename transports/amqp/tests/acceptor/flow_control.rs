@@ -1,0 +1,85 @@
+//! Link credit, session windows and multi-frame transfers.
+
+use fe2o3_amqp_types::definitions::SenderSettleMode;
+
+use crate::support::*;
+
+#[tokio::test]
+async fn drain_delivers_a_backlog_of_several_batches_before_it_discards_the_credit() {
+    let server = Server::start("").await;
+    server.fill("orders", 100, &data(50_000)).await;
+    let mut peer = Peer::open(&server).await;
+    peer.attach(receiver(0, "orders")).await;
+    peer.send(Flow { drain: true, ..credit(0, 150) }, &[]).await;
+    for _ in 0..100 {
+        assert!(matches!(peer.next().await.0, Performative::Transfer(_)));
+    }
+    let Performative::Flow(flow) = peer.next().await.0 else { panic!("expected a flow") };
+    assert_eq!((flow.delivery_count, flow.link_credit, flow.drain), (Some(150), Some(0), true));
+    server.fill("orders", 1, &data(1)).await;
+    assert_eq!(server.stats("orders").in_flight, 100);
+}
+
+#[tokio::test]
+async fn withdrawn_credit_returns_unwritten_messages_to_the_queue() {
+    let server = Server::start("").await;
+    server.fill("orders", 5, &data(1)).await;
+    let mut peer = Peer::open(&server).await;
+    peer.attach(receiver(0, "orders")).await;
+    peer.send(Flow { incoming_window: 1, ..credit(0, 10) }, &[]).await;
+    peer.receive().await;
+    server.wait_for("orders", |stats| stats.in_flight == 5).await;
+    peer.send(credit(0, 1), &[]).await;
+    server.wait_for("orders", |stats| stats.in_flight == 1).await;
+}
+
+#[tokio::test]
+async fn large_message_respects_the_frame_size_and_the_session_window() {
+    let (server, message) = (Server::start("").await, data(1_000));
+    server.fill("orders", 1, &message).await;
+    let mut peer = Peer::open_with(&server, Open { max_frame_size: MaxFrameSize(512), ..open() }).await;
+    peer.attach(receiver(0, "orders")).await;
+    let mut received = Vec::new();
+    for incoming_window in 1..=3 {
+        peer.send(Flow { incoming_window, echo: true, ..credit(0, 1) }, &[]).await;
+        assert!(matches!(peer.next().await.0, Performative::Flow(_)), "the broker exceeded the window");
+        let (transfer, payload) = peer.receive().await;
+        assert_eq!(transfer.more, incoming_window < 3);
+        received.extend(payload);
+    }
+    assert!(received.ends_with(&message));
+}
+
+#[tokio::test]
+async fn aborted_delivery_is_discarded() {
+    let server = Server::start("").await;
+    let mut peer = Peer::open(&server).await;
+    peer.attach(sender(0, "orders")).await;
+    peer.send(Transfer { more: true, ..transfer(0, 0) }, &data(10)[..12]).await;
+    peer.send(Transfer { aborted: true, ..transfer(0, 0) }, &[]).await;
+    assert!(peer.request(transfer(0, 1), &data(1)).await.is_accepted());
+    assert_eq!(server.stats("orders").enqueued, 1);
+}
+
+#[tokio::test]
+async fn full_queue_withholds_credit_only_from_its_own_link_and_loses_no_presettled_message() {
+    let server = Server::start("").await;
+    server.fill("bounded", 10, &data(1)).await;
+    let mut peer = Peer::open(&server).await;
+    peer.attach(sender(0, "bounded")).await;
+    let Performative::Flow(Flow { link_credit: Some(granted), .. }) = peer.next().await.0 else {
+        panic!("expected credit")
+    };
+    for id in 0..=granted {
+        peer.send(Transfer { settled: Some(true), ..transfer(0, id) }, &data(1)).await;
+    }
+    peer.expect_detach("TransferLimitExceeded").await;
+    peer.attach(sender(1, "orders")).await;
+    assert!(peer.request(transfer(1, granted + 1), &data(1)).await.is_accepted());
+    drop(peer);
+
+    let mut consumer = Peer::open(&server).await;
+    consumer.attach(Attach { snd_settle_mode: SenderSettleMode::Settled, ..receiver(0, "bounded") }).await;
+    consumer.send(credit(0, 1_000), &[]).await;
+    server.wait_for("bounded", |stats| stats.acknowledged == u64::from(10 + granted)).await;
+}
