@@ -191,3 +191,19 @@ fn failure_to_store_a_shared_subscription_closes_all_of_its_consumers() {
     harness.complete_batch(Err(StoreError::Full { reason: "disk".into() }));
     assert_eq!((harness.machine.consumers().len(), harness.machine.destinations()), (0, vec![]));
 }
+
+#[test]
+fn wildcard_subscription_keeps_the_last_value_of_each_topic() {
+    let mut config = limited(&topic("prices.>"), DestinationLimits::default());
+    config.policies[0].last_value_key = Some("symbol".to_owned());
+    let mut harness = Harness::with_config(config);
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &topic("prices.*"), Credit::Explicit);
+    for (sequence, name) in (1..).zip(["prices.bid", "prices.ask", "prices.bid"]) {
+        let mut price = message(&topic(name), sequence);
+        price.set_property("symbol", "gold").unwrap();
+        harness.send(connection, price);
+    }
+    harness.grant(consumer, 3);
+    assert_eq!(sequences(&harness.received(consumer)), [2, 3]);
+}

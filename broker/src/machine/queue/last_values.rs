@@ -33,7 +33,12 @@ impl LastValues {
             return;
         };
         let Ok(Some(key)) = body.property::<String>(&self.property) else { return };
-        let key = Arc::<str>::from(key);
+        // A wildcard subscription holds the messages of several topics, which must not replace each other.
+        let topic = body.headers().destination.as_ref().filter(|it| it.is_topic());
+        let key = Arc::<str>::from(match topic {
+            Some(topic) => format!("{}\n{key}", topic.name()),
+            None => key,
+        });
         self.keys.insert(position, Arc::clone(&key));
         let newest = self.newest.entry(key).or_insert(position);
         if newest.sequence() < position.sequence() {
