@@ -6,7 +6,7 @@ use corriere_broker::machine::{AdminAction, Input};
 use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
-use corriere_core::{Destination, DestinationPattern};
+use corriere_core::{Destination, DestinationPattern, Message};
 
 use super::harness::*;
 
@@ -206,4 +206,18 @@ fn wildcard_subscription_keeps_the_last_value_of_each_topic() {
     }
     harness.grant(consumer, 3);
     assert_eq!(sequences(&harness.received(consumer)), [2, 3]);
+}
+
+#[test]
+fn send_is_rejected_if_its_stored_copies_would_exhaust_the_memory() {
+    let mut harness = Harness::with_paging(BrokerConfig::default());
+    let connection = harness.connect();
+    for (members, is_accepted) in [(100, false), (2, true)] {
+        let names: Vec<_> = (0..members).map(|number| format!("q{number}")).collect();
+        let mut large = Message::text("x".repeat(4 * 1024 * 1024));
+        large.headers_mut().clone_from(message(&queue(&names.join(",")), 1).headers());
+        let request = harness.send(connection, large);
+        assert_eq!(harness.outcome(request).unwrap().is_ok(), is_accepted);
+    }
+    assert_eq!(harness.machine.destinations(), [queue("q0"), queue("q1")]);
 }

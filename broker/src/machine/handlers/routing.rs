@@ -15,7 +15,59 @@ use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
 
+/// The total size that the additional stored copies of one send may always have. A larger memory limit raises it.
+const FAN_OUT_BYTES: u64 = 256 * 1024 * 1024;
+/// Smaller messages need too many recipients to reach [`FAN_OUT_BYTES`], so their recipients are not counted.
+const MIN_CHECKED_BYTES: u64 = 16 * 1024;
+
 impl Machine {
+    /// Returns whether `recipient` writes its own copy of `message` to the store.
+    pub(super) fn stores_copy(
+        &self,
+        sender: ConnectionKey,
+        recipient: &Destination,
+        message: &Message,
+    ) -> bool {
+        if !message.headers().is_persistent() || recipient.is_temporary() {
+            return false;
+        }
+        let Some(Target::Topic(topic)) = self.destinations.find(recipient) else {
+            return !recipient.is_topic();
+        };
+        self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
+    }
+
+    /// Rejects a send whose copies could exhaust the memory of the process. The store encodes all copies at
+    /// once, so flow control cannot spread them out.
+    pub(super) fn check_fan_out(
+        &self,
+        sender: ConnectionKey,
+        destination: &Destination,
+        message: &Message,
+    ) -> Result<(), ProviderError> {
+        let can_fan_out = destination.is_topic() || destination.is_composite();
+        if !can_fan_out || !self.pager.is_enabled() || (message.size() as u64) < MIN_CHECKED_BYTES {
+            return Ok(());
+        }
+        let (size, limit) = (message.size() as u64, self.cache.limit().max(FAN_OUT_BYTES));
+        let copies = self
+            .destinations
+            .recipients(destination)
+            .filter(|to| self.stores_copy(sender, to, message))
+            .count() as u64;
+        if copies.saturating_sub(1).saturating_mul(size) <= limit {
+            return Ok(());
+        }
+        Err(ProviderError::ResourceExhausted {
+            message_id: message.headers().message_id.as_ref().map_or_else(String::new, ToString::to_string),
+            destination: destination.to_string(),
+            reason: format!(
+                "{copies} copies of {size} bytes exceed the limit of {limit} bytes for one send; raise \
+                 `broker.memory_limit` above their total size"
+            ),
+        })
+    }
+
     /// Routes a message to every recipient of its destination header. Returns `None` if the destination is a
     /// wildcard or a temporary destination that does not exist.
     pub(super) fn route_send(

@@ -60,21 +60,17 @@ impl Machine {
         }
         internal::check(destination)?;
         DuplicateKey::of(&send.message)?;
-        Ok(())
+        self.check_fan_out(connection, destination, &send.message)
     }
 
     /// Returns whether a message from `sender` would be written to the store.
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
-        let has_durable_subscriber = |destination: &_| {
-            let Some(Target::Topic(topic)) = self.destinations.find(destination) else { return false };
-            self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
-        };
         let destination =
             headers.destination.as_ref().filter(|to| headers.is_persistent() && !to.is_temporary());
         destination.is_some_and(|to| {
             !to.is_topic()
-                || self.destinations.recipients(to).any(|to| !to.is_topic() || has_durable_subscriber(&to))
+                || self.destinations.recipients(to).any(|to| self.stores_copy(sender, &to, message))
         })
     }
 
