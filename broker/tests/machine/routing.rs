@@ -6,7 +6,7 @@ use corriere_broker::machine::{AdminAction, Input};
 use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
-use corriere_core::{Destination, DestinationPattern, Message};
+use corriere_core::{Destination, DestinationPattern, Message, Schedule};
 
 use super::harness::*;
 
@@ -220,4 +220,23 @@ fn send_is_rejected_if_its_stored_copies_would_exhaust_the_memory() {
         assert_eq!(harness.outcome(request).unwrap().is_ok(), is_accepted);
     }
     assert_eq!(harness.machine.destinations(), [queue("q0"), queue("q1")]);
+}
+
+#[test]
+fn scheduled_fan_out_follows_the_pace_of_its_consumers_while_the_store_is_full() {
+    let mut harness = Harness::new();
+    let (connection, both, second) = (harness.connect(), queue("a,b"), Duration::from_secs(1));
+    let consumer = harness.consumer(connection, &both, window(10));
+    for sequence in 1..=3 {
+        let mut large = Message::text("x".repeat(1024 * 1024));
+        large.headers_mut().clone_from(message(&both, sequence).headers());
+        Schedule::after(second).apply_to(&mut large);
+        harness.send(connection, large);
+    }
+    harness.step(Input::StoreFull { reason: "disk".into() });
+    for sequence in 1..=3 {
+        harness.advance(second);
+        assert_eq!(sequences(&harness.received(consumer)), [sequence, sequence]);
+        harness.ack(consumer, 2 * sequence - 1, 2 * sequence, AckKind::Standard);
+    }
 }

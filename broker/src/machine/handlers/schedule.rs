@@ -35,6 +35,9 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How long before its delivery time a job's entry may stay in memory. Without this lookahead, jobs with
 /// unordered delivery times would need one page scan each.
 const LOOKAHEAD: Duration = Duration::from_secs(60);
+/// The approximate backlog that scheduled fan-out may build up in each recipient while the store is full. Without
+/// this allowance, a store that is full of jobs could never drain.
+const FULL_STORE_ALLOWANCE_BYTES: u64 = 1024 * 1024;
 
 impl Machine {
     /// Returns each destination that has scheduled messages, with their number, sorted by kind and name.
@@ -142,23 +145,29 @@ impl Machine {
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
         let next = self.scheduler.calendar().next(&schedule, count, due, now);
         let message = job::delivery(job, target, &schedule, count, now);
-        if !self.make_space_for_firing(&message, target, next.is_none()) {
+        let needs_space = self.fan_out_needs_store_space(&message, target);
+        if (needs_space && self.admission.store_full_reason().is_some())
+            || !self.make_space_for_firing(&message, target, next.is_none())
+        {
             return false;
         }
         let routed = self.route_send(Arc::new(message), NO_CONNECTION);
         let next = next.filter(|_| routed.is_some());
-        // The last firing is a move, which a full store accepts. It is too late to cancel, so it is in flight.
-        let (state, reason, update) = if next.is_some() {
+        // A full store accepts a move, but not a copy.
+        let reason =
+            if next.is_some() || needs_space { EnqueueReason::Copied } else { EnqueueReason::MovedIn };
+        // It is too late to cancel the last firing, so its job is in flight.
+        let (state, update) = if next.is_some() {
             let state = DeliveryState {
                 failed_deliveries: firings.wrapping_add(1),
                 not_before: next,
                 ..DeliveryState::default()
             };
-            (EntryState::Delayed, EnqueueReason::Copied, StoreOperation::DeliveryState { stored, state })
+            (EntryState::Delayed, StoreOperation::DeliveryState { stored, state })
         } else {
             let removal =
                 StoreOperation::Remove { stored, reason: RemoveReason::MovedOut, transaction: None };
-            (EntryState::InFlight, EnqueueReason::MovedIn, removal)
+            (EntryState::InFlight, removal)
         };
         self.destinations.backlog_mut(at.queue).into_iter().for_each(|it| it.set_state(at.position, state));
         let appends =
@@ -170,6 +179,21 @@ impl Machine {
         let firing = Firing { job: at, routed, next, newest_subscription, _usage };
         self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
         true
+    }
+
+    /// Returns whether a firing stores several copies, and one of its recipients has used up
+    /// [`FULL_STORE_ALLOWANCE_BYTES`].
+    fn fan_out_needs_store_space(&self, message: &Message, target: &Destination) -> bool {
+        let (mut copies, mut longest) = (0_u64, 0_u64);
+        for recipient in
+            self.destinations.recipients(target).filter(|to| self.stores_copy(NO_CONNECTION, to, message))
+        {
+            copies += 1;
+            let Some(recipient) = self.destinations.find(&recipient) else { continue };
+            let queued = self.destinations.longest_queue(recipient).map_or(0, |queue| queue.backlog().len());
+            longest = longest.max(queued + self.destinations.incoming(recipient));
+        }
+        copies > 1 && longest.saturating_mul(message.size() as u64) >= FULL_STORE_ALLOWANCE_BYTES
     }
 
     /// Applies the limits of a send to a firing. Returns `false` if the firing must wait.
