@@ -50,3 +50,8 @@ pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
     let name = ESCAPES.iter().rfold(name.to_owned(), |name, (text, escape)| name.replace(escape, text));
     format!("{scheme}://{name}").parse().ok()
 }
+
+/// Returns the destination to name in errors, warnings and advisories. For a job queue, this is its target.
+pub(crate) fn public_name(destination: &Destination) -> Destination {
+    job_target(destination).unwrap_or_else(|| destination.clone())
+}

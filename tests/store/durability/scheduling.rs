@@ -258,10 +258,14 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
             ..SendOptions::default()
         };
         let mut count = 0;
-        while session.send(&q, &message, &options).await.is_ok() {
+        let error = loop {
+            if let Err(error) = session.send(&q, &message, &options).await {
+                break error.to_string();
+            }
             count += 1;
             assert!(count < 1_000, "the broker never became full");
-        }
+        };
+        assert!(error.contains("queue://q"), "{error}");
         assert!(count > 1);
         env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count)).await;
     }

@@ -7,7 +7,7 @@ use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
 
-use crate::internal::{is_internal, job_target};
+use crate::internal::{is_internal, public_name};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, QueueKey};
@@ -90,7 +90,7 @@ impl Machine {
     }
 
     pub(super) fn advise_full(&mut self, destination: &Destination, limit: &str) {
-        let destination = &job_target(destination).unwrap_or_else(|| destination.clone());
+        let destination = &public_name(destination);
         let advisory = || Advisory::Full { destination: destination.clone(), limit: limit.into() };
         self.advisories.publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
     }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 
+use crate::internal::public_name;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest, Shortage};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, TransactionKey};
@@ -192,7 +193,7 @@ impl Machine {
     fn reject_full(&mut self, blocked: &BlockedSend, resource: Resource) {
         let headers = blocked.send.message.headers();
         let message_id = headers.message_id.as_ref().map_or_else(String::new, ToString::to_string);
-        let destination = self.deciding_demand(&blocked.demand).destination.to_string();
+        let destination = public_name(&self.deciding_demand(&blocked.demand).destination).to_string();
         let waited = self.context.now().since(blocked.request.arrived_at);
         let error = match (resource, self.reached_limit(&blocked.demand, true)) {
             (Resource::Store, _) => {

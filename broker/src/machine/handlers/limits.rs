@@ -16,6 +16,7 @@ use std::collections::VecDeque;
 use corriere_core::Destination;
 use corriere_core::provider::{Cause, Event};
 
+use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::cache::ReleasePlan;
 use crate::machine::errors::{Expected, invalid_destination};
@@ -295,7 +296,7 @@ impl Machine {
                 _ => self.destinations.find(destination),
             };
             self.advise_full(destination, &self.describe_limit(limit));
-            self.warn(destination.clone(), cause, format!("{action}: {}", self.describe_limit(limit)));
+            self.warn(public_name(destination), cause, format!("{action}: {}", self.describe_limit(limit)));
         }
     }
 
@@ -308,7 +309,7 @@ impl Machine {
                  `broker.store.store_limit`"
             );
             self.advise_full(destination, "the store is full");
-            self.warn(destination.clone(), self.destinations.find(destination), text);
+            self.warn(public_name(destination), self.destinations.find(destination), text);
         }
     }
 
