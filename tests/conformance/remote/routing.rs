@@ -16,6 +16,7 @@ over_each_peer! {
     shared_subscription_divides_messages_among_connections,
 }
 
+/// Covers SA-10.
 async fn features_example_reports_the_expected_messages(peer: &Peer) {
     let expected = [
         r#"browsed 2 messages, then received ["one", "two"]"#,

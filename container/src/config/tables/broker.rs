@@ -203,7 +203,7 @@ const DEFAULT_LOCK_ACQUIRE_INTERVAL: Duration = Duration::from_secs(1);
 
 pub(super) const DEAD_LETTER_QUEUE: KeySchema = KeySchema::new(
     "dead_letter_queue",
-    Kind::Text("a queue name such as \"errors\" or \"{name}.failed\""),
+    Kind::Text("a queue name such as \"errors\" or \"failed.{name}\""),
     "The name of the dead-letter queue, instead of the name that `dead_letter_strategy` chooses. `{name}` \
      stands for the source queue, or for `topic.<topic>`.",
 )
