@@ -26,8 +26,10 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3_600);
 pub(super) struct Worker {
     pub(super) options: SqlStoreOptions,
     /// Receives the result of opening the store.
-    pub(super) opened: Option<oneshot::Sender<Result<(Arc<Pipeline>, Recovered)>>>,
+    pub(super) opened: Option<oneshot::Sender<OpenResult>>,
 }
+
+type OpenResult = Result<(Arc<Pipeline>, Recovered)>;
 
 impl Worker {
     /// Opens the store and runs it until it closes or fails, or until `abort` is cancelled.
