@@ -9,6 +9,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use corriere_core::Destination;
 use corriere_core::advisory::{Advisory, ConsumerDetails};
@@ -18,6 +19,9 @@ use crate::provenance;
 
 /// A subscription's priority is this value minus its distance. ActiveMQ's bridges also start at -5.
 const BASE_PRIORITY: i8 = -4;
+/// How long a broker keeps its forwarded messages after their consumer has closed. Templates and listener
+/// containers reopen their consumers often, and a backlog must not move each time.
+const REPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription from which the bridge forwards messages.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
@@ -47,28 +51,41 @@ impl Route {
     }
 }
 
-/// The open consumers of one broker, by consumer id.
+/// The consumers of one broker.
 #[derive(Debug, Default)]
-pub(crate) struct Consumers(HashMap<Arc<str>, ConsumerDetails>);
+pub(crate) struct Consumers {
+    open: HashMap<Arc<str>, ConsumerDetails>,
+    /// The time at which an application last closed a consumer with each destination and selector.
+    recently_closed: HashMap<(Destination, Option<Arc<str>>), Instant>,
+}
 
 /// A destination and a selector.
 type Interest<'a> = (Destination, Option<&'a str>);
 
 impl Consumers {
-    pub(crate) fn apply(&mut self, advisory: Advisory) {
+    pub(crate) fn apply(&mut self, advisory: Advisory, now: Instant) {
         match advisory {
             Advisory::ConsumerOpened(consumer) if !consumer.is_browser => {
-                self.0.insert(Arc::clone(&consumer.id), consumer);
+                self.open.insert(Arc::clone(&consumer.id), consumer);
             }
-            Advisory::ConsumerClosed { id } => _ = self.0.remove(&id),
+            Advisory::ConsumerClosed { id } => {
+                let closed =
+                    self.open.remove(&id).filter(|it| provenance::next_broker(&it.connection_id).is_none());
+                self.recently_closed.extend(closed.map(|it| ((it.destination, it.selector), now)));
+            }
             _ => {}
         }
+    }
+
+    /// Forgets the consumers whose [`REPLAY_DELAY`] has passed. Returns whether there were any.
+    pub(crate) fn expire(&mut self, now: Instant) -> bool {
+        self.recently_closed.extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY).count() > 0
     }
 
     /// Returns each interest with the distances of its consumers. Ignores the bridges to the broker `excluded`.
     fn interests(&self, excluded: &str) -> HashMap<Interest<'_>, Vec<u8>> {
         let mut interests = HashMap::<_, Vec<_>>::new();
-        for consumer in self.0.values() {
+        for consumer in self.open.values() {
             let selector = consumer.selector.as_deref().filter(|selector| !selector.trim().is_empty());
             let (selector, distance) = match provenance::next_broker(&consumer.connection_id) {
                 Some(broker) if broker == excluded => continue,
@@ -97,7 +114,10 @@ pub(crate) fn static_routes(settings: &Settings) -> impl Iterator<Item = Route> 
 
 /// Returns the routes that serve the consumers on `target`.
 pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &Consumers) -> HashSet<Route> {
-    let competitors = source.interests(&settings.target.name);
+    let mut competitors = source.interests(&settings.target.name);
+    for (destination, selector) in source.recently_closed.keys() {
+        competitors.entry((destination.clone(), selector.as_deref())).or_default().push(0);
+    }
     let mut routes = HashSet::new();
     for ((destination, selector), distances) in target.interests(&settings.source.name) {
         if !settings.options.is_dynamic(&destination) {
@@ -129,4 +149,40 @@ pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &C
         }
     }
     routes
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_core::ConnectionFactory;
+
+    use super::*;
+    use crate::options::{BridgeOptions, Peer};
+
+    #[test]
+    fn closed_consumer_keeps_its_forwarded_messages_for_the_replay_delay() {
+        let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
+        let settings = Settings { source: peer("a"), target: peer("b"), options: BridgeOptions::default() };
+        let opened = Advisory::ConsumerOpened(ConsumerDetails {
+            id: "ID:client:1:1".into(),
+            connection_id: "ID:client".into(),
+            destination: Destination::queue("work").unwrap(),
+            selector: None,
+            client_id: None,
+            subscription_name: None,
+            priority: 0,
+            is_browser: false,
+            is_network: false,
+        });
+        let (mut source, mut target, start) = (Consumers::default(), Consumers::default(), Instant::now());
+        target.apply(opened.clone(), start);
+        source.apply(opened, start);
+        source.apply(Advisory::ConsumerClosed { id: "ID:client:1:1".into() }, start);
+        for (elapsed, expected) in
+            [(REPLAY_DELAY / 2, provenance::local_selector()), (REPLAY_DELAY, provenance::replay_selector())]
+        {
+            source.expire(start + elapsed);
+            let routes = dynamic_routes(&settings, &source, &target);
+            assert_eq!(routes.into_iter().map(|route| route.selector).collect::<Vec<_>>(), [Some(expected)]);
+        }
+    }
 }

@@ -178,7 +178,8 @@ impl<'a> Forwarder<'a> {
     pub(crate) async fn complete_next(&mut self) -> Result<(), Error> {
         let Some(completion) = self.operations.next().await else { return pending().await };
         match completion {
-            Completion::Subscribed(_, Ok(())) => {}
+            // A subscription is not found if the bridge has closed its route in the meantime.
+            Completion::Subscribed(_, Ok(()) | Err(Error::Provider(ProviderError::NotFound { .. }))) => {}
             Completion::Subscribed(Route { kind: RouteKind::Static, .. }, Err(error)) => return Err(error),
             // A consumer that the bridge cannot serve must not interrupt the other routes.
             Completion::Subscribed(Route { destination, .. }, Err(error)) => {

@@ -1,7 +1,7 @@
 //! The two connections of a bridge. If either fails, the bridge discards the link and opens a new one, and the
 //! source requeues the unacknowledged messages.
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use corriere_core::advisory::Advisory;
 use corriere_core::provider::{AckKind, Command, Credit, Event, ProviderError};
@@ -21,6 +21,8 @@ const ADVISORY_TOPIC: &str = "ActiveMQ.Advisory.Consumer.>";
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
 /// The maximum number of inputs that are handled before the routes are updated.
 const MAX_INPUT_BATCH: usize = 256;
+/// How often the bridge checks whether the messages of a closed consumer may move on.
+const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a stopping bridge waits for the confirmations of the target.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -60,15 +62,20 @@ impl<'a> Link<'a> {
         }
         let (mut source_consumers, mut target_consumers) = (Consumers::default(), Consumers::default());
         let mut batch = Vec::new();
+        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
         loop {
+            let mut has_demand_changed = false;
             tokio::select! {
                 () = stop.cancelled() => break,
+                _ = expiry.tick() => {
+                    target_consumers.expire(Instant::now());
+                    has_demand_changed = source_consumers.expire(Instant::now());
+                }
                 result = forwarder.complete_next() => result?,
                 count = inputs.recv_many(&mut batch, MAX_INPUT_BATCH) => if count == 0 {
                     return Err(ProviderError::ConnectionLost.into());
                 },
             }
-            let mut has_demand_changed = false;
             for input in batch.drain(..) {
                 let (endpoint, consumers, deliveries) = match input {
                     Input::Deliveries(Side::Source, deliveries) => {
@@ -88,7 +95,9 @@ impl<'a> Link<'a> {
                         continue;
                     }
                     endpoint.settle(ADVISORIES, dispatch.number, AckKind::Standard);
-                    Advisory::from_message(&dispatch.message).into_iter().for_each(|it| consumers.apply(it));
+                    Advisory::from_message(&dispatch.message)
+                        .into_iter()
+                        .for_each(|it| consumers.apply(it, Instant::now()));
                     has_demand_changed = true;
                 }
             }
