@@ -19,6 +19,11 @@ const SQLITE_BUSY: &str = "5";
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
 
+const POSTGRES_OPTIONS: &str = "sslmode, ssl-mode, sslrootcert, ssl-root-cert, ssl-ca, sslcert, ssl-cert, sslkey, \
+    ssl-key, statement-cache-capacity, host, hostaddr, port, dbname, user, password, application_name, options";
+const MYSQL_OPTIONS: &str = "sslmode, ssl-mode, sslca, ssl-ca, sslcert, ssl-cert, sslkey, ssl-key, \
+    tls-sni-servername, statement-cache-capacity, charset, collation, socket, timezone, time-zone";
+
 /// A validated database URL, from which connections and pools are created. The `Display` and `Debug` output
 /// omits the credentials and the URL options.
 #[derive(Clone)]
@@ -53,6 +58,8 @@ impl DataSource {
         {
             // A part of the password was parsed as the host or the path, which appear in error messages.
             return Err(SqlError::InvalidUrl(format!("unexpected `@` after the host; {HINT}")));
+        } else {
+            check_options(dialect, parsed.query_pairs().map(|(name, _)| name.into_owned()))?;
         }
         sqlx::any::install_default_drivers();
         // The statements of the message store are too long to log.
@@ -114,6 +121,20 @@ impl DataSource {
     }
 }
 
+/// Rejects the URL options that the driver would ignore, such as JDBC's `useSSL` and `currentSchema`. The
+/// PostgreSQL driver would also log their values.
+fn check_options(dialect: Dialect, mut names: impl Iterator<Item = String>) -> Result<(), SqlError> {
+    let supported = if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS };
+    let unknown = names.position(|name| {
+        let name =
+            if name.starts_with("options[") && name.ends_with(']') { "options" } else { name.as_str() };
+        !supported.split(", ").any(|option| option == name)
+    });
+    let Some(index) = unknown else { return Ok(()) };
+    // The error omits the option's name, which could be the rest of a password that contains `&`.
+    Err(SqlError::InvalidUrl(format!("option number {} is unknown; expected one of: {supported}", index + 1)))
+}
+
 fn sqlite_path(url: &str) -> &str {
     let path = url.trim_start_matches("sqlite://").trim_start_matches("sqlite:");
     path.split_once('?').map_or(path, |(path, _)| path)
@@ -140,10 +161,19 @@ mod tests {
     use super::*;
 
     #[test]
+    fn unknown_option_is_rejected() {
+        let url = "postgres://db/shop?sslmode=require&options[search_path]=orders";
+        DataSource::from_url(url).unwrap();
+        let error = DataSource::from_url(&format!("{url}&currentSchema=orders")).unwrap_err();
+        assert!(error.to_string().contains("option number 3 is unknown"), "{error}");
+    }
+
+    #[test]
     fn password_is_never_printed() {
         for url in [
             "postgres://shop:secret@db/shop",
             "postgres://db/shop?password=secret",
+            "postgres://db/shop?password=a&secret",
             "postgres://shop:1/secret@db/shop",
             "postgres://shop:a@secret#b@db/shop",
             "postgres://shop:secret/x@db/shop",
