@@ -7,8 +7,8 @@ use corriere_core::client::SendCapture;
 use corriere_sql::sqlx::Pool;
 use corriere_sql::{Driver, Inbox, InboxError, InboxTransaction, Outbox};
 
-use super::{Disposition, FromDelivery, Invocation, ListenerError, Outcome};
-use crate::beans::{Bean, BeanRequest};
+use super::{Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, Outcome};
+use crate::beans::{Bean, BeanArgument, BeanRequest};
 
 /// The disposition for errors that the message did not cause, so that an outage dead-letters nothing.
 const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
@@ -48,6 +48,13 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
         let (sends, redelivery_requests) = (session.capture_sends(), session.redelivery_requests());
         invocation.unit_of_work = Some(UnitOfWork { transaction, sends, outbox, redelivery_requests });
         Ok(inbox)
+    }
+}
+
+impl ListenerDef {
+    /// Returns the handler's [`Inbox`] arguments, which are recognized by the beans that they request.
+    pub(crate) fn inbox_arguments(&self) -> impl Iterator<Item = &'static BeanArgument> {
+        self.beans.iter().filter(|argument| argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()))
     }
 }
 

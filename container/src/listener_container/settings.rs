@@ -103,6 +103,14 @@ impl ContainerSettings {
     /// conflict and of a valid alternative, or `None` if there is no conflict.
     pub(crate) fn conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
         let is_manual = self.acknowledge == AckMode::Manual;
+        #[cfg(feature = "sql")]
+        match listener.inbox_arguments().count() {
+            1 if is_manual => {
+                return Some(("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode"));
+            }
+            2.. => return Some(("a listener with several `Inbox` arguments", "only one `Inbox` argument")),
+            _ => {}
+        }
         if listener.batch && listener.replies {
             Some((
                 "a batch listener that returns a reply",

@@ -11,6 +11,7 @@ mod support;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere::sql::Driver;
+use corriere_tests::broker_helpers::vm_factory;
 use corriere_tests::client_helpers::wait_until;
 use corriere_tests::databases::{Database, PASSWORD};
 use sqlx::{MySql, Postgres, Sqlite};
@@ -86,6 +87,24 @@ async fn invalid_data_source_fails_startup() {
     assert_startup_fails(&format!("oracle://shop:{PASSWORD}@db/shop"), "invalid database URL").await;
     assert_startup_fails(&format!("postgres://shop:{PASSWORD}@127.0.0.1:1/shop"), "cannot connect to").await;
     assert_startup_fails("sqlite:unused.db", "a `url` for this kind of database").await;
+}
+
+#[tokio::test]
+async fn listener_that_could_never_complete_its_inbox_fails_startup() {
+    let record = || ListenerDef::new("record", inbox::record);
+    for (listener, factory, expected) in [
+        (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),
+        (ListenerDef::new("twice", async |_: Inbox, _: Inbox| {}), "broker", "several `Inbox` arguments"),
+        (record(), "other", "another `connection_factory`"),
+    ] {
+        let broker = support::broker();
+        let builder = support::builder(&broker, "sqlite:unused.db")
+            .connection_factory("other", vm_factory(&broker, ""))
+            .set("data_sources.db.connection_factory", "broker")
+            .set("listener_containers.default.connection_factory", factory);
+        let error = builder.add_listener(listener.queue("orders")).start().await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
 }
 
 async fn assert_startup_fails(url: &str, expected: &str) {

@@ -29,7 +29,10 @@ impl Planner<'_> {
         }
         let config = own.or(container.options.clone());
         settings.options = config.clone().resolve();
-        if let Some((found, expected)) = settings.conflict(listener) {
+        let conflict = settings.conflict(listener);
+        #[cfg(feature = "sql")]
+        let conflict = conflict.or_else(|| self.inbox_conflict(listener, settings));
+        if let Some((found, expected)) = conflict {
             let location =
                 Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
             self.reject_option(&location, found, expected);
@@ -46,6 +49,24 @@ impl Planner<'_> {
             dependencies.extend(names.map(|name| dependency::<dyn Middleware>("middleware", name)));
         }
         dependencies
+    }
+
+    /// Checks that the outbox would publish the sends of an `Inbox` handler to the listener's own broker.
+    #[cfg(feature = "sql")]
+    fn inbox_conflict(
+        &self,
+        listener: &ListenerDef,
+        settings: &ContainerSettings,
+    ) -> Option<(&'static str, &'static str)> {
+        let (argument, sources) = (listener.inbox_arguments().next()?, &self.configuration.data_sources);
+        let named = argument.bean.or(argument.name).and_then(|name| sources.get(name));
+        let only = sources.iter().map(|(_, source)| source).next().filter(|_| sources.names().count() == 1);
+        let name = &named.or(only)?.connection_factory.as_ref()?.value;
+        let relay = self.factories.iter().find(|factory| factory.name == *name)?;
+        (!relay.factory.is_same(&settings.factory)).then_some((
+            "an `Inbox` listener whose data source has another `connection_factory`",
+            "the same connection factory for both",
+        ))
     }
 
     fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {
