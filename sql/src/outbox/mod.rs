@@ -9,6 +9,7 @@ mod send;
 mod tables;
 
 use std::sync::Arc;
+use std::sync::atomic::AtomicUsize;
 
 use corriere_core::ConnectionFactory;
 use corriere_core::id::ConnectionId;
@@ -57,6 +58,7 @@ impl Outbox {
             pool: source.pool(PoolOptions::new().max_connections(2))?,
             dialect: source.dialect(),
             holder: ConnectionId::unique().to_string(),
+            average_size: AtomicUsize::new(0),
         };
         tables.check_privileges().await.map_err(source.error("use the outbox and inbox tables in"))?;
         let relay = Arc::new(Relay {

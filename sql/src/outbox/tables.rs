@@ -1,6 +1,7 @@
 //! The outbox and inbox tables, and the statements that the background tasks run on them.
 
 use std::collections::HashMap;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use futures_util::TryStreamExt;
@@ -71,6 +72,8 @@ pub(super) struct Tables {
     pub(super) dialect: Dialect,
     /// The name under which this process holds the relay lease.
     pub(super) holder: String,
+    /// The average size of the messages in the previous batch, in bytes.
+    pub(super) average_size: AtomicUsize,
 }
 
 impl Tables {
@@ -94,9 +97,10 @@ impl Tables {
         if acquire.execute(&mut *connection).await?.rows_affected() == 0 {
             return Ok(None);
         }
+        let limit = row_limit(self.average_size.load(Ordering::Relaxed));
         let select = format!(
             "SELECT id, message_group, {{now}} - created_at, message {DUE_ROWS} {} \
-             ORDER BY id LIMIT {MAX_BATCH_ROWS}",
+             ORDER BY id LIMIT {limit}",
             "AND destination <> ? ".repeat(skipped.len())
         );
         let select = skipped.into_iter().fold(sqlx::query(self.dialect.sql(&select)), Query::bind);
@@ -111,6 +115,7 @@ impl Tables {
             bytes += message.len();
             batch.push(OutboxRow { id: row.try_get(0)?, group, age: duration(row.try_get(2)?), message });
         }
+        self.average_size.store(bytes / batch.len().max(1), Ordering::Relaxed);
         Ok(Some(batch))
     }
 
@@ -195,6 +200,13 @@ impl Tables {
     }
 }
 
+/// Returns the number of rows to select for a batch. The server sends every selected row, even after the batch is
+/// full, so a fixed limit would transfer a backlog of large messages many times.
+fn row_limit(average_size: usize) -> usize {
+    // Rounding keeps the number of distinct prepared statements small.
+    (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)
+}
+
 /// Converts a duration to milliseconds, limited so that adding it to a timestamp cannot overflow.
 fn millis(duration: Duration) -> i64 {
     duration.as_millis().min(1 << 60) as i64
@@ -202,4 +214,14 @@ fn millis(duration: Duration) -> i64 {
 
 fn duration(millis: i64) -> Duration {
     Duration::from_millis(millis.max(0).unsigned_abs())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn row_limit_shrinks_for_large_messages_but_is_never_zero() {
+        assert_eq!([0, 1 << 10, 1 << 20, 1 << 30].map(row_limit), [1_000, 1_000, 16, 1]);
+    }
 }
