@@ -87,6 +87,14 @@ pub(super) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
 ) -> sqlx::Result<()> {
+    // No broker would accept the row, so it would block its message group forever.
+    if let Some(destination) = &message.headers().destination
+        && destination.members().any(|member| member.is_wildcard())
+    {
+        return Err(sqlx::Error::InvalidArgument(format!(
+            "cannot send to the wildcard destination `{destination}`"
+        )));
+    }
     let schedule = Schedule::of(&message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.

@@ -13,6 +13,8 @@ pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     let send = || fixture.template.to("orders").priority(7).time_to_live(secs(3600)).group("é".repeat(300));
     let mut transaction = pool.begin().await.unwrap();
     send().convert_and_send_in(&mut transaction, &1).await.unwrap();
+    let wildcard = fixture.template.to("orders.*").convert_and_send_in(&mut transaction, &1).await;
+    assert!(wildcard.unwrap_err().to_string().contains("wildcard"));
     transaction.rollback().await.unwrap();
     let mut transaction = pool.begin().await.unwrap();
     let key = send().convert_and_send_in(&mut transaction, &2).await.unwrap();
