@@ -2,11 +2,13 @@
 
 use corriere::config::Document;
 use corriere::prelude::*;
-use corriere_core::{ConnectionFactory, Destination};
+use corriere_core::xa::Vote;
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
+use corriere_tests::client_helpers::{next, queue, send_text, text};
 use corriere_tests::databases::{Database, PASSWORD};
 
 use crate::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
-use crate::operations::orders;
+use crate::operations::{orders, xid};
 
 /// Starts an application whose `[broker]` table has the additional lines `settings`.
 fn start(name: &str, url: &str, settings: &str) -> Result<Application, Error> {
@@ -23,6 +25,19 @@ pub(crate) fn template(url: &str) -> JmsTemplate {
 fn journaled(backend: &Backend) -> String {
     let directory = backend.directory.path().display();
     format!("data_directory = '{directory}'\nstore.journaled = true\nstore.max_file_length = '1MiB'")
+}
+
+/// Calls `step` on a new store and again after a restart, both with and without a local journal.
+fn before_and_after_a_restart(name: &str, step: impl Fn(&Application, bool)) {
+    for is_journaled in [false, true] {
+        let backend = Backend::sqlite();
+        let settings = if is_journaled { journaled(&backend) } else { String::new() };
+        for is_restarted in [false, true] {
+            let app = start(name, backend.url.as_ref().unwrap(), &settings).unwrap();
+            step(&app, is_restarted);
+            RUNTIME.block_on(app.stop());
+        }
+    }
 }
 
 #[test]
@@ -48,9 +63,8 @@ fn backlog_that_exceeds_memory_survives_restarts_and_a_change_of_mode() {
 
 #[test]
 fn schedules_and_duplicate_ids_survive_a_restart() {
-    let (backend, reminders) = (Backend::sqlite(), Destination::queue("reminders").unwrap());
-    for is_restarted in [false, true] {
-        let app = start("scheduling", backend.url.as_ref().unwrap(), "").unwrap();
+    let reminders = queue("reminders");
+    before_and_after_a_restart("scheduling", |app, is_restarted| {
         RUNTIME.block_on(async {
             let (template, broker) = (template("vm://scheduling"), app.broker().unwrap().clone());
             template
@@ -71,9 +85,42 @@ fn schedules_and_duplicate_ids_survive_a_restart() {
                     .property("AMQ_SCHEDULED_REPEAT", 10_000_i64);
                 send.convert_and_send("reminder").await.unwrap();
             }
-            app.stop().await;
         });
-    }
+    });
+}
+
+#[test]
+fn prepared_composite_send_and_shared_subscription_survive_a_restart() {
+    let (branch, events) = (xid(1), Destination::topic("events").unwrap());
+    before_and_after_a_restart("prepared", |app, is_restarted| {
+        RUNTIME.block_on(async {
+            let factory = ConnectionFactory::from_url("vm://prepared").unwrap();
+            let connection = factory.create_connection().await.unwrap();
+            connection.start().unwrap();
+            let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+            let xa = connection.create_xa_session().await.unwrap();
+            if is_restarted {
+                let pending = |name| app.broker().unwrap().counts(&queue(name)).map_or(0, |it| it.pending);
+                assert_eq!(xa.recover().await.unwrap(), [xid(1)]);
+                assert_eq!(pending("invoices"), 0);
+                xa.commit(&branch).await.unwrap();
+                wait_until(|| (pending("orders"), pending("invoices")) == (0, 1));
+                let audit = session.create_shared_durable_consumer(&events, "audit").await.unwrap();
+                assert_eq!(text(next(&audit).await.message()), "invoice");
+            } else {
+                let audit = session.create_shared_durable_consumer(&events, "audit").await.unwrap();
+                audit.close().await.unwrap();
+                send_text(&session, &orders(), "order").await;
+                xa.start(&branch).await.unwrap();
+                let consumer = xa.create_consumer(&orders()).await.unwrap();
+                assert_eq!(text(next(&consumer).await.message()), "order");
+                send_text(&xa, &queue("invoices,topic://events"), "invoice").await;
+                xa.end(&branch).await.unwrap();
+                assert_eq!(xa.prepare(&branch).await.unwrap(), Vote::Prepared);
+            }
+            connection.close().await.unwrap();
+        });
+    });
 }
 
 #[test]
