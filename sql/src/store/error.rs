@@ -61,6 +61,8 @@ impl SqlStoreError {
         const PERMANENT_CLASSES: [&str; 5] = ["22", "23", "28", "3D", "42"];
         let Self::Database(SqlError::Database { source, .. }) = self else { return false };
         match source {
+            // MySQL reports its per-user connection limit with the SQLSTATE of a missing privilege.
+            sqlx::Error::Database(error) if error.message().contains("max_user_connections") => true,
             sqlx::Error::Database(error) => error.code().is_none_or(|code| match code.parse::<u16>() {
                 // An SQLSTATE has five characters, and SQLite's extended result codes have fewer.
                 Ok(number) if code.len() < 5 => matches!(number & 0xff, SQLITE_BUSY | SQLITE_FULL),
