@@ -12,6 +12,10 @@ pub mod observability;
 #[cfg(feature = "testing")]
 pub mod testing;
 
+// Links the crate, which registers its URL schemes.
+#[cfg(feature = "rabbitmq")]
+use corriere_rabbitmq as _;
+
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]
 pub mod __private {

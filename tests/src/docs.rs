@@ -27,6 +27,12 @@ mod advisories {}
 #[doc = include_str!("../../docs/guide/xa.md")]
 mod xa {}
 
+#[doc = include_str!("../../docs/guide/providers.md")]
+mod providers {}
+
+#[doc = include_str!("../../docs/guide/rabbitmq.md")]
+mod rabbitmq {}
+
 #[doc = include_str!("../../docs/guide/selectors.md")]
 mod selectors {}
 

@@ -12,6 +12,7 @@ pub mod isolated_runtime;
 pub mod java;
 pub mod log_capture;
 pub mod model;
+pub mod rabbitmq;
 pub mod random;
 
 #[cfg(doctest)]

@@ -27,6 +27,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libpostgresql-jdbc-java", "test -e /usr/share/java/postgresql.jar"),
     ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
+    ("rabbitmq-server", "test -e /usr/lib/rabbitmq/bin/rabbitmq-server"),
+    ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
     ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
     ("npm", "npm --version"),
@@ -56,10 +58,12 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
 }
 
-/// Installs the JDK, ActiveMQ, Spring and PostgreSQL if they are missing.
+/// Installs the JDK, ActiveMQ, Spring, PostgreSQL and RabbitMQ if they are missing.
 pub(crate) fn install_for_benchmarks(shell: &Shell) -> Result<()> {
     install_missing(shell, |package| {
-        package.ends_with("-java") || package.contains("-jdk") || package == "postgresql"
+        package.ends_with("-java")
+            || package.contains("-jdk")
+            || matches!(package, "postgresql" | "rabbitmq-server")
     })
 }
 

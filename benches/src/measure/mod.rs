@@ -7,6 +7,7 @@ mod load;
 mod options;
 mod outbox;
 mod programs;
+mod rabbitmq;
 mod scheduled;
 mod server;
 mod start;
@@ -43,6 +44,8 @@ pub(crate) enum Workload {
         #[command(flatten)]
         shape: Shape,
     },
+    /// Measure a template and a listener on a RabbitMQ quorum queue, and then a hand-written `lapin` loop.
+    Rabbitmq(Load),
     /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
@@ -101,6 +104,7 @@ impl Workload {
                 summary["fsyncs"] = result.batches.into();
                 Ok(summary)
             }
+            Self::Rabbitmq(load) => rabbitmq::measure(load, directory).await,
             Self::Fsync(shape) => {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))

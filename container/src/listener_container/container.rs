@@ -12,7 +12,7 @@ use super::{
     ContainerError, ContainerSettings, ContainerState, ContainerStatus, StopReport, drain, watchdog,
 };
 use crate::listener::current::ContainerId;
-use crate::listener::{Concurrency, ListenerDef};
+use crate::listener::{AckMode, Concurrency, ListenerDef};
 
 /// A handle to the container that runs one listener. Clones refer to the same container. Dropping the last
 /// handle starts a graceful stop in the background.
@@ -54,6 +54,15 @@ impl ListenerContainer {
                 listener = listener.id,
                 "listener returns replies but has no `send_to`; replies to requests without \
                  JMSReplyTo will be dropped"
+            );
+        }
+        if settings.acknowledge == AckMode::Transacted
+            && settings.factory.provider().is_ok_and(|provider| !provider.has_atomic_transactions())
+        {
+            tracing::warn!(
+                listener = listener.id,
+                "the broker has no atomic transactions, so this transacted listener is at-least-once: a \
+                 failure during a commit can duplicate the messages that the listener sends"
             );
         }
         let beans = std::mem::take(&mut settings.beans);

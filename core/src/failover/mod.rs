@@ -22,17 +22,38 @@ use self::connector::Connector;
 use self::state::State;
 use self::supervisor::Supervisor;
 pub(crate) use self::url::{FailoverUrl, SCHEME};
+use crate::destination::Destination;
 use crate::provider::{
     Capabilities, Capability, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection,
     ProviderError, Receipt,
 };
+use crate::selector::Selector;
 
 /// A provider that connects to one of several brokers and reconnects after a failure.
 #[derive(Debug)]
 pub(crate) struct FailoverProvider(pub(crate) FailoverUrl);
 
+impl FailoverProvider {
+    /// Returns the providers of the listed brokers. An invalid broker URL is reported when connecting.
+    fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
+        self.0.brokers.iter().filter_map(|broker| link::provider(broker).ok())
+    }
+}
+
 #[async_trait]
 impl Provider for FailoverProvider {
+    fn check_destination(
+        &self,
+        destination: &Destination,
+        selector: Option<&Selector>,
+    ) -> Result<(), ProviderError> {
+        self.providers().try_for_each(|provider| provider.check_destination(destination, selector))
+    }
+
+    fn has_atomic_transactions(&self) -> bool {
+        self.providers().all(|provider| provider.has_atomic_transactions())
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,

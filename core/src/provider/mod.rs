@@ -37,6 +37,8 @@ pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
 pub use subscription_kind::{SHARED_CLIENT_ID, SubscriptionKind};
 
+use crate::destination::Destination;
+use crate::selector::Selector;
 use crate::time::Clock;
 
 /// A source of connections to an embedded or remote broker.
@@ -46,6 +48,25 @@ pub trait Provider: Debug + Send + Sync {
     /// broker agree on the time.
     fn clock(&self) -> Clock {
         Clock::system()
+    }
+
+    /// Checks, without connecting, that the provider can use `destination` with `selector`. Applications call
+    /// this method at startup, when a remote broker may be unreachable.
+    ///
+    /// # Errors
+    /// Fails if every connection of this provider would reject the destination or the selector.
+    fn check_destination(
+        &self,
+        _destination: &Destination,
+        _selector: Option<&Selector>,
+    ) -> Result<(), ProviderError> {
+        Ok(())
+    }
+
+    /// Returns `false` if a failure during a commit can apply only part of the transaction. Such a provider
+    /// applies the sends before the acknowledgements, so that no message is lost.
+    fn has_atomic_transactions(&self) -> bool {
+        true
     }
 
     /// Opens a connection that delivers to `sink`. Dropping the future must not leak a connection.

@@ -11,9 +11,11 @@ use crate::peer::{
 
 over_each_peer! {
     auto_mode_acknowledges_a_message_when_it_is_received,
-    client_ack_acknowledges_all_messages_received_by_the_session,
+    client_ack_acknowledges_all_messages_received_by_the_session
+        as "Acknowledgement: client",
     recover_redelivers_in_order,
-    individual_mode_acknowledges_only_the_specified_message,
+    individual_mode_acknowledges_only_the_specified_message
+        as "Acknowledgement: individual",
     dups_ok_mode_acknowledges_received_messages,
     topic_consumer_does_not_stall_in_any_ack_mode,
     close_flushes_batched_acks,
@@ -27,7 +29,7 @@ async fn auto_mode_acknowledges_a_message_when_it_is_received(peer: &Peer) {
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 1).await, first_deliveries(3..=3));
+    peer.assert_requeued(peer.drain(&q, 1).await, &first_deliveries(3..=3));
 }
 
 async fn client_ack_acknowledges_all_messages_received_by_the_session(peer: &Peer) {
@@ -44,8 +46,8 @@ async fn client_ack_acknowledges_all_messages_received_by_the_session(peer: &Pee
     assert!(third.is_settled());
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(4..=4));
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 2).await, [nth("m4", 2), first("m5")]);
-    assert_eq!(peer.drain(&other, 1).await, first_deliveries(2..=2));
+    peer.assert_requeued(peer.drain(&q, 2).await, &[nth("m4", 2), first("m5")]);
+    peer.assert_requeued(peer.drain(&other, 1).await, &first_deliveries(2..=2));
 }
 
 async fn recover_redelivers_in_order(peer: &Peer) {
@@ -83,7 +85,7 @@ async fn individual_mode_acknowledges_only_the_specified_message(peer: &Peer) {
     }
     or_timeout(unacked[1].acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 3).await, [nth("m1", 2), nth("m3", 2), first("m4")]);
+    peer.assert_requeued(peer.drain(&q, 3).await, &[nth("m1", 2), nth("m3", 2), first("m4")]);
 }
 
 async fn dups_ok_mode_acknowledges_received_messages(peer: &Peer) {
@@ -134,7 +136,7 @@ async fn close_flushes_batched_acks(peer: &Peer) {
         let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 20)).await.unwrap();
         assert_eq!(receive_summaries(&consumer, 90).await, first_deliveries(1..=90));
         or_timeout(connection.close()).await.unwrap();
-        assert_eq!(peer.drain(&q, 10).await, first_deliveries(91..=100), "{mode:?}");
+        peer.assert_requeued(peer.drain(&q, 10).await, &first_deliveries(91..=100));
     }
 }
 

@@ -9,9 +9,13 @@ use corriere_core::{Consumer, ConsumerOptions, Destination, Message, Selector, S
 use crate::peer::{Peer, next, or_timeout};
 
 over_each_peer! {
-    consumer_advisories_report_existing_new_and_closed_consumers,
-    advisories_follow_the_life_of_a_connection,
-    expired_and_dead_lettered_messages_are_reported,
+    consumer_advisories_report_existing_new_and_closed_consumers
+        except RabbitMq "Unsupported(Selectors)",
+    advisories_follow_the_life_of_a_connection
+        as "Topics: advisories"
+        except RabbitMq "advisory topics",
+    expired_and_dead_lettered_messages_are_reported
+        except RabbitMq "advisory topics",
 }
 
 async fn watch(peer: &Peer, family: AdvisoryTopic, destination: &Destination) -> Consumer {

@@ -11,7 +11,9 @@ over_each_peer! {
     browse_of_empty_queue_ends_immediately,
     closing_browser_early_leaves_queue_unchanged,
     browsing_topic_is_rejected,
-    long_queue_is_browsed_in_order,
+    long_queue_is_browsed_in_order
+        as "Consumers: queue browsers"
+        except RabbitMq "Unsupported(Browse)",
 }
 
 const BROWSER: SubscriptionId = SubscriptionId(1);

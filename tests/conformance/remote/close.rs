@@ -6,10 +6,13 @@ use corriere_core::provider::Command;
 
 use crate::peer::{
     IMMEDIATE_REDELIVERY, Peer, first, first_deliveries, next, nth, or_timeout, receive_summaries, send_text,
+    wait_until,
 };
 
 over_each_peer! {
-    closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unchanged,
+    closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unchanged
+        as "Redelivery: closing a consumer does not flag its prefetched messages"
+        except RabbitMq "redelivered: true",
     closing_a_session_increments_the_delivery_count_of_unacked_messages,
     session_can_acknowledge_or_recover_messages_of_a_closed_consumer,
     messages_are_requeued_when_the_connection_is_dropped,
@@ -23,6 +26,7 @@ async fn closing_a_consumer_requeues_prefetched_messages_with_delivery_count_unc
     let session = peer.session(Client).await;
     let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10)).await.unwrap();
     let received = next(&consumer).await;
+    wait_until("more messages are prefetched", || consumer.has_buffered()).await;
     or_timeout(received.acknowledge()).await.unwrap();
     or_timeout(consumer.close()).await.unwrap();
     assert_eq!(peer.drain(&q, 9).await, first_deliveries(2..=10));
@@ -39,7 +43,7 @@ async fn closing_a_session_increments_the_delivery_count_of_unacked_messages(pee
     }
     or_timeout(unacked[2].acknowledge()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 3).await, [nth("m1", 2), nth("m2", 2), first("m4")]);
+    peer.assert_requeued(peer.drain(&q, 3).await, &[nth("m1", 2), nth("m2", 2), first("m4")]);
 }
 
 async fn session_can_acknowledge_or_recover_messages_of_a_closed_consumer(peer: &Peer) {
@@ -50,14 +54,14 @@ async fn session_can_acknowledge_or_recover_messages_of_a_closed_consumer(peer: 
     receive_summaries(&consumer, 2).await;
     or_timeout(consumer.close()).await.unwrap();
     or_timeout(session.acknowledge()).await.unwrap();
-    assert_eq!(peer.drain(&q, 2).await, first_deliveries(3..=4));
+    peer.assert_requeued(peer.drain(&q, 2).await, &first_deliveries(3..=4));
 
     let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
     send_text(&session, &q, "m1").await;
     receive_summaries(&consumer, 1).await;
     or_timeout(consumer.close()).await.unwrap();
     or_timeout(session.recover()).await.unwrap();
-    assert_eq!(peer.drain(&q, 1).await, [nth("m1", 2)]);
+    peer.assert_requeued(peer.drain(&q, 1).await, &[nth("m1", 2)]);
 }
 
 async fn messages_are_requeued_when_the_connection_is_dropped(peer: &Peer) {
@@ -70,7 +74,7 @@ async fn messages_are_requeued_when_the_connection_is_dropped(peer: &Peer) {
     drop((session, consumer));
     let mut received = peer.drain(&q, 3).await;
     received.sort_by(|one, other| one.text.cmp(&other.text));
-    assert_eq!(received, [nth("m1", 2), first("m2"), first("m3")]);
+    peer.assert_requeued(received, &[nth("m1", 2), first("m2"), first("m3")]);
 }
 
 async fn operations_fail_after_close(peer: &Peer) {

@@ -9,7 +9,8 @@ use crate::peer::{Peer, or_timeout};
 
 over_each_peer! {
     client_id_is_exclusive_to_one_connection,
-    broker_with_no_configured_users_accepts_any_credentials,
+    broker_with_no_configured_users_accepts_any_credentials
+        except RabbitMq "ACCESS_REFUSED",
     connection_reports_the_capabilities_of_its_broker,
 }
 
@@ -44,7 +45,8 @@ async fn connection_reports_the_capabilities_of_its_broker(peer: &Peer) {
     assert_eq!(capabilities.has(Capability::Authentication), !peer.is_embedded());
     assert!(capabilities.has(Capability::IndividualAcknowledge));
     assert!(capabilities.has(Capability::DurableSubscriptions));
-    assert!(capabilities.has(Capability::Browse) && capabilities.has(Capability::ExplicitCredit));
+    assert_eq!(capabilities.has(Capability::Browse), !peer.is_rabbitmq());
+    assert!(capabilities.has(Capability::ExplicitCredit));
 }
 
 async fn unreachable_reason(url: &str) -> String {

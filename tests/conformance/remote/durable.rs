@@ -9,10 +9,12 @@ use crate::peer::{
 };
 
 over_each_peer! {
-    durable_subscription_retains_messages_while_its_subscriber_is_offline,
+    durable_subscription_retains_messages_while_its_subscriber_is_offline
+        as "Topics: durable subscriptions",
     durable_subscriber_resumes_after_reconnecting_in_every_ack_mode,
     rollback_redelivers_messages_with_a_higher_delivery_count,
     unsubscribe_discards_retained_messages,
+    changing_the_topic_replaces_a_durable_subscription,
     unsubscribe_fails_if_the_subscription_is_unknown_or_in_use,
     durable_subscription_allows_only_one_consumer_at_a_time,
     client_id_is_exclusive_to_one_connection,
@@ -58,7 +60,7 @@ async fn durable_subscriber_resumes_after_reconnecting_in_every_ack_mode(peer: &
         let (connection, session) = peer.session_with_client_id("billing", Auto).await;
         let consumer = or_timeout(session.create_durable_consumer(&prices, "audit")).await.unwrap();
         let fourth = if auto_ack { first("m4") } else { nth("m4", 2) };
-        assert_eq!(receive_summaries(&consumer, 2).await, [fourth, first("m5")], "{mode:?}");
+        peer.assert_requeued(receive_summaries(&consumer, 2).await, &[fourth, first("m5")]);
         or_timeout(consumer.close()).await.unwrap();
         or_timeout(session.unsubscribe("audit")).await.unwrap();
         or_timeout(connection.close()).await.unwrap();
@@ -91,6 +93,17 @@ async fn unsubscribe_discards_retained_messages(peer: &Peer) {
     assert_eq!(receive_summaries(&consumer, 1).await, [first("later")]);
     or_timeout(consumer.close()).await.unwrap();
     or_timeout(session.unsubscribe("audit")).await.unwrap();
+}
+
+async fn changing_the_topic_replaces_a_durable_subscription(peer: &Peer) {
+    let (old, new) = (peer.topic("old"), peer.topic("new"));
+    let (_connection, session) = peer.session_with_client_id("billing", Auto).await;
+    or_timeout(session.create_durable_consumer(&old, "audit")).await.unwrap().close().await.unwrap();
+    send_text(&session, &old, "retained").await;
+    let consumer = or_timeout(session.create_durable_consumer(&new, "audit")).await.unwrap();
+    send_text(&session, &old, "old").await;
+    send_text(&session, &new, "new").await;
+    assert_eq!(receive_summaries(&consumer, 1).await, [first("new")]);
 }
 
 async fn unsubscribe_fails_if_the_subscription_is_unknown_or_in_use(peer: &Peer) {

@@ -20,9 +20,9 @@ async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
     let sender = peer.session(Auto).await;
     // Create the subscription before sending anything.
     connect_and_receive(peer, &options, 0).await;
-    // ActiveMQ only serves as a reference, so a few runs suffice.
+    // The other brokers only serve as a reference, so a few runs suffice.
     let runs = if peer.is_corriere() { 75 } else { 5 };
-    for run in 0..runs {
+    for _ in 0..runs {
         let send_all = async {
             for number in 1..=MESSAGES {
                 send_text(&sender, &news, &format!("m{number}")).await;
@@ -37,7 +37,7 @@ async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
             seen
         };
         let ((), seen) = or_timeout(async { tokio::join!(send_all, receive_all) }).await;
-        assert_eq!(seen, first_deliveries(1..=MESSAGES), "run {run}");
+        peer.assert_requeued(seen, &first_deliveries(1..=MESSAGES));
     }
     let connection = connect(peer, &options).await;
     let session = or_timeout(connection.create_session(Auto)).await.unwrap();

@@ -1,41 +1,13 @@
-//! Runs the same client tests against the embedded broker (`vm:`), Corriere over `tcp:` and a real ActiveMQ.
+//! The provider conformance suite. It runs the same client tests against the embedded broker (`vm:`), Corriere
+//! over `tcp:`, ActiveMQ and RabbitMQ, and generates the capability table of the user guide.
 //!
 //! Each scenario takes a [`Peer`], and [`over_each_peer`] generates one test per broker. Where the brokers
-//! differ, the scenario branches on the peer and asserts each behaviour.
+//! differ in a detail, the scenario branches on the peer and asserts each behaviour.
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
-/// Generates three tests for each listed function: for the embedded broker, for Corriere over TCP and for
-/// ActiveMQ.
-macro_rules! over_each_peer {
-    ($($name:ident,)*) => {
-        mod vm {
-            $(#[tokio::test]
-            async fn $name() {
-                let peer = crate::peer::Peer::vm();
-                super::$name(&peer).await;
-                peer.assert_conserved();
-            })*
-        }
-
-        mod corriere {
-            $(#[tokio::test]
-            async fn $name() {
-                let peer = crate::peer::Peer::corriere().await;
-                super::$name(&peer).await;
-            })*
-        }
-
-        mod activemq {
-            $(#[tokio::test]
-            #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-            async fn $name() {
-                let peer = crate::peer::Peer::activemq();
-                super::$name(&peer).await;
-            })*
-        }
-    };
-}
+#[macro_use]
+mod scenario;
 
 mod acknowledgement;
 mod advisories;
@@ -57,6 +29,7 @@ mod peer;
 mod prefetch;
 mod properties;
 mod pull;
+mod rabbitmq;
 mod receive;
 mod reconnect;
 mod redelivery;

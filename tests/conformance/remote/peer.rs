@@ -15,6 +15,7 @@ use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 
 use corriere_tests::broker_helpers::assert_conserved;
 use corriere_tests::java::ActiveMq;
+use corriere_tests::rabbitmq::RabbitMq;
 
 pub(crate) use corriere_tests::client_helpers::*;
 
@@ -30,7 +31,7 @@ pub(crate) const UNLIMITED_REDELIVERY: &str = "jms.redeliveryPolicy.initialRedel
 #[derive(Debug)]
 pub(crate) struct Peer {
     url: String,
-    kind: Kind,
+    pub(crate) kind: Kind,
     /// A per-test number included in destination names and client ids, so that tests can share a broker.
     test_id: u64,
     broker: Option<Broker>,
@@ -38,10 +39,11 @@ pub(crate) struct Peer {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Kind {
+pub(crate) enum Kind {
     Vm,
     Corriere,
     ActiveMq,
+    RabbitMq,
 }
 
 impl Peer {
@@ -87,6 +89,16 @@ impl Peer {
         Self::new(Kind::ActiveMq, broker.url().to_owned(), next_test_id())
     }
 
+    /// Returns the RabbitMQ node shared by all tests.
+    pub(crate) fn rabbitmq() -> Self {
+        static SHARED: OnceLock<RabbitMq> = OnceLock::new();
+        Self::on_rabbitmq(SHARED.get_or_init(|| RabbitMq::start(1, &std::env::temp_dir(), "")))
+    }
+
+    pub(crate) fn on_rabbitmq(broker: &RabbitMq) -> Self {
+        Self::new(Kind::RabbitMq, broker.url(0), next_test_id())
+    }
+
     fn new(kind: Kind, url: String, test_id: u64) -> Self {
         Self { url, kind, test_id, broker: None, _acceptor: None }
     }
@@ -124,7 +136,11 @@ impl Peer {
     }
 
     pub(crate) fn is_corriere(&self) -> bool {
-        self.kind != Kind::ActiveMq
+        matches!(self.kind, Kind::Vm | Kind::Corriere)
+    }
+
+    pub(crate) fn is_rabbitmq(&self) -> bool {
+        self.kind == Kind::RabbitMq
     }
 
     /// Returns `true` if the peer uses the `vm:` transport. With this transport, the broker dispatches a
@@ -183,13 +199,13 @@ impl Peer {
         }
     }
 
-    /// Returns the broker's statistics for `destination`. Panics if the peer is ActiveMQ.
+    /// Returns the broker's statistics for `destination`. Panics unless the peer is Corriere.
     pub(crate) fn stats(&self, destination: &Destination) -> DestinationStats {
         self.broker.as_ref().unwrap().counts(destination).unwrap_or_default()
     }
 
     /// Asserts that no destination lost or duplicated messages. Only Corriere supports this check, so it
-    /// panics if the peer is ActiveMQ.
+    /// panics on other peers.
     pub(crate) fn assert_conserved(&self) {
         assert_conserved(self.broker.as_ref().unwrap());
     }
@@ -202,6 +218,18 @@ impl Peer {
             if stats.in_flight == 0 { Ok(()) } else { Err(format!("{stats:?}")) }
         })
         .await;
+    }
+
+    /// Compares deliveries that a closed consumer may have prefetched. RabbitMQ counts a prefetch as a delivery,
+    /// so on RabbitMQ an expected first delivery may be flagged as redelivered.
+    #[track_caller]
+    pub(crate) fn assert_requeued(&self, mut actual: Vec<DeliverySummary>, expected: &[DeliverySummary]) {
+        for (actual, _) in
+            actual.iter_mut().zip(expected).filter(|(_, it)| self.is_rabbitmq() && it.count == 1)
+        {
+            *actual = first(&actual.text);
+        }
+        assert_eq!(actual, expected);
     }
 
     /// Consumes `count` messages and asserts that no more are available.

@@ -10,7 +10,8 @@ use crate::peer::{Peer, eventually, first_deliveries, next_unacked, or_timeout, 
 over_each_peer! {
     raising_prefetch_dispatches_more_messages,
     lowering_prefetch_loses_no_messages,
-    adaptive_prefetch_grows_and_pipelined_acks_settle_every_message,
+    adaptive_prefetch_grows_and_pipelined_acks_settle_every_message
+        as "Consumers: adaptive prefetch",
 }
 
 async fn raising_prefetch_dispatches_more_messages(peer: &Peer) {
@@ -71,6 +72,6 @@ async fn adaptive_prefetch_grows_and_pipelined_acks_settle_every_message(peer: &
         session.pipeline_acks(pin!(consume)).await;
         assert_eq!(consumer.prefetch(), 512);
         or_timeout(connection.close()).await.unwrap();
-        assert_eq!(peer.drain(&q, 10).await, first_deliveries(191..=200));
+        peer.assert_requeued(peer.drain(&q, 10).await, &first_deliveries(191..=200));
     }
 }

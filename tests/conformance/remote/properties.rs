@@ -8,9 +8,13 @@ use corriere_core::{Message, MessageError, SendOptions, Value};
 use crate::peer::{Peer, next, or_timeout};
 
 over_each_peer! {
-    valid_property_names_round_trip_and_invalid_names_are_rejected,
+    valid_property_names_round_trip_and_invalid_names_are_rejected
+        as "Messages: groups (`JMSXGroupID`)"
+        except RabbitMq "Unsupported(MessageGroups)",
     invalid_property_names_round_trip_if_set_without_validation,
-    property_types_round_trip_and_follow_the_jms_conversion_table,
+    property_types_round_trip_and_follow_the_jms_conversion_table
+        as "Messages: NaN as a property value"
+        except RabbitMq "not a finite number",
     string_properties_are_parsed_on_read_and_missing_properties_read_as_none,
     received_message_can_be_cleared_and_resent,
 }

@@ -7,12 +7,14 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 
 use crate::peer::{
-    Peer, first_deliveries, next, nth, or_timeout, receive_summaries, run_other_tasks, send_text, text,
+    DeliverySummary, Peer, first_deliveries, next, nth, or_timeout, receive_summaries, run_other_tasks,
+    send_text, text,
 };
 
 over_each_peer! {
     pull_consumer_gets_no_messages_unless_it_calls_receive,
-    receive_no_wait_pulls_one_message,
+    receive_no_wait_pulls_one_message
+        as "Consumers: pull (prefetch 0)",
     concurrent_receives_pull_one_message_each,
     pull_consumer_keeps_receiving_while_earlier_messages_are_unacked,
     cancelled_pull_loses_no_message,
@@ -95,7 +97,7 @@ async fn cancelled_pull_loses_no_message(peer: &Peer) {
             drop(receive);
         }
         let delivery = or_timeout(consumer.receive_timeout(Duration::from_secs(60))).await.unwrap().unwrap();
-        assert_eq!((text(&delivery), delivery.delivery_count()), ("m1", 1));
+        peer.assert_requeued(vec![DeliverySummary::of(&delivery)], &first_deliveries(1..=1));
     }
     assert!(or_timeout(consumer.receive_no_wait()).await.unwrap().is_none());
 }

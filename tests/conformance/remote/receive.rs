@@ -18,9 +18,12 @@ over_each_peer! {
     transaction_can_receive_more_messages_than_the_prefetch_size,
     two_consumers_share_queue,
     listener_failure_causes_redelivery,
-    expired_prefetched_messages_are_skipped,
-    topic_delivers_to_all_active_subscribers,
-    no_local_skips_own_messages,
+    expired_prefetched_messages_are_skipped
+        as "Messages: expiry",
+    topic_delivers_to_all_active_subscribers
+        as "Topics: non-durable subscriptions",
+    no_local_skips_own_messages
+        as "Topics: `no_local`",
 }
 
 async fn receive_returns_none_on_timeout(peer: &Peer) {
@@ -85,11 +88,11 @@ async fn transaction_can_receive_more_messages_than_the_prefetch_size(peer: &Pee
     for prefetch in [5, 1] {
         let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
         let begin = if prefetch == 5 { 1 } else { 51 };
-        assert_eq!(receive_summaries(&consumer, 50).await, first_deliveries(begin..=begin + 49));
+        peer.assert_requeued(receive_summaries(&consumer, 50).await, &first_deliveries(begin..=begin + 49));
         or_timeout(session.commit()).await.unwrap();
         or_timeout(consumer.close()).await.unwrap();
     }
-    assert_eq!(peer.drain(&q, 10).await, first_deliveries(101..=110));
+    peer.assert_requeued(peer.drain(&q, 10).await, &first_deliveries(101..=110));
 }
 
 async fn two_consumers_share_queue(peer: &Peer) {

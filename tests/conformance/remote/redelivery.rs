@@ -12,10 +12,16 @@ use crate::peer::{
 };
 
 over_each_peer! {
-    failed_message_is_redelivered_before_later_ones,
+    failed_message_is_redelivered_before_later_ones
+        as "Redelivery: in the original order",
     redelivery_delay_blocks_only_the_consumer_that_failed,
-    non_blocking_redelivery_lets_later_messages_overtake_a_failed_message,
+    non_blocking_redelivery_lets_later_messages_overtake_a_failed_message
+        as "Redelivery: non-blocking",
     message_is_redelivered_after_delay,
+    delivery_count_outlasts_the_connection
+        as "Redelivery: exact count after a consumer restart"
+        except ActiveMq "count: 2"
+        except RabbitMq "count: 2",
     first_conversion_failure_does_not_increment_the_delivery_count,
     messages_released_out_of_order_are_redelivered_in_queue_order,
 }
@@ -67,10 +73,10 @@ async fn redelivery_delay_blocks_only_the_consumer_that_failed(peer: &Peer) {
     assert_eq!(receive_summaries(&other, 2).await, first_deliveries(1..=2));
     assert!(or_timeout(failing.receive_no_wait()).await.unwrap().is_none());
     or_timeout(session.close()).await.unwrap();
-    if peer.is_corriere() {
+    if peer.is_corriere() || peer.is_rabbitmq() {
         assert!(
             or_timeout(other.receive_no_wait()).await.unwrap().is_none(),
-            "the broker keeps the delay after the close"
+            "the delay outlasts the session"
         );
     } else {
         assert_eq!(
@@ -108,6 +114,18 @@ async fn message_is_redelivered_after_delay(peer: &Peer) {
         }
         assert_eq!(seen, [nth("m1", 2), first("m2"), first("m3")]);
     }
+}
+
+async fn delivery_count_outlasts_the_connection(peer: &Peer) {
+    let q = peer.queue("q");
+    peer.send_numbered(&q, 1).await;
+    let session = peer.session(Client).await;
+    let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
+    for _ in 0..2 {
+        or_timeout(next_unacked(&consumer).await.release(redeliver(None))).await.unwrap();
+    }
+    or_timeout(session.connection().close()).await.unwrap();
+    assert_eq!(peer.drain(&q, 1).await, [nth("m1", 3)]);
 }
 
 async fn first_conversion_failure_does_not_increment_the_delivery_count(peer: &Peer) {

@@ -4,16 +4,31 @@
 mod demos;
 
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
-use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::provider::ProviderError;
 use corriere_core::{Consumer, ConsumerOptions, Destination, Error, Message, SendOptions, Session};
 
 use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
 
 over_each_peer! {
-    features_example_reports_the_expected_messages,
-    wildcard_consumer_rolls_back_and_commits_messages_of_several_queues,
-    retroactive_consumer_receives_the_retained_message,
-    shared_subscription_divides_messages_among_connections,
+    features_example_reports_the_expected_messages
+        except RabbitMq "does not support browsing",
+    wildcard_consumer_rolls_back_and_commits_messages_of_several_queues
+        as "Destinations: wildcards in queue names"
+        except RabbitMq "wildcards in queue names",
+    retroactive_consumer_receives_the_retained_message
+        as "Topics: retroactive consumers"
+        except RabbitMq "Unsupported(RetroactiveConsumers)",
+    shared_subscription_divides_messages_among_connections
+        as "Topics: shared subscriptions"
+        except ActiveMq "Unsupported(SharedSubscriptions)",
+    wildcard_subscriber_receives_from_matching_topics
+        as "Destinations: wildcards in topic names",
+    composite_send_reaches_each_member
+        as "Destinations: composite destinations"
+        except RabbitMq "Unsupported(CompositeDestinations)",
+    virtual_topic_copies_messages_to_consumer_queues
+        as "Destinations: virtual topics"
+        except RabbitMq "Unsupported(VirtualTopics)",
 }
 
 /// Covers SA-10.
@@ -49,6 +64,29 @@ async fn wildcard_consumer_rolls_back_and_commits_messages_of_several_queues(pee
     }
 }
 
+async fn wildcard_subscriber_receives_from_matching_topics(peer: &Peer) {
+    let session = peer.session(Auto).await;
+    let consumer = session.create_consumer(&peer.topic("*.eu.>")).await.unwrap();
+    for topic in ["a.us.x", "a.b.eu.x", "a.eu.de.x"] {
+        send_text(&session, &peer.topic(topic), "m").await;
+    }
+    assert_eq!(next(&consumer).await.headers().destination, Some(peer.topic("a.eu.de.x")));
+}
+
+async fn composite_send_reaches_each_member(peer: &Peer) {
+    peer.send_numbered(&peer.queue(&format!("a,{}", peer.queue("b").name())), 1).await;
+    for member in ["a", "b"] {
+        assert_eq!(peer.drain(&peer.queue(member), 1).await, first_deliveries(1..=1));
+    }
+}
+
+async fn virtual_topic_copies_messages_to_consumer_queues(peer: &Peer) {
+    let queue = Destination::queue("Consumer.billing.VirtualTopic.conformance").unwrap();
+    let consumer = peer.session(Auto).await.create_consumer(&queue).await.unwrap();
+    peer.send_numbered(&Destination::topic("VirtualTopic.conformance").unwrap(), 1).await;
+    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
+}
+
 async fn retroactive_consumer_receives_the_retained_message(peer: &Peer) {
     let (session, mut message) = (peer.session(Auto).await, Message::text("retained"));
     message.set_property("ActiveMQ.Retain", true).unwrap();
@@ -69,10 +107,6 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     let (topic, session) = (peer.topic("t"), peer.session(Auto).await);
     for is_durable in [false, true] {
         let staying = join(&session, &topic, is_durable).await;
-        if !peer.is_corriere() {
-            assert!(matches!(staying, Err(Error::Unsupported(Capability::SharedSubscriptions))));
-            continue;
-        }
         let (staying, other) = (staying.unwrap(), peer.session(Client).await);
         let conflict = join(&other, &peer.topic("other"), is_durable).await.unwrap_err().to_string();
         assert!(
@@ -89,7 +123,8 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
 
         send_text(&session, &topic, "offline").await;
         let consumer = join(&session, &topic, is_durable).await.unwrap();
-        assert_eq!(consumer.receive_no_wait().await.unwrap().is_some(), is_durable);
+        // RabbitMQ deletes a non-durable subscription only after a minute without consumers.
+        assert_eq!(consumer.receive_no_wait().await.unwrap().is_some(), is_durable || peer.is_rabbitmq());
         let deletion = session.unsubscribe_shared("s").await;
         assert_eq!(
             matches!(deletion, Err(Error::Provider(ProviderError::SubscriptionInUse { .. }))),

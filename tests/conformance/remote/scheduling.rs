@@ -8,7 +8,9 @@ use corriere_templates::JmsTemplate;
 use crate::peer::{Peer, or_timeout};
 
 over_each_peer! {
-    template_schedules_lists_and_cancels_messages,
+    template_schedules_lists_and_cancels_messages
+        as "Messages: scheduled delivery"
+        except RabbitMq "Scheduling",
 }
 
 async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {

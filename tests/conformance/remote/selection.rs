@@ -6,10 +6,16 @@ use corriere_core::{ConsumerOptions, Destination, Error, Message, Priority, Sele
 use crate::peer::{Peer, first_deliveries, next, or_timeout, receive_summaries, send_text, text};
 
 over_each_peer! {
-    selectors_filter_messages_for_queue_consumers_topic_subscribers_and_browsers,
-    broker_evaluates_selector_expressions,
-    changing_the_selector_recreates_a_durable_subscription,
-    exclusive_and_priority_options_determine_which_consumer_gets_messages,
+    selectors_filter_messages_for_queue_consumers_topic_subscribers_and_browsers
+        except RabbitMq "Unsupported",
+    broker_evaluates_selector_expressions
+        as "Consumers: selectors"
+        except RabbitMq "Unsupported(Selectors)",
+    changing_the_selector_recreates_a_durable_subscription
+        except RabbitMq "Unsupported(Selectors)",
+    exclusive_and_priority_options_determine_which_consumer_gets_messages
+        as "Consumers: exclusive consumers and priorities"
+        except RabbitMq "does not support exclusive consumers",
 }
 
 /// Sends two text messages. The first, `plain`, has default headers. The second, `marked`, has a correlation

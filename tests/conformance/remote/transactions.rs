@@ -9,7 +9,8 @@ use crate::peer::{
 
 over_each_peer! {
     commit_applies_acks_and_sends,
-    rollback_redelivers_received_messages_in_order_and_discards_sent_messages,
+    rollback_redelivers_received_messages_in_order_and_discards_sent_messages
+        as "Transactions: commit and rollback",
     closing_a_session_rolls_back_its_transaction,
     commit_acknowledges_messages_received_by_a_closed_consumer,
     consecutive_transactions_are_independent,
@@ -38,7 +39,7 @@ async fn commit_applies_acks_and_sends(peer: &Peer) {
     or_timeout(session.commit()).await.unwrap();
     assert_eq!(peer.drain(&out, 2).await, first_deliveries(1..=2));
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 1).await, first_deliveries(3..=3));
+    peer.assert_requeued(peer.drain(&q, 1).await, &first_deliveries(3..=3));
 }
 
 async fn rollback_redelivers_received_messages_in_order_and_discards_sent_messages(peer: &Peer) {
@@ -71,7 +72,7 @@ async fn closing_a_session_rolls_back_its_transaction(peer: &Peer) {
     let mut received = peer.drain(&q, 3).await;
     // The order can vary if the broker delays redelivery.
     received.sort_by(|one, other| one.text.cmp(&other.text));
-    assert_eq!(received, expected);
+    peer.assert_requeued(received, &expected);
     assert_eq!(peer.drain(&out, 0).await, []);
 }
 
@@ -83,7 +84,7 @@ async fn commit_acknowledges_messages_received_by_a_closed_consumer(peer: &Peer)
     assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
     or_timeout(consumer.close()).await.unwrap();
     or_timeout(session.commit()).await.unwrap();
-    assert_eq!(peer.drain(&q, 2).await, first_deliveries(3..=4));
+    peer.assert_requeued(peer.drain(&q, 2).await, &first_deliveries(3..=4));
 }
 
 async fn consecutive_transactions_are_independent(peer: &Peer) {
@@ -141,7 +142,7 @@ async fn commit_after_sending_to_a_deleted_temporary_queue_fails_only_on_activem
     // A remote transacted send is asynchronous, so it appears to succeed.
     assert_eq!(sent.is_err(), peer.is_embedded());
     let committed = or_timeout(session.commit()).await;
-    if peer.is_corriere() {
+    if peer.is_corriere() || peer.is_rabbitmq() {
         committed.unwrap();
         assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the rest of the transaction commits");
         return;
@@ -237,8 +238,8 @@ async fn transaction_spans_multiple_destinations(peer: &Peer) {
     assert!(or_timeout(subscriber.receive_no_wait()).await.unwrap().is_none());
     or_timeout(session.close()).await.unwrap();
     assert_eq!(peer.drain(&out, 1).await, [first("queued 2")]);
-    assert_eq!(peer.drain(&q, 1).await, first_deliveries(3..=3));
-    assert_eq!(peer.drain(&other, 2).await, first_deliveries(2..=3));
+    peer.assert_requeued(peer.drain(&q, 1).await, &first_deliveries(3..=3));
+    peer.assert_requeued(peer.drain(&other, 2).await, &first_deliveries(2..=3));
 }
 
 async fn rollback_redelivers_messages_received_by_a_closed_consumer(peer: &Peer) {
@@ -314,7 +315,7 @@ async fn closing_topic_consumer_leaves_transaction_intact(peer: &Peer) {
     assert_eq!(receive_summaries(&consumer, 1).await, deliveries(1..=1, 2));
     or_timeout(session.commit()).await.unwrap();
     or_timeout(session.close()).await.unwrap();
-    assert_eq!(peer.drain(&q, 1).await, first_deliveries(2..=2));
+    peer.assert_requeued(peer.drain(&q, 1).await, &first_deliveries(2..=2));
 }
 
 async fn closing_a_session_requeues_messages_received_by_a_closed_consumer(peer: &Peer) {
@@ -330,5 +331,5 @@ async fn closing_a_session_requeues_messages_received_by_a_closed_consumer(peer:
     received.sort_by(|one, other| one.text.cmp(&other.text));
     let mut expected = deliveries(1..=2, 2);
     expected.extend(first_deliveries(3..=3));
-    assert_eq!(received, expected);
+    peer.assert_requeued(received, &expected);
 }

@@ -6,10 +6,15 @@ use corriere_core::{Error, Message, SendOptions, XaSession, Xid};
 use crate::peer::{IMMEDIATE_REDELIVERY, Peer, first, next, nth, receive_summaries, redeliver, send_text};
 
 over_each_peer! {
-    rollback_redelivers_and_commit_consumes,
-    suspended_and_joined_work_commits_with_its_branch,
-    prepared_branch_is_recovered_by_another_connection,
-    misuse_is_reported_with_xa_codes,
+    rollback_redelivers_and_commit_consumes
+        as "Transactions: XA"
+        except RabbitMq "Unsupported(DistributedTransactions)",
+    suspended_and_joined_work_commits_with_its_branch
+        except RabbitMq "Unsupported(DistributedTransactions)",
+    prepared_branch_is_recovered_by_another_connection
+        except RabbitMq "Unsupported(DistributedTransactions)",
+    misuse_is_reported_with_xa_codes
+        except RabbitMq "Unsupported(DistributedTransactions)",
 }
 
 async fn open(peer: &Peer) -> XaSession {

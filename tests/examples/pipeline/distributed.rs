@@ -20,6 +20,11 @@ pub(crate) struct DistributedRun {
 impl DistributedRun {
     /// Starts the processes. The publisher sends the orders `repeat` times.
     pub(crate) fn start(url: &str, repeat: usize) -> Self {
+        Self::with_workers_ready(url, repeat, || ())
+    }
+
+    /// Starts the workers, calls `on_ready` and then starts the publisher.
+    pub(crate) fn with_workers_ready(url: &str, repeat: usize, on_ready: impl FnOnce()) -> Self {
         let (folder, valid, invalid) = match external_orders_dir() {
             Some(folder) => (folder.clone(), rows(&folder, "orders.csv"), 0),
             None => (sample_dir(), valid_orders(), invalid_orders().len()),
@@ -35,6 +40,7 @@ impl DistributedRun {
         for worker in &mut workers {
             worker.wait_for_line("Processing orders until");
         }
+        on_ready();
         let input = [
             format!("--orders={}", folder.join("orders.csv").display()),
             format!("--lines={}", folder.join("order_lines.csv").display()),

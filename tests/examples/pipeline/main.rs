@@ -12,6 +12,7 @@ mod failures;
 mod mails;
 mod network;
 mod poison_message;
+mod rabbitmq;
 mod resume;
 mod small_examples;
 mod smtp;

@@ -133,6 +133,23 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
+    /// Rejects a listener whose destinations or selector its provider can never support.
+    fn check_provider(&mut self, planned: &PlannedListener) {
+        let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
+        // An invalid URL is reported with its factory, and the embedded broker has not started yet.
+        let Ok(provider) = factory.provider() else { return };
+        let replies = send_to.iter().map(|destination| (destination, None));
+        for (destination, selector) in replies.chain([(destination, selector.as_ref())]) {
+            if let Err(error) = provider.check_destination(destination, selector) {
+                self.problems.push(ConfigError::UnsupportedByProvider {
+                    listener: planned.listener.id.to_owned(),
+                    factory: planned.connection_factory.clone(),
+                    source: Box::new(error),
+                });
+            }
+        }
+    }
+
     fn listener(&mut self, listener: &ListenerDef) -> ListenerPlan {
         let overrides = self.configuration.listeners.get(listener.id);
         let configured = overrides.and_then(|overrides| overrides.enabled.as_ref());
@@ -156,6 +173,7 @@ impl Planner<'_> {
         }
         let mut planned = self.enabled_listener(listener, overrides, container, &table, converter);
         if let Some(planned) = &mut planned {
+            self.check_provider(planned);
             dependencies.extend(self.apply_options(&planned.listener, &table, &mut planned.settings));
         }
         let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };

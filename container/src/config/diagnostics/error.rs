@@ -235,6 +235,16 @@ pub enum ConfigError {
         /// A description of the failure.
         reason: String,
     },
+    /// A listener needs a feature that the provider of its connection factory lacks.
+    #[error("listener `{listener}` cannot use connection factory `{factory}`: {source}")]
+    UnsupportedByProvider {
+        /// The listener's id.
+        listener: String,
+        /// The name of the connection factory.
+        factory: String,
+        /// The provider's description of the missing feature.
+        source: Box<corriere_core::provider::ProviderError>,
+    },
     /// A connection factory URL is invalid.
     #[error("{location}: {source}{}", location.excerpt())]
     ConnectionFactory {

@@ -22,7 +22,7 @@ use crate::stream::Stream;
 /// broker rejects the client's certificate. The first read from the stream returns that error instead.
 pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Result<Stream> {
     let name = ServerName::try_from(host.to_owned()).map_err(io::Error::other)?;
-    let config = tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)?;
+    let config = client_config(files).await?;
     let result = TlsConnector::from(Arc::new(config)).connect(name, socket).await;
     result.map(Stream::from_tls).map_err(|error| {
         let hint = match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -34,6 +34,14 @@ pub async fn connect(socket: TcpStream, host: &str, files: TlsFiles) -> io::Resu
         };
         io::Error::new(error.kind(), format!("TLS handshake failed: {error}{hint}"))
     })
+}
+
+/// Reads the PEM files in `files` and builds the configuration of a TLS client. Cancel safe.
+///
+/// # Errors
+/// Fails if a PEM file is missing or invalid.
+pub async fn client_config(files: TlsFiles) -> io::Result<ClientConfig> {
+    tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)
 }
 
 fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {

@@ -5,6 +5,6 @@ mod crypto;
 mod pem;
 mod server;
 
-pub use client::connect;
+pub use client::{client_config, connect};
 pub use pem::TlsError;
 pub use server::ServerTls;

@@ -1,0 +1,232 @@
+//! Behaviour that is specific to the RabbitMQ provider.
+
+use std::process::Command;
+use std::time::Duration;
+
+use corriere::ApplicationBuilder;
+use corriere::prelude::*;
+use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::provider::ProviderError;
+use corriere_core::{ConnectionFactory, Error, SendOptions};
+use corriere_tests::certificates::Certificates;
+use corriere_tests::log_capture::LogCapture;
+use corriere_tests::rabbitmq::{RabbitMq, free_port};
+use futures_util::future::join_all;
+use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable};
+
+use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text};
+
+/// A URL at which no broker listens. The startup checks must not depend on a connection.
+const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
+
+fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
+    Application::builder().set("connection_factories.main.url", url).listeners([listener])
+}
+
+fn double() -> ListenerDef {
+    ListenerDef::new("double", async |number: u32| 2 * number)
+}
+
+fn amqp_url(peer: &Peer) -> String {
+    peer.url().replace("rabbitmq", "amqp")
+}
+
+async fn raw_channel(peer: &Peer) -> lapin::Channel {
+    let connection =
+        lapin::Connection::connect(&amqp_url(peer), lapin::ConnectionProperties::default()).await;
+    connection.unwrap().create_channel().await.unwrap()
+}
+
+#[tokio::test]
+async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature() {
+    for url in [UNREACHABLE, &format!("failover:({UNREACHABLE})")] {
+        for (listener, feature) in [
+            (double().queue("q").set("selector", "a = 1"), "message selectors"),
+            (double().queue("q?consumer.exclusive=true"), "exclusive consumers"),
+            (double().queue("orders.>"), "wildcards in queue names"),
+            (double().queue("q").set("send_to", "topic://VirtualTopic.t"), "virtual topics"),
+        ] {
+            let error = or_timeout(application(url, listener).start()).await.unwrap_err().to_string();
+            assert!(error.contains("listener `double`") && error.contains(feature), "{error}");
+        }
+    }
+}
+
+#[tokio::test]
+async fn transacted_listener_logs_that_it_is_at_least_once() {
+    for (url, mode, warnings) in [
+        (UNREACHABLE, "transacted", 1),
+        (&format!("failover:({UNREACHABLE})"), "transacted", 1),
+        (UNREACHABLE, "client", 0),
+        ("tcp://127.0.0.1:1", "transacted", 0),
+    ] {
+        let (log, _guard) = LogCapture::capture();
+        let _app = or_timeout(application(url, double().queue("q").set("ack", mode)).start()).await.unwrap();
+        assert_eq!(log.lines_containing(&["at-least-once", "double"]).len(), warnings, "{url} {mode}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ and pika; run `cargo xtask interop`"]
+async fn ordinary_client_exchanges_messages_with_an_application() {
+    let peer = Peer::rabbitmq();
+    let app = or_timeout(application(peer.url(), double().queue("pika.double")).start()).await.unwrap();
+    let template = app.template().unwrap();
+    let reply: u32 = or_timeout(template.convert_send_and_receive_to("pika.double", &4)).await.unwrap();
+    assert_eq!(reply, 8);
+    let payload = serde_json::json!({ "city": "Köln" });
+    or_timeout(template.to("pika.inbox").property("region", "eu").convert_and_send(&payload)).await.unwrap();
+
+    let mut python = Command::new("/usr/bin/python3");
+    python.args(["-c", include_str!("rabbitmq_client.py"), &amqp_url(&peer)]);
+    let output = tokio::task::spawn_blocking(move || python.output()).await.unwrap().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    or_timeout(app.stop()).await;
+}
+
+/// A busy worker closes its consumer so that the other workers get its prefetched messages.
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn prefetched_messages_move_between_the_consumers_of_a_connection_without_a_requeue() {
+    let peer = Peer::rabbitmq();
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    peer.send_numbered(&q, 30).await;
+    let mut consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
+    crate::peer::wait_until("all messages are prefetched", || consumer.buffered() == 30).await;
+    for number in 1..=30 {
+        assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(number..=number));
+        consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn message_that_keeps_crashing_its_consumers_is_dead_lettered() {
+    let peer = Peer::rabbitmq();
+    let q = peer.queue("q");
+    peer.send_numbered(&q, 1).await;
+    // The redelivery policy of the test sessions allows 3 deliveries, and the provider adds a margin of 20.
+    for _ in 0..23 {
+        let client = crate::spi::Client::connect(&peer).await;
+        client.consume(1, &q).await.unwrap();
+        client.texts(1).await;
+    }
+    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
+    let cause = peer.dead_letters(&q, 1).await[0].property::<String>("dlqDeliveryFailureCause").unwrap();
+    assert!(cause.as_ref().unwrap().contains("requeued the message 23 times"), "{cause:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn commit_does_not_acknowledge_the_input_if_rabbitmq_rejects_a_send() {
+    let peer = Peer::rabbitmq();
+    let (q, full, out) = (peer.queue("q"), peer.queue("full"), peer.queue("out"));
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-max-length".into(), AMQPValue::LongInt(1));
+    arguments.insert("x-overflow".into(), AMQPValue::LongString("reject-publish".into()));
+    raw_channel(&peer)
+        .await
+        .queue_declare(full.name().into(), QueueDeclareOptions::durable(), arguments)
+        .await
+        .unwrap();
+    peer.send_numbered(&q, 1).await;
+    let session = peer.session(Transacted).await;
+    send_text(&session, &full, "accepted").await;
+    or_timeout(session.commit()).await.unwrap();
+    let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
+    next(&consumer).await;
+    send_text(&session, &full, "rejected").await;
+    send_text(&session, &out, "m1").await;
+    let error = or_timeout(session.commit()).await.unwrap_err();
+    assert!(
+        matches!(&error, Error::TransactionRolledBack { reason } if reason.contains("queue is full")),
+        "{error}"
+    );
+    or_timeout(session.connection().close()).await.unwrap();
+    assert_eq!(peer.drain(&q, 1).await, [nth("m1", 2)]);
+    assert_eq!(peer.drain(&out, 1).await, first_deliveries(1..=1), "the commit is not atomic");
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn concurrent_sends_keep_their_order_and_only_the_unroutable_sends_fail() {
+    let peer = Peer::rabbitmq();
+    let (q, session) = (peer.queue("q"), peer.session(Auto).await);
+    let deleted = or_timeout(session.create_temporary_queue()).await.unwrap();
+    or_timeout(deleted.delete()).await.unwrap();
+    let sends = (1..=100).map(async |number| {
+        let (message, options) = (Message::text(format!("m{number}")), SendOptions::default());
+        let (routed, unroutable) =
+            tokio::join!(session.send(&q, &message, &options), session.send(&deleted, &message, &options));
+        (routed.is_ok(), unroutable.is_ok())
+    });
+    assert_eq!(or_timeout(join_all(sends)).await, [(true, false); 100]);
+    let consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
+    assert_eq!(receive_summaries(&consumer, 100).await, first_deliveries(1..=100));
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
+    let peer = Peer::rabbitmq();
+    let (q, sender) = (peer.queue("q"), peer.session(Auto).await);
+    let consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
+    send_text(&sender, &q, "before").await;
+    next(&consumer).await;
+    raw_channel(&peer).await.queue_delete(q.name().into(), QueueDeleteOptions::default()).await.unwrap();
+    assert_eq!(or_timeout(consumer.receive()).await.unwrap_err(), ProviderError::ConnectionLost.into());
+    let error = or_timeout(sender.send(&q, &Message::text("m"), &SendOptions::default())).await.unwrap_err();
+    assert!(error.to_string().contains("the queue has been deleted"), "{error}");
+    send_text(&sender, &q, "m1").await;
+    assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
+}
+
+/// These checks share one test because they need a dedicated node, which takes several seconds to start.
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn provider_handles_tls_permissions_and_resource_alarms() {
+    let (certificates, port) = (Certificates::generate(), free_port());
+    let (ca, valid) = (certificates.path("ca"), certificates.path("valid"));
+    let config = format!(
+        "listeners.ssl.1 = 127.0.0.1:{port}\nssl_options.cacertfile = {ca}\nssl_options.certfile = {valid}\n\
+         ssl_options.keyfile = {valid}\nssl_options.verify = verify_peer\nssl_options.fail_if_no_peer_cert = true\n\
+         ssl_handshake_timeout = 60000"
+    );
+    let broker = RabbitMq::start(1, &std::env::temp_dir(), &config);
+    broker.control(0, "set_permissions guest .* .* allowed$");
+    let peer = Peer::on_rabbitmq(&broker);
+    let q = peer.queue("allowed");
+    peer.send_numbered(&q, 10).await;
+
+    let connect = async |host: &str, options: &str| {
+        let factory =
+            ConnectionFactory::from_url(&format!("rabbitmq+ssl://{host}:{port}?{options}")).unwrap();
+        or_timeout(factory.create_connection()).await
+    };
+    let trusted = format!("tls.ca={ca}&tls.certificate={valid}");
+    let connection = connect("127.0.0.1", &trusted).await.unwrap();
+    for (host, options, reason) in [
+        ("127.0.0.1", format!("tls.certificate={valid}"), "UnknownIssuer"),
+        ("127.0.0.1", format!("tls.ca={ca}"), "cannot connect"),
+        ("localhost", trusted, "not valid for name"),
+    ] {
+        let error = connect(host, &options).await.unwrap_err().to_string();
+        assert!(error.contains(reason), "{error}");
+    }
+
+    connection.start().unwrap();
+    let session = connection.create_session(Client).await.unwrap();
+    let error = or_timeout(session.create_consumer(&peer.queue("secret"))).await.unwrap_err();
+    assert!(error.to_string().starts_with("access denied"), "{error}");
+
+    // An alarm blocks the sends of a connection, but not its acks.
+    broker.control(0, "set_vm_memory_high_watermark 0");
+    let options = SendOptions { timeout: Some(Duration::from_secs(5)), ..SendOptions::default() };
+    let error = or_timeout(session.send(&q, &Message::text("blocked"), &options)).await.unwrap_err();
+    assert!(matches!(&error, Error::Provider(error) if error.is_resource_exhausted()), "{error}");
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 1)).await.unwrap();
+    for _ in 0..10 {
+        or_timeout(next(&consumer).await.acknowledge()).await.unwrap();
+    }
+}

@@ -1,0 +1,168 @@
+//! Runs Debian's RabbitMQ on loopback, as a single node or as a cluster. The benchmarks include this file too.
+
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
+use std::fs;
+use std::hash::{BuildHasher, RandomState};
+use std::net::{TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
+
+const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
+const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
+/// One scheduler without busy waiting, so that several nodes can share a small machine.
+const ERLANG_FLAGS: &str = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none \
+                            -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}";
+
+/// A RabbitMQ cluster with its own port mapper (`epmd`). Dropping the cluster kills its processes.
+#[derive(Debug)]
+pub struct RabbitMq {
+    ports: Vec<u16>,
+    nodes: Vec<Process>,
+    epmd_port: u16,
+    /// The cluster's Erlang cookie, which is random so that other users of the machine cannot control the nodes.
+    cookie: String,
+    _epmd: Process,
+}
+
+impl RabbitMq {
+    /// Starts `count` nodes that store their data below `parent`. `config` is appended to each `rabbitmq.conf`.
+    ///
+    /// # Panics
+    /// Panics if RabbitMQ is not installed or fails to start.
+    #[must_use]
+    pub fn start(count: usize, parent: &Path, config: &str) -> Self {
+        assert!(Path::new(SERVER).exists(), "RabbitMQ is missing: apt-get install rabbitmq-server");
+        let epmd_port = free_port();
+        let epmd = Process::spawn(parent, |command, _| {
+            command.args(["epmd", "-address", "127.0.0.1", "-port", &epmd_port.to_string()]);
+        });
+        epmd.wait_for_port(epmd_port);
+        let cookie = format!("c{:x}", RandomState::new().hash_one(epmd_port));
+        let mut cluster = Self { ports: Vec::new(), nodes: Vec::new(), epmd_port, cookie, _epmd: epmd };
+        for index in 0..count {
+            let port = free_port();
+            let node = Process::spawn(parent, |command, directory| {
+                let config = format!(
+                    "listeners.tcp.1 = 127.0.0.1:{port}\nlog.console = true\nhandshake_timeout = 60000\n\
+                     raft.wal_max_size_bytes = 64000000\n\
+                     cluster_formation.peer_discovery_backend = classic_config\n\
+                     cluster_formation.classic_config.nodes.1 = node0@localhost\n{config}\n"
+                );
+                fs::write(directory.join("rabbitmq.conf"), config).unwrap();
+                cluster.set_environment(command.arg(SERVER), index, directory);
+                // The second variable makes the start script replace itself with the Erlang VM.
+                command
+                    .env("RABBITMQ_DIST_PORT", free_port().to_string())
+                    .env("RUNNING_UNDER_SYSTEMD", "true");
+            });
+            // A node listens only after it has joined the cluster.
+            node.wait_for_port(port);
+            cluster.ports.push(port);
+            cluster.nodes.push(node);
+        }
+        cluster
+    }
+
+    /// Returns the connection URL of a node.
+    #[must_use]
+    pub fn url(&self, node: usize) -> String {
+        format!("rabbitmq://127.0.0.1:{}", self.ports[node])
+    }
+
+    /// Kills a node with SIGKILL.
+    pub fn kill(&mut self, node: usize) {
+        self.nodes[node].kill();
+    }
+
+    /// Runs `rabbitmqctl` with space-separated arguments against a node, and returns the output.
+    ///
+    /// # Panics
+    /// Panics if the command fails.
+    pub fn control(&self, node: usize, arguments: &str) -> String {
+        let mut command = Command::new(Path::new(SERVER).with_file_name("rabbitmqctl"));
+        self.set_environment(&mut command, node, &self.nodes[node].directory);
+        let output = command.arg("--silent").args(arguments.split(' ')).output().unwrap();
+        assert!(output.status.success(), "rabbitmqctl {arguments}: {output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    }
+
+    fn set_environment(&self, command: &mut Command, node: usize, directory: &Path) {
+        command
+            .env("HOME", directory)
+            .env("ERL_FLAGS", format!("{ERLANG_FLAGS} -setcookie {}", self.cookie))
+            .env("ERL_EPMD_ADDRESS", "127.0.0.1")
+            .env("ERL_EPMD_PORT", self.epmd_port.to_string())
+            .env("RABBITMQ_NODENAME", format!("node{node}@localhost"))
+            .env("RABBITMQ_CONFIG_FILE", directory.join("rabbitmq.conf"));
+        // These paths default to the files of the system's own RabbitMQ.
+        for name in [
+            "CONF_ENV_FILE",
+            "CONFIG_FILES",
+            "ADVANCED_CONFIG_FILE",
+            "ENABLED_PLUGINS_FILE",
+            "MNESIA_BASE",
+            "LOG_BASE",
+        ] {
+            command.env(format!("RABBITMQ_{name}"), directory.join(name.to_lowercase()));
+        }
+    }
+}
+
+/// Returns an unused port below the ephemeral range. RabbitMQ takes seconds to bind its ports, and another test
+/// could be assigned an ephemeral port in the meantime.
+///
+/// # Panics
+/// Panics if no port is free.
+#[must_use]
+pub fn free_port() -> u16 {
+    let mut ports = (0..1_000).map(|attempt| 10_000 + (RandomState::new().hash_one(attempt) % 20_000) as u16);
+    ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
+}
+
+/// A program with a temporary directory. A shell kills the program and deletes the directory when the shell's
+/// stdin closes, so that neither outlives the tests.
+#[derive(Debug)]
+struct Process {
+    shell: Child,
+    directory: PathBuf,
+}
+
+impl Process {
+    fn spawn(parent: &Path, configure: impl FnOnce(&mut Command, &Path)) -> Self {
+        let directory = tempfile::Builder::new()
+            .prefix("rabbitmq")
+            .tempdir_in(parent.canonicalize().unwrap())
+            .unwrap()
+            .keep();
+        let script = r#"trap '' INT TERM; "$@" >output 2>&1 & read -r line; kill -9 $!; wait; rm -rf "$0""#;
+        let mut command = Command::new("sh");
+        command.args(["-c", script]).arg(&directory).current_dir(&directory);
+        configure(&mut command, &directory);
+        let shell =
+            command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null()).spawn().unwrap();
+        Self { shell, directory }
+    }
+
+    fn wait_for_port(&self, port: u16) {
+        let start = Instant::now();
+        while TcpStream::connect(("127.0.0.1", port)).is_err() {
+            let output = fs::read_to_string(self.directory.join("output")).unwrap_or_default();
+            let is_starting = start.elapsed() < STARTUP_TIMEOUT && !output.contains("BOOT FAILED");
+            assert!(is_starting, "RabbitMQ failed to start:\n{output}");
+            std::thread::sleep(Duration::from_millis(50));
+        }
+    }
+
+    fn kill(&mut self) {
+        // `wait` closes the shell's stdin first.
+        let _ = self.shell.wait();
+    }
+}
+
+impl Drop for Process {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}

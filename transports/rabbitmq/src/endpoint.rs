@@ -1,0 +1,147 @@
+//! Parses broker URLs and opens AMQP connections.
+
+use std::fmt::Display;
+use std::io;
+use std::time::Duration;
+
+use corriere_core::provider::{ConnectOptions, ProviderError};
+use corriere_core::user_info::redact_user_info;
+use lapin::tcp::RustlsConnector;
+use lapin::types::is_sendable_short_string;
+use lapin::uri::{AMQPScheme, AMQPUri};
+use lapin::{AsyncTcpStream, Connection, ConnectionProperties};
+use percent_encoding::percent_decode_str;
+
+use crate::error;
+
+pub(crate) const SCHEME: &str = "rabbitmq";
+pub(crate) const TLS_SCHEME: &str = "rabbitmq+ssl";
+
+/// The time limit for the TCP, TLS and AMQP handshakes together.
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// The address of a virtual host on a RabbitMQ node.
+#[derive(Clone, Debug)]
+pub(crate) struct Endpoint {
+    url: String,
+    uri: AMQPUri,
+}
+
+impl Endpoint {
+    /// Parses the part of a URL after `scheme`, such as `//mq.example:5672/shop`.
+    pub(crate) fn parse(scheme: &str, address: &str) -> Result<Self, ProviderError> {
+        let address = address.trim_start_matches("//");
+        let url = format!("{scheme}://{address}");
+        match parse_uri(scheme, address) {
+            Some(uri) => Ok(Self { url, uri }),
+            None => Err(ProviderError::Address {
+                url: redact_user_info(&url).unwrap_or(url),
+                expected: "rabbitmq[+ssl]://HOST[:PORT][/VHOST]",
+            }),
+        }
+    }
+
+    /// Opens a connection. `role` is part of the connection name that RabbitMQ's management tools show.
+    pub(crate) async fn connect(
+        &self,
+        options: &ConnectOptions,
+        role: &str,
+    ) -> Result<Connection, ProviderError> {
+        match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(options, role))).await {
+            Ok(Ok(connection)) => Ok(connection),
+            Ok(Err(error)) => match error::convert(&error) {
+                denied @ ProviderError::Security { .. } => Err(denied),
+                _ => Err(self.unreachable(error)),
+            },
+            Err(_) => Err(self.unreachable(format!("no response within {CONNECT_TIMEOUT:?}"))),
+        }
+    }
+
+    async fn handshake(&self, options: &ConnectOptions, role: &str) -> lapin::Result<Connection> {
+        let mut uri = self.uri.clone();
+        if let Some(user) = &options.user {
+            uri.authority.userinfo.username = user.to_string();
+        }
+        if let Some(password) = &options.password {
+            uri.authority.userinfo.password = password.0.to_string();
+        }
+        // The default connector of `lapin` would trust the system's CAs in addition to `tls.ca`.
+        let tls = match uri.scheme {
+            AMQPScheme::AMQPS => {
+                Some(RustlsConnector::from(corriere_net::tls::client_config(options.tls.clone()).await?))
+            }
+            AMQPScheme::AMQP => None,
+        };
+        let name = format!(
+            "Corriere {role} {}",
+            options.client_id.as_deref().unwrap_or(options.connection.as_str())
+        );
+        let tokio = tokio::runtime::Handle::current();
+        Connection::connector(
+            uri,
+            lapin::runtime::default_runtime()?,
+            async move |uri, runtime| {
+                let open = async {
+                    let address = runtime.to_socket_addrs((uri.authority.host.clone(), uri.authority.port));
+                    let stream = AsyncTcpStream::connect(&runtime, address).await?;
+                    match &tls {
+                        Some(tls) => stream.into_rustls(tls, &uri.authority.host).await,
+                        None => Ok(stream),
+                    }
+                };
+                // This closure runs on a thread of `lapin`, which the caller's timeout does not interrupt.
+                let open = {
+                    let _guard = tokio.enter();
+                    tokio::time::timeout(CONNECT_TIMEOUT, open)
+                };
+                Ok(open.await.map_err(io::Error::from)??)
+            },
+            ConnectionProperties::default().with_connection_name(name.into()),
+        )
+        .await
+    }
+
+    fn unreachable(&self, reason: impl Display) -> ProviderError {
+        ProviderError::Unreachable { url: self.url.clone(), reason: reason.to_string() }
+    }
+}
+
+fn parse_uri(scheme: &str, address: &str) -> Option<AMQPUri> {
+    let (authority, vhost) = address.split_once('/').unwrap_or((address, ""));
+    if authority.is_empty() || authority.contains(['@', ',']) {
+        return None;
+    }
+    let scheme = if scheme == TLS_SCHEME { "amqps" } else { "amqp" };
+    let mut uri: AMQPUri = format!("{scheme}://{authority}").parse().ok()?;
+    uri.vhost = if vhost.is_empty() {
+        "/".to_owned()
+    } else {
+        percent_decode_str(vhost).decode_utf8().ok()?.into_owned()
+    };
+    is_sendable_short_string(&uri.vhost).then_some(uri)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn port_and_virtual_host_have_defaults() {
+        for (scheme, address, expected) in [
+            (SCHEME, "//mq", ("mq", 5672, "/")),
+            (TLS_SCHEME, "10.0.0.1/", ("10.0.0.1", 5671, "/")),
+            (SCHEME, "[::1]:7/a%2Fb", ("::1", 7, "a/b")),
+        ] {
+            let uri = Endpoint::parse(scheme, address).unwrap().uri;
+            assert_eq!((&*uri.authority.host, uri.authority.port, &*uri.vhost), expected);
+        }
+    }
+
+    #[test]
+    fn invalid_address_is_rejected_without_revealing_credentials() {
+        for address in ["", "a,b", "mq:port", "user:secret@mq", &format!("mq/{}", "v".repeat(256))] {
+            let error = Endpoint::parse(SCHEME, address).unwrap_err().to_string();
+            assert!(error.starts_with("invalid broker URL") && !error.contains("secret"), "{error}");
+        }
+    }
+}

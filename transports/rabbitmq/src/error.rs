@@ -1,0 +1,42 @@
+//! Converts `lapin` errors to provider errors.
+
+use corriere_core::Destination;
+use corriere_core::provider::ProviderError;
+use lapin::ErrorKind;
+
+// The reply codes of AMQP 0-9-1.
+pub(crate) const REPLY_SUCCESS: u16 = 200;
+pub(crate) const ACCESS_REFUSED: u16 = 403;
+pub(crate) const NOT_FOUND: u16 = 404;
+pub(crate) const RESOURCE_LOCKED: u16 = 405;
+pub(crate) const PRECONDITION_FAILED: u16 = 406;
+const NOT_ALLOWED: u16 = 530;
+
+/// Returns the reply code and text if RabbitMQ itself reported `error`.
+pub(crate) fn reply(error: &lapin::Error) -> Option<(u16, &str)> {
+    match error.kind() {
+        ErrorKind::ProtocolError(error) => Some((error.get_id(), error.get_message().as_str())),
+        _ => None,
+    }
+}
+
+/// Converts `error`. Every failure that a new connection might not have, such as an unavailable cluster node,
+/// becomes [`ProviderError::ConnectionLost`].
+pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
+    match reply(error) {
+        Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security { reason: text.to_owned() },
+        Some((RESOURCE_LOCKED | PRECONDITION_FAILED, text)) => rejected(text),
+        _ if matches!(error.kind(), ErrorKind::ChannelsLimitReached | ErrorKind::SerialisationError(_)) => {
+            rejected(error.to_string())
+        }
+        _ => ProviderError::ConnectionLost,
+    }
+}
+
+pub(crate) fn rejected(reason: impl Into<String>) -> ProviderError {
+    ProviderError::Remote { exception: "RabbitMQ".to_owned(), reason: reason.into() }
+}
+
+pub(crate) fn invalid_destination(destination: &Destination, reason: &str) -> ProviderError {
+    ProviderError::InvalidDestination { destination: destination.to_string(), reason: reason.to_owned() }
+}

@@ -1,0 +1,347 @@
+//! Converts between JMS messages and AMQP 0-9-1 messages.
+
+use corriere_core::message::{MapBody, ObjectBody, StreamBody};
+use corriere_core::provider::{Capability, Cause, ProviderError};
+use corriere_core::{
+    Body, Clock, DeliveryMode, Destination, Message, MessageId, Priority, Properties, Timestamp, Value,
+};
+use lapin::BasicProperties;
+use lapin::types::generation::{gen_field_array, gen_field_table};
+use lapin::types::parsing::{parse_field_array, parse_field_table};
+use lapin::types::{AMQPValue, FieldArray, FieldTable, ShortString};
+
+use crate::error::{invalid_destination, rejected};
+use crate::names::{self, short};
+
+// The headers for JMS data that AMQP cannot represent. AMQP timestamps have a resolution of one second.
+const BODY_TYPE: &str = "x-jms-body";
+const TIMESTAMP: &str = "x-jms-timestamp";
+const EXPIRATION: &str = "x-jms-expiration";
+/// The header in which a quorum queue reports how often a message was requeued.
+const DELIVERY_COUNT: &str = "x-delivery-count";
+
+/// The body type of a text message without a `content_type` property. Such a message is sent as `text/plain`.
+const PLAIN_TEXT: &str = "plain-text";
+const TRANSIENT: u8 = 1;
+const PERSISTENT: u8 = 2;
+/// The limit for all properties of a message. RabbitMQ closes the connection if they exceed one frame (128 KiB).
+const MAX_PROPERTY_BYTES: usize = 100 * 1024;
+const MAX_CAUSE_BYTES: usize = 4 * 1024;
+/// The longest time to live that RabbitMQ accepts: ten years.
+const MAX_TIME_TO_LIVE_MILLIS: u128 = 315_360_000_000;
+
+/// A message that is ready to be published.
+#[derive(Clone, Debug)]
+pub(crate) struct Outgoing {
+    pub(crate) destination: Destination,
+    pub(crate) properties: BasicProperties,
+    pub(crate) body: Vec<u8>,
+}
+
+pub(crate) fn encode(message: &Message) -> Result<Outgoing, ProviderError> {
+    let headers = message.headers();
+    let destination =
+        headers.destination.clone().ok_or_else(|| rejected("the message has no destination"))?;
+    names::check(&destination)?;
+    if destination.is_wildcard() {
+        return Err(invalid_destination(&destination, "a message cannot be sent to a wildcard"));
+    }
+    if message.group_id().is_some() {
+        return Err(ProviderError::Unsupported(Capability::MessageGroups));
+    }
+    if message.properties().get("ActiveMQ.Retain").is_some() {
+        return Err(ProviderError::Unsupported(Capability::RetroactiveConsumers));
+    }
+    if message.properties().size() > MAX_PROPERTY_BYTES {
+        return Err(rejected("the message properties exceed 100 KiB"));
+    }
+    // RabbitMQ 3 closes the connection when it parses such a header.
+    if let Some((name, _)) = message.properties().iter().find(|(_, value)| is_not_finite(value)) {
+        return Err(rejected(format!("property `{name}` is not a finite number")));
+    }
+    let (mut body_type, body) = encode_body(message.body())?;
+    let mut content_type = message.properties().get(Properties::CONTENT_TYPE).and_then(Value::as_str);
+    let mut table = encode_table(
+        message
+            .properties()
+            .iter()
+            .filter(|(name, _)| content_type.is_none() || *name != Properties::CONTENT_TYPE),
+    )?;
+    if content_type.is_none() && matches!(message.body(), Body::Text(Some(_))) {
+        (body_type, content_type) = (PLAIN_TEXT, Some("text/plain"));
+    }
+    table.insert(BODY_TYPE.into(), string(body_type));
+    table.insert(TIMESTAMP.into(), millis(headers.timestamp));
+
+    let mut properties = BasicProperties::default()
+        .with_delivery_mode(if headers.is_persistent() { PERSISTENT } else { TRANSIENT })
+        .with_priority(headers.priority.level())
+        .with_timestamp(headers.timestamp.0 / 1_000);
+    if let Some(content_type) = content_type {
+        properties = properties.with_content_type(short("content_type", content_type)?);
+    }
+    if let Some(id) = &headers.message_id {
+        properties = properties.with_message_id(short("message_id", &id.to_string())?);
+    }
+    if let Some(id) = &headers.correlation_id {
+        properties = properties.with_correlation_id(short("correlation_id", id)?);
+    }
+    if let Some(message_type) = &headers.message_type {
+        properties = properties.with_type(short("message_type", message_type)?);
+    }
+    if let Some(reply_to) = &headers.reply_to {
+        properties = properties.with_reply_to(names::reply_address(reply_to)?);
+    }
+    if let Some(expiration) = headers.expiration {
+        let time_to_live = expiration.since(headers.timestamp).as_millis().min(MAX_TIME_TO_LIVE_MILLIS);
+        properties = properties.with_expiration(time_to_live.to_string().into());
+        table.insert(EXPIRATION.into(), millis(expiration));
+    }
+    Ok(Outgoing { destination, properties: properties.with_headers(table), body })
+}
+
+/// Converts a received message. The conversion cannot fail, because a malformed body becomes a bytes body.
+pub(crate) fn decode(destination: Destination, properties: &BasicProperties, body: Vec<u8>) -> Message {
+    let body_type = match header(properties, BODY_TYPE) {
+        Some(AMQPValue::LongString(name)) => str::from_utf8(name.as_bytes()).ok(),
+        _ => None,
+    };
+    let content_type = text(properties.content_type()).filter(|_| body_type != Some(PLAIN_TEXT));
+    let is_text = |media: &str| media.starts_with("text/") || media.contains("json") || media.contains("xml");
+    let body_type = body_type.unwrap_or(if content_type.is_some_and(is_text) { "text" } else { "bytes" });
+    let mut message = Message::new(decode_body(body_type, &body).unwrap_or_else(|| Body::bytes(body)));
+
+    for (name, value) in properties.headers().iter().flatten() {
+        if ![BODY_TYPE, TIMESTAMP, EXPIRATION, DELIVERY_COUNT].contains(&name.as_str())
+            && let Some(value) = decode_value(value)
+        {
+            message.properties_mut_unchecked().set_unchecked(name.as_str(), value);
+        }
+    }
+    if let Some(content_type) = content_type {
+        message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, content_type.into());
+    }
+
+    let headers = message.headers_mut();
+    headers.destination = Some(destination);
+    // A message without a delivery mode counts as persistent, so that it is dead-lettered instead of discarded.
+    if *properties.delivery_mode() == Some(TRANSIENT) {
+        headers.delivery_mode = DeliveryMode::NonPersistent;
+    }
+    headers.priority =
+        properties.priority().and_then(|level| Priority::new(level.min(9)).ok()).unwrap_or_default();
+    headers.message_id = text(properties.message_id()).map(|id| {
+        id.parse().unwrap_or_else(|_| MessageId { producer: format!("ID:AMQP:{id}").into(), sequence: 1 })
+    });
+    let seconds = properties.timestamp().unwrap_or(0);
+    headers.timestamp = Timestamp(number(properties, TIMESTAMP).unwrap_or(seconds.saturating_mul(1_000)));
+    // RabbitMQ removes the `expiration` property, but not the header, when it dead-letters an expired message.
+    headers.expiration = properties.expiration().as_ref().and(number(properties, EXPIRATION)).map(Timestamp);
+    headers.correlation_id = text(properties.correlation_id()).map(Into::into);
+    headers.message_type = text(properties.kind()).map(Into::into);
+    headers.reply_to = text(properties.reply_to()).and_then(names::parse_reply_address);
+    message
+}
+
+/// Returns how often RabbitMQ has requeued a redelivered message. Only quorum queues count beyond 1.
+pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
+    number(properties, DELIVERY_COUNT).and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
+}
+
+/// Builds the dead letter for `message`. The dead letter is based on the `original` AMQP properties, so that it
+/// retains the headers that JMS cannot represent.
+pub(crate) fn dead_letter(
+    message: &Message,
+    original: &BasicProperties,
+    cause: &Cause,
+    failures: u32,
+) -> Result<Outgoing, ProviderError> {
+    let source =
+        message.headers().destination.as_ref().ok_or_else(|| rejected("the message has no destination"))?;
+    let name = format!("DLQ.{}{}", if source.is_topic() { "topic." } else { "" }, source.name());
+    let destination = Destination::queue(&name).map_err(|error| rejected(error.to_string()))?;
+
+    let mut table = original.headers().as_ref().map(|table| table.inner().clone()).unwrap_or_default();
+    // RabbitMQ would send another copy to each queue in `CC`.
+    table.retain(|name, _| ![DELIVERY_COUNT, EXPIRATION, "CC", "dlqListener"].contains(&name.as_str()));
+    let reason = &cause.text[..cause.text.floor_char_boundary(MAX_CAUSE_BYTES)];
+    table.insert("dlqDeliveryFailureCause".into(), string(reason));
+    table.insert("dlqOriginalDestination".into(), string(&source.to_string()));
+    table.insert("dlqTime".into(), millis(Clock::system().now()));
+    table.insert("JMSXDeliveryCount".into(), AMQPValue::LongInt(failures.try_into().unwrap_or(i32::MAX)));
+    table.extend(cause.listener.as_deref().map(|listener| ("dlqListener".into(), string(listener))));
+    if let Some(expiration) = message.headers().expiration {
+        table.extend(
+            ["dlqOriginalExpiration", "originalExpiration"].map(|name| (name.into(), millis(expiration))),
+        );
+    }
+
+    // The copy omits `expiration`, because dead letters do not expire, and `user_id`, which RabbitMQ accepts
+    // only from that user.
+    let mut properties = BasicProperties::default().with_delivery_mode(PERSISTENT).with_headers(table.into());
+    properties = copy(properties, original.content_type(), BasicProperties::with_content_type);
+    properties = copy(properties, original.content_encoding(), BasicProperties::with_content_encoding);
+    properties = copy(properties, original.priority(), BasicProperties::with_priority);
+    properties = copy(properties, original.correlation_id(), BasicProperties::with_correlation_id);
+    properties = copy(properties, original.reply_to(), BasicProperties::with_reply_to);
+    properties = copy(properties, original.message_id(), BasicProperties::with_message_id);
+    properties = copy(properties, original.timestamp(), BasicProperties::with_timestamp);
+    properties = copy(properties, original.kind(), BasicProperties::with_type);
+    properties = copy(properties, original.app_id(), BasicProperties::with_app_id);
+    Ok(Outgoing { destination, properties, body: encode_body(message.body())?.1 })
+}
+
+fn copy<T: Clone>(
+    target: BasicProperties,
+    value: &Option<T>,
+    set: fn(BasicProperties, T) -> BasicProperties,
+) -> BasicProperties {
+    value.iter().cloned().fold(target, set)
+}
+
+/// Returns the body type and the encoded body.
+fn encode_body(body: &Body) -> Result<(&'static str, Vec<u8>), ProviderError> {
+    let failed = |error| rejected(format!("cannot encode the message body: {error}"));
+    Ok(match body {
+        Body::Empty => ("empty", Vec::new()),
+        Body::Text(None) => ("null-text", Vec::new()),
+        Body::Text(Some(text)) => ("text", text.as_bytes().into()),
+        Body::Bytes(body) => ("bytes", body.as_bytes().to_vec()),
+        Body::Object(body) => ("object", body.as_bytes().to_vec()),
+        Body::Map(map) => {
+            let table = encode_table(map.iter())?;
+            ("map", gen_field_table(&table)(Vec::new().into()).map_err(failed)?.write)
+        }
+        Body::Stream(stream) => {
+            let array = FieldArray::from(stream.iter().map(encode_value).collect::<Vec<_>>());
+            ("stream", gen_field_array(&array)(Vec::new().into()).map_err(failed)?.write)
+        }
+    })
+}
+
+/// Returns `None` if `bytes` is a bytes body or is not valid for `body_type`.
+fn decode_body(body_type: &str, bytes: &[u8]) -> Option<Body> {
+    Some(match body_type {
+        "empty" if bytes.is_empty() => Body::Empty,
+        "null-text" if bytes.is_empty() => Body::Text(None),
+        "text" | PLAIN_TEXT => Body::Text(Some(str::from_utf8(bytes).ok()?.into())),
+        "object" => Body::Object(ObjectBody::new(bytes.to_vec())),
+        "map" => {
+            let mut map = MapBody::new();
+            for (name, value) in &parse_field_table(bytes).ok()?.1 {
+                map.set_unchecked(name.as_str(), decode_body_value(value)?);
+            }
+            Body::Map(map)
+        }
+        "stream" => {
+            let mut stream = StreamBody::new();
+            for value in &parse_field_array(bytes).ok()?.1 {
+                stream.push(decode_body_value(value)?);
+            }
+            Body::Stream(stream)
+        }
+        _ => return None,
+    })
+}
+
+fn encode_table<'a>(
+    entries: impl Iterator<Item = (&'a str, &'a Value)>,
+) -> Result<FieldTable, ProviderError> {
+    let mut table = FieldTable::default();
+    for (name, value) in entries {
+        table.insert(short("name of a property or map entry", name)?, encode_value(value));
+    }
+    Ok(table)
+}
+
+fn encode_value(value: &Value) -> AMQPValue {
+    match value {
+        Value::Null => AMQPValue::Void,
+        Value::Boolean(value) => AMQPValue::Boolean(*value),
+        Value::Byte(value) => AMQPValue::ShortShortInt(*value),
+        Value::Short(value) => AMQPValue::ShortInt(*value),
+        Value::Char(value) => AMQPValue::ShortUInt(*value),
+        Value::Int(value) => AMQPValue::LongInt(*value),
+        Value::Long(value) => AMQPValue::LongLongInt(*value),
+        Value::Float(value) => AMQPValue::Float(*value),
+        Value::Double(value) => AMQPValue::Double(*value),
+        Value::String(value) => string(value),
+        Value::Bytes(value) => AMQPValue::ByteArray(value.to_vec().into()),
+    }
+}
+
+/// Converts an item of a map or stream body. Unlike a property, an item can be a `char`.
+fn decode_body_value(value: &AMQPValue) -> Option<Value> {
+    match value {
+        AMQPValue::ShortUInt(unit) => Some(Value::Char(*unit)),
+        _ => decode_value(value),
+    }
+}
+
+/// Returns `None` if JMS has no equivalent type.
+fn decode_value(value: &AMQPValue) -> Option<Value> {
+    Some(match value {
+        AMQPValue::Void => Value::Null,
+        AMQPValue::Boolean(value) => Value::Boolean(*value),
+        AMQPValue::ShortShortInt(value) => Value::Byte(*value),
+        AMQPValue::ShortShortUInt(value) => Value::Short((*value).into()),
+        AMQPValue::ShortInt(value) => Value::Short(*value),
+        AMQPValue::ShortUInt(value) => Value::Int((*value).into()),
+        AMQPValue::LongInt(value) => Value::Int(*value),
+        AMQPValue::LongUInt(value) => Value::Long((*value).into()),
+        AMQPValue::LongLongInt(value) => Value::Long(*value),
+        AMQPValue::Timestamp(value) => Value::Long((*value).try_into().ok()?),
+        AMQPValue::Float(value) => Value::Float(*value),
+        AMQPValue::Double(value) => Value::Double(*value),
+        AMQPValue::ShortString(value) => value.as_str().into(),
+        AMQPValue::LongString(value) => {
+            str::from_utf8(value.as_bytes()).map_or_else(|_| value.as_bytes().to_vec().into(), Value::from)
+        }
+        AMQPValue::ByteArray(value) => value.as_slice().to_vec().into(),
+        AMQPValue::DecimalValue(_) | AMQPValue::FieldArray(_) | AMQPValue::FieldTable(_) => return None,
+    })
+}
+
+fn is_not_finite(value: &Value) -> bool {
+    match value {
+        Value::Float(number) => !number.is_finite(),
+        Value::Double(number) => !number.is_finite(),
+        _ => false,
+    }
+}
+
+fn header<'a>(properties: &'a BasicProperties, name: &str) -> Option<&'a AMQPValue> {
+    properties.headers().as_ref()?.inner().get(name)
+}
+
+fn number(properties: &BasicProperties, name: &str) -> Option<u64> {
+    header(properties, name)?.as_long_long_int()?.try_into().ok()
+}
+
+fn text(property: &Option<ShortString>) -> Option<&str> {
+    property.as_ref().map(ShortString::as_str)
+}
+
+fn string(text: &str) -> AMQPValue {
+    AMQPValue::LongString(text.into())
+}
+
+fn millis(time: Timestamp) -> AMQPValue {
+    AMQPValue::LongLongInt(time.0.try_into().unwrap_or(i64::MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn malformed_body_is_delivered_as_bytes() {
+        for body_type in ["empty", "null-text", "text", "map", "stream", "unknown"] {
+            let mut table = FieldTable::default();
+            table.insert(BODY_TYPE.into(), string(body_type));
+            let properties = BasicProperties::default().with_headers(table);
+            let message = decode(Destination::queue("q").unwrap(), &properties, vec![255; 9]);
+            assert_eq!(message.body(), &Body::bytes(vec![255; 9]), "{body_type}");
+        }
+    }
+}

@@ -1,0 +1,197 @@
+//! Executes commands in submission order, or forwards them to the publisher or to a source.
+
+mod subscriptions;
+
+use std::collections::HashMap;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::TransactionId;
+use corriere_core::provider::{
+    Ack, Capability, Command, Confirmation, Confirmer, ProviderError, Receipt, SubscriptionKind,
+};
+use futures_util::future::try_join_all;
+use tokio::sync::mpsc;
+
+use self::subscriptions::Subscriptions;
+use crate::context::Context;
+use crate::error::rejected;
+use crate::message::Outgoing;
+use crate::publisher::{Batch, Publisher};
+use crate::source::Source;
+
+/// The default for `jms.closeTimeout`.
+const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
+
+#[derive(Debug)]
+pub(crate) enum Request {
+    Send { message: Box<Outgoing>, timeout: Option<Duration>, confirmer: Confirmer },
+    TransactedSend { message: Box<Outgoing>, timeout: Option<Duration>, transaction: TransactionId },
+    Command(Command, Confirmer),
+}
+
+pub(crate) struct Router {
+    context: Arc<Context>,
+    publisher: Publisher,
+    subscriptions: Subscriptions,
+    transactions: HashMap<TransactionId, Transaction>,
+}
+
+/// The sends and acks of a transaction, which RabbitMQ does not see before the commit.
+#[derive(Default)]
+struct Transaction {
+    sends: Batch,
+    acks: Vec<Ack>,
+}
+
+impl Router {
+    pub(crate) async fn connect(context: Arc<Context>) -> Result<Self, ProviderError> {
+        let subscriptions = Subscriptions::connect(Arc::clone(&context)).await?;
+        Ok(Self {
+            publisher: Publisher::start(&context),
+            context,
+            subscriptions,
+            transactions: HashMap::new(),
+        })
+    }
+
+    pub(crate) async fn run(mut self, mut requests: mpsc::UnboundedReceiver<Request>) {
+        loop {
+            let request = tokio::select! {
+                // A command must see the removals that completed before the command was submitted.
+                biased;
+                () = self.subscriptions.remove_finished() => continue,
+                request = requests.recv() => request,
+            };
+            match request {
+                Some(Request::Send { message, timeout, confirmer }) => {
+                    let batch = Batch { messages: vec![*message], timeout, is_transaction: false };
+                    self.publisher
+                        .publish(batch, |result| confirmer.confirm(result.map(|()| Confirmation::Done)));
+                }
+                Some(Request::TransactedSend { message, timeout, transaction }) => {
+                    let sends = &mut self.transactions.entry(transaction).or_default().sends;
+                    sends.messages.push(*message);
+                    sends.timeout = sends.timeout.max(timeout);
+                }
+                Some(Request::Command(Command::Close, confirmer)) => {
+                    return confirmer.confirm(self.close().await);
+                }
+                Some(Request::Command(command, confirmer)) => self.execute(command, confirmer).await,
+                None => return,
+            }
+        }
+    }
+
+    async fn execute(&mut self, command: Command, confirmer: Confirmer) {
+        let result = match command {
+            // Sessions and producers have no counterpart in RabbitMQ.
+            Command::OpenSession { .. }
+            | Command::OpenProducer { .. }
+            | Command::CloseProducer { .. }
+            | Command::Begin { transaction: TransactionId::Local(_) } => Ok(()),
+            Command::OpenSubscription(subscribe) => {
+                match self.subscriptions.open(&subscribe, &self.publisher).await {
+                    Ok(source) => return source.submit(Command::OpenSubscription(subscribe), confirmer),
+                    Err(error) => Err(error),
+                }
+            }
+            Command::Acknowledge(ref ack @ Ack { transaction: Some(ref transaction), .. }) => {
+                self.transactions.entry(transaction.clone()).or_default().acks.push(ack.clone());
+                Ok(())
+            }
+            Command::Acknowledge(Ack { subscription, .. })
+            | Command::CloseSubscription { subscription, .. }
+            | Command::MarkDelivered { subscription, .. }
+            | Command::GrantCredit { subscription, .. }
+            | Command::Drain { subscription }
+            | Command::SetPrefetch { subscription, .. } => {
+                if matches!(command, Command::CloseSubscription { .. }) {
+                    self.subscriptions.mark_closed(subscription);
+                }
+                match self.subscriptions.source(subscription) {
+                    Some(source) => return source.submit(command, confirmer),
+                    None => Err(ProviderError::NotFound { resource: format!("subscription {subscription}") }),
+                }
+            }
+            Command::CloseSession { session } => {
+                let sources = self.subscriptions.sources_of(session);
+                return submit_all(
+                    sources.map(|source| (source, Command::CloseSession { session })).collect(),
+                    confirmer,
+                );
+            }
+            Command::Commit { transaction: id @ TransactionId::Local(_), .. } => {
+                return self.commit(id, confirmer);
+            }
+            Command::Rollback { transaction: id @ TransactionId::Local(_), .. } => {
+                self.transactions.remove(&id);
+                Ok(())
+            }
+            Command::CreateTemporary { destination } => {
+                let result = self.subscriptions.create_temporary(&destination).await;
+                return confirmer.confirm(result.map(|()| Confirmation::Created(destination)));
+            }
+            Command::DeleteTemporary { destination } => {
+                self.subscriptions.delete_temporary(&destination).await
+            }
+            Command::Unsubscribe { name } => {
+                self.subscriptions.unsubscribe(&SubscriptionKind::Durable(name)).await
+            }
+            Command::UnsubscribeShared { name } => {
+                self.subscriptions.unsubscribe(&SubscriptionKind::SharedDurable(name)).await
+            }
+            Command::Browse { .. } => Err(ProviderError::Unsupported(Capability::Browse)),
+            Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),
+            Command::Begin { .. } | Command::Recover => {
+                Err(ProviderError::Unsupported(Capability::DistributedTransactions))
+            }
+            other => Err(rejected(format!("the provider does not support {other:?}"))),
+        };
+        confirmer.confirm(result.map(|()| Confirmation::Done));
+    }
+
+    /// Publishes the transaction's messages, waits for their confirms and only then sends its acks. A failure
+    /// between these steps can duplicate messages but cannot lose them.
+    fn commit(&mut self, id: TransactionId, confirmer: Confirmer) {
+        let Transaction { sends, acks } = self.transactions.remove(&id).unwrap_or_default();
+        let acks = acks
+            .into_iter()
+            .filter_map(|ack| {
+                Some((self.subscriptions.source(ack.subscription)?.clone(), Command::Acknowledge(ack)))
+            })
+            .collect();
+        if sends.messages.is_empty() {
+            return submit_all(acks, confirmer);
+        }
+        self.publisher.publish(Batch { is_transaction: true, ..sends }, move |result| match result {
+            Ok(()) => submit_all(acks, confirmer),
+            Err(error) if error.ends_connection() => confirmer.confirm(Err(error)),
+            Err(error) => confirmer.confirm(Err(ProviderError::RolledBack {
+                transaction: id.to_string(),
+                reason: format!("{error}; RabbitMQ may have accepted other messages of the transaction"),
+            })),
+        });
+    }
+
+    async fn close(self) -> Result<Confirmation, ProviderError> {
+        drop(self.publisher);
+        let timeout = self.context.options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
+        let closed = tokio::time::timeout(timeout, self.subscriptions.close()).await;
+        closed.map(|()| Confirmation::Done).map_err(|_| ProviderError::ConnectionLost)
+    }
+}
+
+/// Submits each command to its source, and completes `confirmer` when all commands have taken effect.
+fn submit_all(commands: Vec<(Source, Command)>, confirmer: Confirmer) {
+    let commands = match <[_; 1]>::try_from(commands) {
+        Ok([(source, command)]) => return source.submit(command, confirmer),
+        Err(commands) => commands,
+    };
+    let receipts = try_join_all(commands.into_iter().map(|(source, command)| {
+        let (confirmer, receipt) = Receipt::pending();
+        source.submit(command, confirmer);
+        receipt
+    }));
+    tokio::spawn(async { confirmer.confirm(receipts.await.map(|_| Confirmation::Done)) });
+}

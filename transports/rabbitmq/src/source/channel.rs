@@ -1,0 +1,159 @@
+//! An AMQP channel that consumes from one queue and tracks the unacknowledged deliveries.
+
+use std::collections::BTreeSet;
+use std::future::pending;
+use std::io;
+use std::sync::Arc;
+
+use futures_util::future::try_join_all;
+use futures_util::{StreamExt, TryStreamExt};
+use lapin::message::Delivery;
+use lapin::options::{
+    BasicAckOptions, BasicCancelOptions, BasicConsumeOptions, BasicNackOptions, BasicQosOptions,
+    QueueDeleteOptions,
+};
+use lapin::types::{FieldTable, ShortString};
+use lapin::{Channel, Connection, Result};
+
+use crate::error::REPLY_SUCCESS;
+use crate::topology::inspect;
+
+pub(crate) struct QueueChannel {
+    connection: Arc<Connection>,
+    channel: Channel,
+    queue: ShortString,
+    consumer: Option<AmqpConsumer>,
+    consumers_started: u64,
+    unacked: BTreeSet<u64>,
+    last_tag: u64,
+}
+
+struct AmqpConsumer {
+    deliveries: lapin::Consumer,
+    prefetch: u16,
+    /// The consumer's first delivery tag. Lower tags belong to cancelled consumers.
+    first_tag: u64,
+    unacked: usize,
+}
+
+impl QueueChannel {
+    pub(crate) async fn open(connection: Arc<Connection>, queue: ShortString) -> Result<Self> {
+        let channel = connection.create_channel().await?;
+        Ok(Self {
+            connection,
+            channel,
+            queue,
+            consumer: None,
+            consumers_started: 0,
+            unacked: BTreeSet::new(),
+            last_tag: 0,
+        })
+    }
+
+    /// Returns the prefetch count of the AMQP consumer, or 0 if there is no consumer.
+    pub(super) fn prefetch(&self) -> u16 {
+        self.consumer.as_ref().map_or(0, |consumer| consumer.prefetch)
+    }
+
+    /// Returns `true` if RabbitMQ cannot deliver another message, so that no message is in transit.
+    pub(super) fn is_full(&self) -> bool {
+        self.consumer.as_ref().is_none_or(|consumer| consumer.unacked >= consumer.prefetch.into())
+    }
+
+    /// Returns the number of messages that the channel has received.
+    pub(super) fn received(&self) -> u64 {
+        self.last_tag
+    }
+
+    /// Waits for the next delivery. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<Delivery> {
+        let Some(consumer) = &mut self.consumer else { return pending().await };
+        let cancelled = || io::Error::other(format!("queue `{}` was deleted or is unavailable", self.queue));
+        let delivery = consumer.deliveries.next().await.ok_or_else(cancelled)??;
+        consumer.unacked += 1;
+        self.record(&delivery);
+        Ok(delivery)
+    }
+
+    fn record(&mut self, delivery: &Delivery) {
+        self.last_tag = delivery.delivery_tag;
+        self.unacked.insert(delivery.delivery_tag);
+    }
+
+    pub(super) async fn consume(&mut self, prefetch: u16) -> Result<()> {
+        self.channel.basic_qos(prefetch, BasicQosOptions::default()).await?;
+        self.consumers_started += 1;
+        // RabbitMQ requeues the messages of a channel in the order of their consumer tags.
+        let tag = format!("corriere-{:012}", self.consumers_started).into();
+        let (options, arguments) = (BasicConsumeOptions::default(), FieldTable::default());
+        let deliveries = self.channel.basic_consume(self.queue.clone(), tag, options, arguments).await?;
+        self.consumer = Some(AmqpConsumer { deliveries, prefetch, first_tag: self.last_tag + 1, unacked: 0 });
+        Ok(())
+    }
+
+    /// Cancels the AMQP consumer and returns its remaining deliveries. Its messages can still be settled.
+    pub(super) async fn cancel(&mut self) -> Result<Vec<Delivery>> {
+        let Some(AmqpConsumer { deliveries, .. }) = self.consumer.take() else { return Ok(Vec::new()) };
+        self.channel.basic_cancel(deliveries.tag(), BasicCancelOptions::default()).await?;
+        let remaining: Vec<_> = deliveries.try_collect().await?;
+        for delivery in &remaining {
+            self.record(delivery);
+        }
+        Ok(remaining)
+    }
+
+    /// Returns `true` if the queue has no messages that await delivery. In that case, the messages that the queue
+    /// had assigned to this channel have arrived.
+    pub(super) async fn is_queue_empty(&self) -> Result<bool> {
+        if inspect(&self.channel, &self.queue).await?.message_count() > 0 {
+            return Ok(false);
+        }
+        // The response can overtake deliveries inside RabbitMQ, but a second response follows them.
+        self.channel.basic_qos(self.prefetch(), BasicQosOptions::default()).await.map(|()| true)
+    }
+
+    pub(super) async fn ack(&mut self, tags: Vec<u64>) -> Result<()> {
+        let frames = self.settle(tags);
+        try_join_all(frames.map(|(tag, multiple)| self.channel.basic_ack(tag, BasicAckOptions { multiple })))
+            .await
+            .map(drop)
+    }
+
+    /// Stops consuming, and requeues `tags` together with any deliveries that the caller has not received.
+    pub(super) async fn requeue(&mut self, mut tags: Vec<u64>) -> Result<()> {
+        if self.consumer.is_some() && tags.len() == self.unacked.len() {
+            // Cancelling would requeue the messages in transit ahead of `tags`. Closing the channel keeps the order.
+            self.channel.close(REPLY_SUCCESS, "OK".into()).await?;
+            *self = Self::open(Arc::clone(&self.connection), self.queue.clone()).await?;
+            return Ok(());
+        }
+        tags.extend(self.cancel().await?.iter().map(|delivery| delivery.delivery_tag));
+        for (tag, multiple) in self.settle(tags) {
+            self.channel.basic_nack(tag, BasicNackOptions { multiple, requeue: true }).await?;
+        }
+        // A nack has no response. This round trip keeps a consumer on another channel from overtaking it.
+        self.channel.basic_qos(0, BasicQosOptions::default()).await
+    }
+
+    /// Marks `tags` as settled. Returns the tag and the `multiple` flag of each frame to send. One frame covers
+    /// all tags below the oldest delivery that remains unacknowledged.
+    fn settle(&mut self, mut tags: Vec<u64>) -> impl Iterator<Item = (u64, bool)> + use<> {
+        tags.sort_unstable();
+        tags.retain(|tag| self.unacked.remove(tag));
+        if let Some(consumer) = &mut self.consumer {
+            consumer.unacked -= tags.iter().filter(|tag| **tag >= consumer.first_tag).count();
+        }
+        let oldest = self.unacked.first().copied().unwrap_or(u64::MAX);
+        let covered = tags.partition_point(|tag| *tag < oldest);
+        tags.into_iter().skip(covered.saturating_sub(1)).map(move |tag| (tag, tag < oldest))
+    }
+
+    /// Closes the channel, which requeues the unacknowledged messages.
+    pub(super) async fn close(&mut self, delete_queue: bool) -> Result<()> {
+        self.cancel().await?;
+        if delete_queue {
+            self.channel.queue_delete(self.queue.clone(), QueueDeleteOptions::default()).await?;
+        }
+        self.channel.close(REPLY_SUCCESS, "OK".into()).await
+    }
+}

@@ -1,0 +1,168 @@
+//! Declares and deletes RabbitMQ queues.
+
+use std::collections::{BTreeMap, HashSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::Destination;
+use lapin::options::{QueueBindOptions, QueueDeclareOptions, QueueDeleteOptions};
+use lapin::types::{AMQPValue, FieldTable, ShortString};
+use lapin::{Channel, Connection, Result};
+use parking_lot::Mutex;
+use tokio::sync::{Mutex as AsyncMutex, OwnedMutexGuard};
+
+use crate::error::{ACCESS_REFUSED, NOT_FOUND, PRECONDITION_FAILED, REPLY_SUCCESS, RESOURCE_LOCKED, reply};
+use crate::names::{TOPIC_EXCHANGE, binding_key};
+
+/// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
+const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
+/// The number of remembered declarations. Reply addresses could otherwise grow the set without limit.
+const MAX_DECLARED_QUEUES: usize = 10_000;
+/// The longest wait for another connection's declaration, which a resource alarm can block.
+const DECLARATION_WAIT: Duration = Duration::from_secs(10);
+/// How often and at which interval a queue is checked before its consumers are assumed to be active.
+const CONSUMER_CHECKS: u32 = 100;
+const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
+/// The queue argument that records a subscription's topic. AMQP cannot list bindings, but RabbitMQ rejects a
+/// declaration in which this argument differs, which reveals a change of topic.
+const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
+
+/// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.
+#[derive(Debug)]
+pub(crate) struct Topology {
+    pub(crate) connection: Arc<Connection>,
+    channel: Option<Channel>,
+    declared: HashSet<ShortString>,
+}
+
+impl Topology {
+    pub(crate) fn new(connection: Connection) -> Self {
+        Self { connection: Arc::new(connection), channel: None, declared: HashSet::new() }
+    }
+
+    /// Creates a quorum queue unless the queue exists. An existing queue keeps its type and arguments.
+    pub(crate) async fn ensure_queue(&mut self, queue: &ShortString) -> Result<()> {
+        if self.declared.contains(queue) {
+            return Ok(());
+        }
+        if let Err(error) = self.declare_quorum(queue, FieldTable::default()).await {
+            match reply(&error) {
+                // The queue is the exclusive reply queue of a third-party client.
+                Some((RESOURCE_LOCKED, _)) => {}
+                Some((PRECONDITION_FAILED | ACCESS_REFUSED, _))
+                    if self.consumer_count(queue).await?.is_some() => {}
+                _ => return Err(error),
+            }
+        }
+        if self.declared.len() == MAX_DECLARED_QUEUES {
+            self.declared.clear();
+        }
+        self.declared.insert(queue.clone());
+        Ok(())
+    }
+
+    /// Makes the next [`Self::ensure_queue`] declare `queue` again.
+    pub(crate) fn forget(&mut self, queue: &ShortString) {
+        self.declared.remove(queue);
+    }
+
+    /// Creates a queue that RabbitMQ deletes when this connection ends.
+    pub(crate) async fn declare_exclusive(&mut self, queue: &ShortString) -> Result<()> {
+        let options = QueueDeclareOptions { exclusive: true, ..QueueDeclareOptions::default() };
+        self.channel().await?.queue_declare(queue.clone(), options, FieldTable::default()).await.map(drop)
+    }
+
+    /// Creates the queue of a named subscription. Returns `false` if the queue exists for another topic.
+    pub(crate) async fn declare_subscription(
+        &mut self,
+        queue: &ShortString,
+        topic: &Destination,
+        is_durable: bool,
+    ) -> Result<bool> {
+        let mut arguments = FieldTable::default();
+        arguments.insert("x-dead-letter-exchange".into(), AMQPValue::LongString("corriere.expired".into()));
+        arguments.insert(TOPIC_ARGUMENT.into(), AMQPValue::LongString(topic.name().into()));
+        if !is_durable {
+            arguments.insert("x-expires".into(), AMQPValue::LongInt(SHARED_SUBSCRIPTION_EXPIRY_MILLIS));
+        }
+        match self.declare_quorum(queue, arguments).await {
+            Err(error) if matches!(reply(&error), Some((PRECONDITION_FAILED, text)) if text.contains(TOPIC_ARGUMENT)) => {
+                Ok(false)
+            }
+            result => result.map(|()| true),
+        }
+    }
+
+    pub(crate) async fn bind(&mut self, queue: &ShortString, topic: &Destination) -> Result<()> {
+        let (options, arguments) = (QueueBindOptions::default(), FieldTable::default());
+        self.channel()
+            .await?
+            .queue_bind(queue.clone(), TOPIC_EXCHANGE.into(), binding_key(topic), options, arguments)
+            .await
+    }
+
+    /// Returns the number of consumers of `queue`, or `None` if the queue does not exist.
+    pub(crate) async fn consumer_count(&mut self, queue: &ShortString) -> Result<Option<u32>> {
+        match inspect(self.channel().await?, queue).await {
+            Err(error) if matches!(reply(&error), Some((NOT_FOUND, _))) => Ok(None),
+            result => result.map(|queue| Some(queue.consumer_count())),
+        }
+    }
+
+    /// Deletes `queue` unless it has consumers, in which case this method returns `false`. The method checks
+    /// repeatedly, because RabbitMQ counts a cancelled consumer until its last ack has been replicated.
+    pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<bool> {
+        for _ in 0..CONSUMER_CHECKS {
+            if self.consumer_count(queue).await?.unwrap_or(0) == 0 {
+                return self.delete(queue).await.map(|()| true);
+            }
+            tokio::time::sleep(CONSUMER_CHECK_INTERVAL).await;
+        }
+        Ok(false)
+    }
+
+    pub(crate) async fn delete(&mut self, queue: &ShortString) -> Result<()> {
+        self.channel().await?.queue_delete(queue.clone(), QueueDeleteOptions::default()).await.map(drop)
+    }
+
+    pub(crate) async fn close(&self) {
+        // An error means that the connection is already closed.
+        let _ = self.connection.close(REPLY_SUCCESS, "OK".into()).await;
+    }
+
+    async fn declare_quorum(&mut self, queue: &ShortString, mut arguments: FieldTable) -> Result<()> {
+        arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+        // Without a limit, RabbitMQ 3 requeues a message at the back of the queue, and RabbitMQ 4 discards the
+        // message after 20 deliveries.
+        arguments.insert("x-delivery-limit".into(), AMQPValue::LongInt(i32::MAX));
+        let _guard = lock_declaration(queue).await;
+        let options = QueueDeclareOptions { durable: true, ..QueueDeclareOptions::default() };
+        self.channel().await?.queue_declare(queue.clone(), options, arguments).await.map(drop)
+    }
+
+    async fn channel(&mut self) -> Result<&Channel> {
+        let channel = match self.channel.take().filter(|channel| channel.status().connected()) {
+            Some(channel) => channel,
+            None => self.connection.create_channel().await?,
+        };
+        Ok(self.channel.insert(channel))
+    }
+}
+
+/// Serialises this process's declarations of `queue`. While RabbitMQ is creating a quorum queue, it confirms a
+/// second declaration at once, and then closes the second connection if that connection uses the queue.
+async fn lock_declaration(queue: &ShortString) -> Option<OwnedMutexGuard<()>> {
+    static LOCKS: Mutex<BTreeMap<ShortString, Arc<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
+    let lock = {
+        let mut locks = LOCKS.lock();
+        locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+        Arc::clone(locks.entry(queue.clone()).or_default())
+    };
+    tokio::time::timeout(DECLARATION_WAIT, lock.lock_owned()).await.ok()
+}
+
+/// Returns the message and consumer counts of `queue`. RabbitMQ closes `channel` if the queue does not exist.
+pub(crate) async fn inspect(channel: &Channel, queue: &ShortString) -> Result<lapin::Queue> {
+    let options = QueueDeclareOptions { passive: true, ..QueueDeclareOptions::default() };
+    channel.queue_declare(queue.clone(), options, FieldTable::default()).await
+}
