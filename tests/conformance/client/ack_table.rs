@@ -8,6 +8,7 @@ use corriere::listener::{AckMode, ListenerDef};
 use corriere::listener_container::{ContainerSettings, ListenerContainer};
 use corriere::prelude::*;
 use corriere_core::client::ListenerFailure;
+use corriere_core::provider::SubscriptionKind;
 use corriere_core::{AcknowledgeMode, Connection, Consumer, Destination, Session};
 use corriere_templates::JsonConverter;
 use tokio::sync::Semaphore;
@@ -189,7 +190,11 @@ impl Fixture {
             let settings = ContainerSettings {
                 acknowledge: ack_mode(case),
                 prefetch: Some(10),
-                subscription: (case.destination == "durable").then(|| SUBSCRIPTION.into()),
+                subscription: if case.destination == "durable" {
+                    SubscriptionKind::Durable(SUBSCRIPTION.into())
+                } else {
+                    SubscriptionKind::Unnamed
+                },
                 beans: Arc::new(beans),
                 ..ContainerSettings::new(factory, destination(case), Arc::new(JsonConverter::new()))
             };

@@ -14,6 +14,7 @@ use corriere::listener_container::{
 };
 use corriere::prelude::{Bean, ListenerError, jms_listener};
 use corriere::templates::JsonConverter;
+use corriere_core::provider::SubscriptionKind;
 
 use crate::clients::Client;
 use crate::oracle::{AckState, DeliveryHandle, Link, Oracle, SendSpec, TransactionNumber, TransactionStatus};
@@ -88,7 +89,8 @@ pub(crate) fn start(
     beans.add("context", Bean::new(Arc::clone(&context))).unwrap();
     let (destination, subscription) = chaos.source(plan.queue);
     let config = ContainerSettings {
-        subscription: subscription.map(Into::into),
+        subscription: subscription
+            .map_or(SubscriptionKind::Unnamed, |name| SubscriptionKind::Durable(name.into())),
         acknowledge: plan.acknowledge,
         concurrency: format!("{0}-{0}", plan.workers).parse::<Concurrency>().unwrap(),
         prefetch: Some(plan.prefetch),
