@@ -17,7 +17,7 @@ use std::time::{Duration, Instant};
 /// Debian packages required by the Java programs.
 const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
                         libspring-messaging-java libslf4j-java libjackson2-databind-java libbtm-java \
-                        libgeronimo-j2ee-connector-1.5-spec-java";
+                        libgeronimo-j2ee-connector-1.5-spec-java libcommons-pool2-java";
 
 /// The jars on the class path, as named in Debian's `/usr/share/java`. They provide ActiveMQ, Spring and
 /// their dependencies.
@@ -29,11 +29,10 @@ const JARS: &[&str] = &[
     "activemq-stomp",
     "activemq-protobuf",
     "hawtbuf",
-    "activemq-kahadb-store",
-    "activemq-protobuf",
     "activemq-ra",
     "aopalliance",
     "btm",
+    "commons-pool2",
     "geronimo-j2ee-connector-1.5-spec",
     "geronimo-jms_1.1_spec",
     "geronimo-jta-1.2-spec",
@@ -164,7 +163,9 @@ fn class_path() -> &'static str {
             .output()
             .unwrap_or_else(|error| panic!("cannot start javac ({error}); {}", install_hint()));
         assert!(output.status.success(), "{}\n{}", String::from_utf8_lossy(&output.stderr), install_hint());
-        format!("{}:{jars}", classes.display())
+        // `cargo xtask interop` builds this jar in the target directory.
+        let pool = classes.ancestors().nth(3).unwrap().join("activemq-jms-pool.jar");
+        format!("{}:{jars}:{}", classes.display(), pool.display())
     })
 }
 

@@ -24,6 +24,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("libjackson2-databind-java", "test -e /usr/share/java/jackson-databind.jar"),
     ("libslf4j-java", "test -e /usr/share/java/slf4j-nop.jar"),
     ("libcommons-dbcp2-java", "test -e /usr/share/java/commons-dbcp2.jar"),
+    ("libcommons-pool2-java", "test -e /usr/share/java/commons-pool2.jar"),
+    ("xz-utils", "command -v xz"),
     ("libpostgresql-jdbc-java", "test -e /usr/share/java/postgresql.jar"),
     ("mariadb-server", "test -x /usr/sbin/mariadbd && command -v mariadb-install-db && command -v mariadb"),
     ("postgresql", "ls /usr/lib/postgresql/*/bin/initdb"),
@@ -55,6 +57,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
+    build_connection_pool(workspace)?;
     Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
 }
 
@@ -103,6 +106,17 @@ fn install_node_packages(shell: &Shell) -> Result<()> {
     cmd!(shell, "npm install --ignore-scripts --no-audit --no-fund --no-package-lock")
         .run()
         .with_context(|| format!("cannot install the packages listed in {NODE_DIRECTORY}/package.json"))
+}
+
+/// Builds ActiveMQ's connection pool from Debian's source package, unless an earlier run has built it.
+fn build_connection_pool(workspace: &Workspace) -> Result<()> {
+    let (shell, jar) = (&workspace.shell, workspace.metadata.target_directory.join("activemq-jms-pool.jar"));
+    if jar.exists() {
+        return Ok(());
+    }
+    cmd!(shell, "sh tests/interop/java/build-pool.sh {jar}").run().with_context(|| {
+        format!("cannot build ActiveMQ's connection pool; copy version 5.17 of its jar to {jar}")
+    })
 }
 
 fn succeeds(command: &Cmd<'_>) -> bool {

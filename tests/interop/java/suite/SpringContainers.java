@@ -54,6 +54,7 @@ final class SpringContainers {
                 ConnectionFactory factory = context.factory(NO_DELAY);
                 runContainer(context, factory, new JmsTransactionManager(factory), level, 2);
             });
+            suite.add(name + "_with_pooled_connection_factory", context -> pooledFactory(context, level));
         }
         suite.add("spring_caching_connection_factory", SpringContainers::cachingFactory);
         for (int consumers : new int[] {1, 10, 20}) {
@@ -67,6 +68,23 @@ final class SpringContainers {
         factory.setCacheConsumers(false);
         runContainer(context, factory, new JmsTransactionManager(factory), "CACHE_NONE", 2);
         factory.destroy();
+    }
+
+    /** Loads ActiveMQ's pool by name, so that the other programs compile without its jar. */
+    private static void pooledFactory(TestContext context, String cacheLevel) throws Exception {
+        Class<?> type;
+        try {
+            type = Class.forName("org.apache.activemq.jms.pool.PooledConnectionFactory");
+        } catch (ClassNotFoundException error) {
+            throw new Failure("activemq-jms-pool.jar is missing; `cargo xtask interop` builds it", error);
+        }
+        ConnectionFactory pool = (ConnectionFactory) type.getConstructor().newInstance();
+        type.getMethod("setConnectionFactory", Object.class).invoke(pool, context.factory(NO_DELAY));
+        try {
+            runContainer(context, pool, new JmsTransactionManager(pool), cacheLevel, 2);
+        } finally {
+            type.getMethod("stop").invoke(pool);
+        }
     }
 
     /** Uses Bitronix and its connection pool. The listener's send goes to a second XA resource. Covers SA-04. */
@@ -95,7 +113,7 @@ final class SpringContainers {
         return pool;
     }
 
-    static void runContainer(TestContext context, ConnectionFactory factory, PlatformTransactionManager transactions,
+    private static void runContainer(TestContext context, ConnectionFactory factory, PlatformTransactionManager transactions,
             String cacheLevel, int consumers) throws Exception {
         runContainer(context, factory, factory, transactions, cacheLevel, consumers);
     }
