@@ -6,6 +6,8 @@ use corriere_tests::java::ActiveMq;
 use crate::java::{ProgramOutput, run};
 use crate::test_broker::TestBroker;
 
+const POLICIES: &str = include_str!("java/suite/policies.toml");
+
 fn assert_all_passed(result: &ProgramOutput) {
     let failed: Vec<&str> = result.stdout.lines().filter(|line| !line.starts_with("ok ")).collect();
     assert!(
@@ -29,7 +31,7 @@ async fn java_test_suite_passes_against_activemq() {
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn java_test_suite_passes_against_a_persistent_corriere_broker() {
     let directory = tempfile::tempdir().unwrap();
-    let data = format!("data_directory = {:?}", directory.path().to_str().unwrap());
+    let data = format!("data_directory = {:?}\n{POLICIES}", directory.path().to_str().unwrap());
     let broker = TestBroker::start("interop-journal", &data).await;
     assert_all_passed(&run("suite.Suite", &[broker.url()]).await);
     let stats = broker.stats("suite.concurrent_connections_share_queue");
@@ -42,7 +44,7 @@ async fn java_test_suite_passes_against_a_persistent_corriere_broker() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn java_test_suite_passes_against_an_in_memory_broker_with_the_activemq_preset() {
-    let broker = TestBroker::start("interop-memory", "preset = \"activemq\"").await;
+    let broker = TestBroker::start("interop-memory", &format!("preset = \"activemq\"\n{POLICIES}")).await;
     assert_all_passed(
         &run("suite.Suite", &[broker.url(), "--dead-letters", "shared", "--priorities", "off"]).await,
     );

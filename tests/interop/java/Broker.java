@@ -16,7 +16,11 @@ public final class Broker {
         broker.setSchedulerSupport(true);
         broker.setUseJmx(false);
         broker.setUseShutdownHook(false);
-        broker.setDestinationPolicy(individualDeadLetters("remote.>"));
+        PolicyMap policies = new PolicyMap();
+        policies.setPolicyEntries(List.of(
+                individualDeadLetters("remote.>", "DLQ.", 0),
+                individualDeadLetters("suite.dlq_name_and_expiration", "failed.", 3_600_000)));
+        broker.setDestinationPolicy(policies);
         broker.addConnector(System.getenv().getOrDefault("BROKER_SCHEME", "tcp") + "://127.0.0.1:0");
         broker.start();
         broker.waitUntilStarted();
@@ -29,14 +33,13 @@ public final class Broker {
     }
 
     /** Gives each matching queue its own DLQ, so that tests can run in parallel. */
-    private static PolicyMap individualDeadLetters(String queues) {
+    private static PolicyEntry individualDeadLetters(String queues, String prefix, long expirationMs) {
         IndividualDeadLetterStrategy strategy = new IndividualDeadLetterStrategy();
-        strategy.setQueuePrefix("DLQ.");
+        strategy.setQueuePrefix(prefix);
+        strategy.setExpiration(expirationMs);
         PolicyEntry entry = new PolicyEntry();
         entry.setQueue(queues);
         entry.setDeadLetterStrategy(strategy);
-        PolicyMap policies = new PolicyMap();
-        policies.setPolicyEntries(List.of(entry));
-        return policies;
+        return entry;
     }
 }

@@ -31,6 +31,7 @@ public final class Suite {
         AckModeMatrix.addTo(this);
         Transactions.addTo(this);
         Redelivery.addTo(this);
+        Policies.addTo(this);
         Scheduling.addTo(this);
         XaTransactions.addTo(this);
         SpringContainers.addTo(this);
