@@ -29,6 +29,8 @@ use crate::store::{DeliveryState, PageSummary, StoreError, StoredId};
 /// and `MAX_CACHED_PAGES`.
 const MIN_CACHED_PAGES: usize = 64;
 const MAX_CACHED_PAGES: usize = 512;
+/// The number of rows that all pages share in `Pages::excerpts`. These rows use about 4 MiB.
+const EXCERPT_ROWS: usize = 65_536;
 const MAX_PAGES_PER_WRITE: usize = 64;
 
 /// Identifies an index page by the numeric id of its queue and the first sequence number that it covers.
@@ -63,6 +65,9 @@ pub(super) struct Pages {
     pub(super) changed: BTreeSet<PageKey>,
     /// Cached index pages, most recently used first.
     cache: VecDeque<IndexPage>,
+    /// The rows that expire first in each page that has left the cache. Scheduled and expiring messages are
+    /// removed in order of time rather than page by page, so each of them would otherwise need a page read.
+    excerpts: BTreeMap<PageKey, IndexPage>,
     /// Number of messages whose index entries are paged out to disk.
     pub(super) messages: u64,
     /// Number of entries added to the in-memory index since `plan_pages` last finished a scan. Used to limit
@@ -101,6 +106,9 @@ impl IndexPage {
     }
 
     fn row(&self, stored: StoredId) -> Option<PageRow> {
+        if stored.0 < self.rows.first()?.stored.0 || stored.0 > self.rows.last()?.stored.0 {
+            return None;
+        }
         self.rows.binary_search_by_key(&stored, |row| row.stored).ok().map(|index| self.rows[index])
     }
 }
@@ -126,6 +134,27 @@ impl Pages {
 
     fn take_cached(&mut self, predicate: impl Fn(&IndexPage) -> bool) -> Option<IndexPage> {
         self.cache.remove(self.cache.iter().position(predicate)?)
+    }
+
+    /// Keeps the rows of `page` that expire first, up to the page's share of [`EXCERPT_ROWS`].
+    fn keep_excerpt(&mut self, page: &IndexPage) {
+        let Some(summary) = self.summaries.get(&page.key()).filter(|it| it.earliest_expiration.is_some())
+        else {
+            return;
+        };
+        let mut rows: Vec<_> =
+            page.rows.iter().filter(|row| row.expiration.is_some() && summary.has(row)).collect();
+        let share = EXCERPT_ROWS / self.summaries.len();
+        if rows.len() > share {
+            rows.select_nth_unstable_by_key(share, |row| (row.expiration, row.slot));
+            rows.truncate(share);
+            rows.sort_unstable_by_key(|row| row.stored);
+        }
+        self.excerpts.insert(page.key(), IndexPage { rows: rows.into_iter().copied().collect(), ..*page });
+    }
+
+    fn find_in_excerpts(&self, stored: StoredId) -> Option<(PageKey, PageRow)> {
+        self.excerpts.iter().find_map(|(key, excerpt)| Some((*key, excerpt.row(stored)?)))
     }
 
     /// Returns the keys of the index pages of `queue` that cover any sequence number in `sequences`. The
@@ -184,7 +213,13 @@ impl Index {
     }
 
     fn find_row(&mut self, stored: StoredId) -> Result<Option<(PageKey, PageRow)>, StoreError> {
-        let page = match self.pages.take_cached(|page| page.row(stored).is_some()) {
+        let cached = self.pages.take_cached(|page| page.row(stored).is_some());
+        if cached.is_none()
+            && let Some((key, row)) = self.pages.find_in_excerpts(stored)
+        {
+            return Ok(self.pages.summaries[&key].has(&row).then_some((key, row)));
+        }
+        let page = match cached {
             None => self.search(stored)?,
             cached => cached,
         };
@@ -215,7 +250,12 @@ impl Index {
 
     fn cache_page(&mut self, page: IndexPage) {
         self.pages.cache.push_front(page);
-        self.pages.cache.truncate((2 * self.queues.len()).clamp(MIN_CACHED_PAGES, MAX_CACHED_PAGES));
+        let capacity = (2 * self.queues.len()).clamp(MIN_CACHED_PAGES, MAX_CACHED_PAGES);
+        while self.pages.cache.len() > capacity
+            && let Some(evicted) = self.pages.cache.pop_back()
+        {
+            self.pages.keep_excerpt(&evicted);
+        }
     }
 
     /// Reads the given index pages and returns the id and index entry of each message that is still paged
@@ -344,6 +384,7 @@ impl Index {
         self.size.others -= size_estimate::of_page(&page);
         self.pages.messages -= page.count();
         self.pages.take_cached(|cached| cached.key() == key);
+        self.pages.excerpts.remove(&key);
         self.pages.changed.insert(key);
     }
 

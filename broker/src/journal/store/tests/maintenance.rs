@@ -2,6 +2,7 @@
 
 use super::threads::wait_until;
 use super::*;
+use crate::fs::{Fault, Operation};
 use crate::journal::inspect;
 use crate::journal::tests::TestRng;
 use crate::store::{CompletionHint, RecoveredMessage};
@@ -323,4 +324,34 @@ fn full_disk_can_be_drained_after_every_paged_message_is_redelivered() {
     }
     store.store.checkpoint().unwrap();
     assert_eq!(store.segments(), 1);
+}
+
+#[test]
+fn expiring_messages_are_removed_in_any_order_without_reading_their_index_pages_again() {
+    const MESSAGES: u64 = 1_000;
+    let options = JournalOptions { resident_messages: 0, max_file_length: 1 << 20, ..options() };
+    let store = TestStore::open(SimFileSystem::new(), options).unwrap();
+    for stored in 1..=MESSAGES {
+        let mut append = append_op(stored, 1, None, EnqueueReason::Sent);
+        if let StoreOperation::Append { message, .. } = &mut append {
+            Arc::make_mut(message).headers_mut().expiration = Some(Timestamp(stored));
+        }
+        store.ok(vec![append]);
+        if stored % 100 == 0 {
+            store.store.compact();
+        }
+    }
+    (1..=MESSAGES).for_each(|stored| drop(store.load(stored).unwrap()));
+    let index = || store.store.core.shared_index.lock_current();
+    assert!(index().index.pages().count() > 128, "the pages must not fit in the page cache");
+
+    store.files.fail(Fault {
+        operation: Operation::Read,
+        nth: 1,
+        error: io::ErrorKind::Other,
+        persistent: true,
+    });
+    (0..MESSAGES).for_each(|number| store.ok(remove(1 + number * 221 % MESSAGES)));
+    assert_eq!(index().index.check(), Ok(()));
+    assert_eq!(index().index.messages(), 0);
 }
