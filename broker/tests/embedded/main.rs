@@ -7,5 +7,6 @@ mod effects;
 mod events;
 mod executor;
 mod lifecycle;
+mod scheduling;
 mod store;
 mod support;

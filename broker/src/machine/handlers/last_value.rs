@@ -1,6 +1,5 @@
 //! Last-value queues, in which a message replaces the waiting message that has the same key.
 
-use super::paging::READ_AHEAD_DIVISOR;
 use crate::machine::ids::QueueKey;
 use crate::machine::queue::{Backlog, Entry, MAX_LOADS};
 use crate::machine::state::Machine;
@@ -24,14 +23,12 @@ impl Machine {
                 self.admission.recheck();
             }
         }
-        let Some(backlog) = self.destinations.backlog_mut(key) else { return true };
+        let Some(backlog) = self.destinations.backlog(key) else { return true };
         if unknown.is_empty() {
             let Some(page) = backlog.pages().first() else { return true };
             self.scan_page(key.at(page), None);
         } else {
-            for (position, id) in backlog.read_ahead(unknown, self.cache.limit() / READ_AHEAD_DIVISOR) {
-                self.pager.load_for_queue(id, key.at(position));
-            }
+            self.load_bodies(key, unknown);
         }
         false
     }

@@ -74,10 +74,18 @@ impl Machine {
 
     pub(super) fn on_scanned(&mut self, page: PageKey, result: Result<Vec<RecoveredMessage>, StoreError>) {
         let EntryKey { queue, position: start } = page.0;
-        let messages = self.end_scan(page.0, result);
+        let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
+        // Browsers and admin requests need every entry, but the scheduler needs only the jobs that are due soon.
+        let distant = match self.job_horizon(queue).filter(|_| waiters.is_empty()) {
+            Some(horizon) => messages.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect(),
+            None => Vec::new(),
+        };
         for (sequence, message) in messages {
             self.restore_unloaded(queue.at(start.with_sequence(sequence)), &message);
+        }
+        if !distant.is_empty() {
+            self.leave_unloaded(page.0, &distant);
         }
         self.schedule_queue(queue);
         for waiter in waiters {
@@ -86,6 +94,20 @@ impl Machine {
                 ScanWaiter::Admin(request) => self.confirm(request, Ok(Confirmation::Done)),
             }
         }
+    }
+
+    /// Returns scanned messages to their page without building their entries. The page's other messages must be
+    /// restored first, because restoring a message subtracts it from any page that covers its position.
+    fn leave_unloaded(&mut self, page: EntryKey, messages: &[(u64, RecoveredMessage)]) {
+        let Some(backlog) = self.destinations.backlog_mut(page.queue) else { return };
+        let (pages, span) = (backlog.pages_mut(), self.pager.page_span());
+        for (sequence, message) in messages {
+            let position = page.position.with_sequence(*sequence);
+            let is_inserted =
+                pages.insert(position, message.stored, message.sequence, message.expiration, span);
+            debug_assert!(is_inserted, "pages do not overlap, so no other scan covers this position");
+        }
+        pages.update_timer(page.queue, &mut self.timers, self.context.now());
     }
 
     /// Handles the result of reading an index page from the store, and returns the metadata of the page's

@@ -15,7 +15,7 @@ use corriere_core::Message;
 use crate::machine::cache::SpillState;
 use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::io::QuarantinedMessage;
 use crate::machine::paging::Load;
 use crate::machine::queue::{Entry, EntryState};
@@ -24,7 +24,7 @@ use crate::policy::FullPolicy;
 use crate::store::{StoreError, StoredId};
 
 /// Each queue's read-ahead is limited to `memory_limit / READ_AHEAD_DIVISOR` bytes.
-pub(super) const READ_AHEAD_DIVISOR: u64 = 8;
+const READ_AHEAD_DIVISOR: u64 = 8;
 
 impl Machine {
     /// Pages out messages until memory usage is at most half of the limit. Returns `true` if memory was freed
@@ -113,6 +113,11 @@ impl Machine {
         let credit = |key| self.clients.consumer(key).expected().map_or(0, Consumer::credit);
         let candidates = queue.dispatcher().read_ahead(queue.backlog(), credit);
         self.scan_ahead(key, &candidates);
+        self.load_bodies(key, candidates);
+    }
+
+    /// Starts loading the bodies of `candidates` in order, until the queue reaches its read-ahead limit.
+    pub(super) fn load_bodies(&mut self, key: QueueKey, candidates: Vec<Position>) {
         let Some(backlog) = self.destinations.backlog_mut(key).expected() else { return };
         for (position, id) in backlog.read_ahead(candidates, self.cache.limit() / READ_AHEAD_DIVISOR) {
             self.pager.load_for_queue(id, key.at(position));

@@ -14,7 +14,6 @@ use std::time::Duration;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Message, Schedule, Timestamp};
 
-use super::paging::READ_AHEAD_DIVISOR;
 use crate::internal;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::continuation::OnStored;
@@ -83,13 +82,17 @@ impl Machine {
         true
     }
 
+    /// Returns the latest delivery time that counts as "due soon", or `None` if the queue is not a job queue.
+    pub(super) fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
+        let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
+        is_job_queue.then(|| self.context.now().saturating_add(LOOKAHEAD))
+    }
+
     /// Returns whether an entry is a job that should stay in memory because it is due soon.
     pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
-        let horizon = self.context.now().saturating_add(LOOKAHEAD);
-        self.destinations.queue(at.queue).is_some_and(|queue| {
-            let backlog = queue.backlog();
-            queue.policy().job_target.is_some()
-                && backlog.len() - backlog.pages().count() < self.resident_job_limit()
+        let Some(horizon) = self.job_horizon(at.queue) else { return false };
+        self.destinations.backlog(at.queue).is_some_and(|backlog| {
+            backlog.len() - backlog.pages().count() < self.resident_job_limit()
                 && backlog.get(at.position).is_some_and(|entry| entry.job_time() <= horizon)
         })
     }
@@ -110,7 +113,8 @@ impl Machine {
             let first = backlog.due_jobs().first().copied();
             // Sorting an unlimited number of overdue jobs would load the whole queue, so the order has a limit.
             if let Some(page @ (time, position)) = backlog.pages().next_expiry()
-                && first.map_or(time <= now, |first| page <= first)
+                && time <= now
+                && first.is_none_or(|first| page <= first)
                 && (backlog.due_jobs().len() as u64) < self.resident_job_limit()
             {
                 return self.scan_page(key.at(position), None);
@@ -128,12 +132,10 @@ impl Machine {
     }
 
     fn load_due_jobs(&mut self, key: QueueKey) {
-        let Some(backlog) = self.destinations.backlog_mut(key).expected() else { return };
+        let Some(backlog) = self.destinations.backlog(key).expected() else { return };
         let due = backlog.due_jobs().iter().take(MAX_FIRINGS).map(|(_, position)| *position);
         let wanted = due.filter(|position| backlog.needs_load(*position)).collect();
-        for (position, id) in backlog.read_ahead(wanted, self.cache.limit() / READ_AHEAD_DIVISOR) {
-            self.pager.load_for_queue(id, key.at(position));
-        }
+        self.load_bodies(key, wanted);
     }
 
     /// Submits the store batch of one firing. Returns `false` if the destination is full.

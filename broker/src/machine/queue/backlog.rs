@@ -297,7 +297,8 @@ impl Backlog {
     /// the evicted entry. Does nothing and returns `None` if that page is currently being read from the
     /// store.
     pub(crate) fn unload(&mut self, position: Position, page_span: u64) -> Option<Entry> {
-        if self.pages.insert(position, self.entries.get(&position)?, page_span) {
+        let Entry { message, store_sequence, .. } = self.entries.get(&position)?;
+        if self.pages.insert(position, message.id(), *store_sequence, message.expiration(), page_span) {
             self.remove(position)
         } else {
             None

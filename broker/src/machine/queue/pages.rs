@@ -12,7 +12,6 @@ use std::ops::RangeInclusive;
 
 use corriere_core::Timestamp;
 
-use super::entry::Entry;
 use crate::machine::ids::{Position, QueueKey};
 use crate::machine::timers::{Timer, Timers};
 use crate::store::{PageSummary, RecoveredMessage, StoreError, StoredId};
@@ -186,15 +185,22 @@ impl Pages {
 
     /// Records an evicted entry in the page that covers `position`, creating the page if necessary. Does
     /// nothing and returns `false` if the page is being read from the store.
-    pub(super) fn insert(&mut self, position: Position, entry: &Entry, span: u64) -> bool {
-        let key = self.key_of(position).unwrap_or_else(|| self.create(position, entry.store_sequence, span));
+    pub(crate) fn insert(
+        &mut self,
+        position: Position,
+        id: StoredId,
+        store_sequence: u64,
+        expiration: Option<Timestamp>,
+        span: u64,
+    ) -> bool {
+        let key = self.key_of(position).unwrap_or_else(|| self.create(position, store_sequence, span));
         if self.scanning.contains(&key) {
             return false;
         }
-        let Some(page) = self.add(key, 1, entry.message.expiration()) else { return false };
+        let Some(page) = self.add(key, 1, expiration) else { return false };
         page.positions.insert(position.sequence());
-        page.stored.insert(entry.store_sequence);
-        page.checksum = page.checksum.map(|checksum| checksum ^ entry.message.id().0);
+        page.stored.insert(store_sequence);
+        page.checksum = page.checksum.map(|checksum| checksum ^ id.0);
         true
     }
 
