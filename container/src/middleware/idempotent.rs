@@ -28,7 +28,7 @@ impl IdempotentConsumer {
 
     fn key(&self, message: &Message) -> Result<String, ListenerError> {
         let key = match self.key_name.as_str() {
-            "JMSMessageID" => message.headers().message_id.as_ref().map(ToString::to_string),
+            "JMSMessageID" => message.original_id(),
             "JMSCorrelationID" => message.headers().correlation_id.as_deref().map(str::to_owned),
             property => message.property::<String>(property).or_dead_letter()?,
         };

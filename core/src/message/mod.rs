@@ -53,6 +53,8 @@ pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
 /// The property that takes the place of [`DUPLICATE_ID`] in a [bridged](Message::is_bridged) message. It has no
 /// effect on a copy that an application sends.
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
+/// The property in which a bridge records the [original id](Message::original_id) of a message.
+pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
 /// The text that identifies the connection ids, and therefore the message ids, of a bridge between brokers.
 pub const BRIDGE_MARKER: &str = "~bridge~";
 
@@ -195,6 +197,16 @@ impl Message {
     pub fn is_bridged(&self) -> bool {
         self.properties().get(BRIDGE_DUPLICATE_ID).is_some()
             && self.headers().message_id.as_ref().is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
+    }
+
+    /// Returns the id that the producer assigned, or `None` if the message has no id. Unlike `JMSMessageID`, this
+    /// id does not change when a bridge forwards the message, so it identifies duplicates in a network of brokers.
+    #[must_use]
+    pub fn original_id(&self) -> Option<String> {
+        match self.properties().get(BRIDGE_ORIGINAL_ID).and_then(Value::as_str) {
+            Some(id) if self.is_bridged() => Some(id.to_owned()),
+            _ => self.headers().message_id.as_ref().map(ToString::to_string),
+        }
     }
 
     /// Returns the body.

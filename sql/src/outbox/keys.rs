@@ -12,8 +12,7 @@ const MAX_KEY_BYTES: usize = 255;
 
 /// Returns the key under which the inbox records `message`, or `None` if the message has no identity.
 pub(super) fn inbox_key(message: &Message) -> Option<String> {
-    let id = || message.headers().message_id.as_ref().map(ToString::to_string);
-    property(message, MESSAGE_KEY).or_else(id).map(|key| scoped(message, &key))
+    property(message, MESSAGE_KEY).or_else(|| message.original_id()).map(|key| scoped(message, &key))
 }
 
 /// Returns the key shared by the messages that must be published in order. It is empty for an ungrouped

@@ -5,15 +5,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER};
+use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_ORIGINAL_ID};
 use corriere_core::{ConnectionId, Message, Value};
 
 /// The property with the number of bridges that the message has crossed.
 const HOPS: &str = "bridgeHops";
 /// The property with the brokers that the message has left, in the form `,rome,milan,`.
 const PATH: &str = "bridgePath";
-/// The property with the id that the producer gave the message.
-const ORIGINAL_ID: &str = "bridgeOriginalMessageId";
 
 /// The number of bridges after which a queue message no longer follows its consumers. This limit ends the loops
 /// that inconsistent broker names or overlapping selectors can cause.
@@ -43,7 +41,7 @@ fn hops(path: &str) -> usize {
 /// Returns the copy of `message` that leaves the broker `source`. The caller assigns its id.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Message {
     let id: Option<Arc<str>> = message.headers().message_id.as_ref().map(|id| id.to_string().into());
-    let original_id = property(message, ORIGINAL_ID).or_else(|| id.clone());
+    let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
     let mut copy = message.clone();
     let headers = copy.headers_mut();
@@ -60,7 +58,7 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Mess
     // A broker needs a topic message once, whichever way it arrives. A queue message may return to a broker,
     // so only a repetition of the same transfer is a duplicate.
     properties.set_unchecked(BRIDGE_DUPLICATE_ID, if is_topic { original_id.clone() } else { id }.into());
-    properties.set_unchecked(ORIGINAL_ID, original_id.into());
+    properties.set_unchecked(BRIDGE_ORIGINAL_ID, original_id.into());
     properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
     properties.set_unchecked(PATH, Value::String(path.into()));
     copy

@@ -186,7 +186,9 @@ async fn static_routes_in_a_cycle_forward_a_message_once() {
 
     // An application's copy is a new message, although it has the properties of the forwarded one.
     b.send("work", &forwarded).await;
-    assert_eq!(path(&next(&a.consumer("work").await).await), ",node_b,");
+    let copy = next(&a.consumer("work").await).await;
+    assert_eq!(path(&copy), ",node_b,");
+    assert_ne!(copy.original_id(), forwarded.original_id());
 }
 
 #[tokio::test]
@@ -235,6 +237,7 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
 
     let request = next(&c.consumer("quotes").await).await;
     assert_eq!(request.headers().correlation_id.as_deref(), Some(&*id.to_string()));
+    assert_eq!(request.original_id(), Some(id.to_string()));
     let reply_to = request.headers().reply_to.as_ref().unwrap();
     c.session.send(reply_to, &Message::text("answer"), &SendOptions::default()).await.unwrap();
     assert_eq!(text(&next(&a.session.create_consumer(&replies).await.unwrap()).await), "answer");
