@@ -3,6 +3,7 @@
 //! A forwarded message gets a new id. Brokers detect resends by the producer's sequence numbers, so they would
 //! discard a message that returns under its old id, or that arrives after a later message of its producer.
 
+use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_ORIGINAL_ID};
@@ -38,9 +39,22 @@ fn hops(path: &str) -> usize {
     path.split(',').filter(|name| !name.is_empty()).count()
 }
 
+/// Identifies a message within its queue. The copies of a topic or composite message share their id, and several
+/// of them can reach one dead-letter queue, so the id of a dead letter includes a hash of its failure.
+fn transfer_id(message: &Message) -> Option<Arc<str>> {
+    let id = message.headers().message_id.as_ref()?;
+    let failure = ["dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
+        .map(|name| message.property::<String>(name).ok().flatten());
+    if failure.iter().all(Option::is_none) {
+        return Some(id.to_string().into());
+    }
+    let mut hasher = DefaultHasher::new();
+    failure.hash(&mut hasher);
+    Some(format!("{id}/{:x}", hasher.finish()).into())
+}
+
 /// Returns the copy of `message` that leaves the broker `source`. The caller assigns its id.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Message {
-    let id: Option<Arc<str>> = message.headers().message_id.as_ref().map(|id| id.to_string().into());
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
     let mut copy = message.clone();
@@ -57,7 +71,8 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Mess
     }
     // A broker needs a topic message once, whichever way it arrives. A queue message may return to a broker,
     // so only a repetition of the same transfer is a duplicate.
-    properties.set_unchecked(BRIDGE_DUPLICATE_ID, if is_topic { original_id.clone() } else { id }.into());
+    let duplicate_id = if is_topic { original_id.clone() } else { transfer_id(message) };
+    properties.set_unchecked(BRIDGE_DUPLICATE_ID, duplicate_id.into());
     properties.set_unchecked(BRIDGE_ORIGINAL_ID, original_id.into());
     properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
     properties.set_unchecked(PATH, Value::String(path.into()));
@@ -97,4 +112,23 @@ pub(crate) fn with_consumer_selector(own: String, consumer: Option<&str>) -> Str
 /// Extracts the consumer's selector from the result of [`with_consumer_selector`].
 pub(crate) fn consumer_selector(combined: &str) -> Option<&str> {
     combined.split_once(" AND (")?.1.strip_suffix(')')
+}
+
+#[cfg(test)]
+mod tests {
+    use corriere_core::MessageId;
+
+    use super::*;
+
+    #[test]
+    fn dead_letters_of_different_copies_are_not_duplicates() {
+        let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
+            let mut letter = Message::text("order");
+            letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });
+            letter.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", queue.into());
+            forwarded(&letter, "a", false).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
+        });
+        assert_eq!(first, repeated);
+        assert_ne!(first, other);
+    }
 }
