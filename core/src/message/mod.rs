@@ -55,6 +55,9 @@ pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
 /// The property in which a bridge records the [original id](Message::original_id) of a message.
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
+/// The property that keeps a [bridged](Message::is_bridged) message of a virtual topic out of the topic's consumer
+/// queues. A bridge sets it if it forwards those queues separately.
+pub const BRIDGE_SUBSCRIBERS_ONLY: &str = "bridgeSubscribersOnly";
 /// The text that identifies the connection ids, and therefore the message ids, of a bridge between brokers.
 pub const BRIDGE_MARKER: &str = "~bridge~";
 

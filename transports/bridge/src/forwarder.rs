@@ -4,8 +4,9 @@ use std::collections::{HashMap, HashSet};
 use std::future::pending;
 use std::time::Duration;
 
+use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Credit, Dispatch, ProviderError};
-use corriere_core::{Destination, Error, MessageId, ProducerId, SubscriptionId};
+use corriere_core::{Destination, Error, MessageId, ProducerId, SubscriptionId, Value};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hashlink::{LinkedHashMap, LruCache};
@@ -141,6 +142,9 @@ impl<'a> Forwarder<'a> {
             self.recent.insert(key, id);
         }
         let mut message = provenance::forwarded(&dispatch.message, &origin.name, destination.is_topic());
+        if options.forwards_consumer_queues(&destination) {
+            message.properties_mut_unchecked().set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
+        }
         if let Some(reply_to) =
             headers.reply_to.as_ref().filter(|to| to.is_temporary() && !destination.is_temporary())
         {

@@ -71,7 +71,24 @@ impl BridgeOptions {
         } else {
             patterns(&self.destinations).any(covers) && !patterns(&self.excluded_destinations).any(overlaps)
         };
-        is_allowed && !is_advisory_topic(destination) && !patterns(&self.static_destinations).any(covers)
+        is_allowed && !is_advisory_topic(destination) && !self.is_static(destination)
+    }
+
+    /// Returns whether a static route carries the messages of `destination`. The route of a virtual topic also
+    /// fills that topic's consumer queues on the target.
+    fn is_static(&self, destination: &Destination) -> bool {
+        let topic = destination.virtual_topic().filter(|_| destination.name().starts_with("Consumer."));
+        patterns(&self.static_destinations).any(|pattern| {
+            pattern.matches(destination) || topic.as_ref().is_some_and(|topic| pattern.matches(topic))
+        })
+    }
+
+    /// Returns whether `destination` is a virtual topic whose consumer queues are all forwarded on demand.
+    pub(crate) fn forwards_consumer_queues(&self, destination: &Destination) -> bool {
+        destination.is_topic()
+            && destination.name().starts_with("VirtualTopic.")
+            && Destination::queue(&format!("Consumer.*.{}", destination.name()))
+                .is_ok_and(|queues| self.is_dynamic(&queues))
     }
 }
 

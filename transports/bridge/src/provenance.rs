@@ -6,7 +6,9 @@
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
-use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_ORIGINAL_ID};
+use corriere_core::message::{
+    BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
+};
 use corriere_core::{ConnectionId, Message, Value};
 
 /// The property with the number of bridges that the message has crossed.
@@ -65,6 +67,8 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Mess
         headers.correlation_id.clone_from(&original_id);
     }
     let properties = copy.properties_mut_unchecked();
+    // The filters of an earlier bridge do not apply to this transfer.
+    properties.remove(BRIDGE_SUBSCRIBERS_ONLY);
     // ActiveMQ leaves these properties on a due message, and the target would schedule the message again.
     for name in message.properties().names().filter(|name| name.starts_with("AMQ_SCHEDULED_")) {
         properties.remove(name);

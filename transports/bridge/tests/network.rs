@@ -242,3 +242,22 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
     c.session.send(reply_to, &Message::text("answer"), &SendOptions::default()).await.unwrap();
     assert_eq!(text(&next(&a.session.create_consumer(&replies).await.unwrap()).await), "answer");
 }
+
+#[tokio::test]
+async fn consumer_queue_and_subscriber_of_a_virtual_topic_each_receive_a_message_once() {
+    let (topic, queue) = ("topic://VirtualTopic.orders", "Consumer.billing.VirtualTopic.orders");
+    for static_destinations in [Vec::new(), vec![destination(topic)]] {
+        let (a, b) = (Node::start("a").await, Node::start("b").await);
+        let _bridge = a.bridge_to(&b, &BridgeOptions { static_destinations, ..BridgeOptions::default() });
+        // Existing consumers are announced in any order, so the bridge must connect first.
+        a.sync_with(&b).await;
+        let consumers = [b.consumer(topic).await, b.consumer(queue).await];
+        for round in ["first", "second"] {
+            a.sync_with(&b).await;
+            a.send(topic, &Message::text(round)).await;
+            for consumer in &consumers {
+                assert_eq!(text(&next(consumer).await), round);
+            }
+        }
+    }
+}

@@ -4,6 +4,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{DeliveryMode, Destination, Message};
 
@@ -81,7 +82,13 @@ impl Machine {
             return copies.filter_map(|copy| self.route_send(copy, sender)).reduce(RoutedMessage::merge);
         }
         let target = self.destinations.find_or_create(destination)?;
-        let forwards = self.destinations.forwards(destination);
+        let mut forwards = self.destinations.forwards(destination);
+        if !forwards.is_empty()
+            && message.is_bridged()
+            && message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some()
+        {
+            forwards.retain(Destination::is_topic);
+        }
         let mut routed = self.route(message, target, sender);
         for to in forwards {
             let message = routed.message.body().expected()?;
