@@ -6,10 +6,14 @@ use std::time::Duration;
 
 use corriere_core::ConnectionFactory;
 use futures_util::future::join_all;
+use futures_util::stream::{FuturesUnordered, StreamExt};
 use parking_lot::Mutex;
 use serde::Serialize;
 
 use crate::listener_container::{ContainerState, ContainerStatus, ListenerRegistry};
+
+/// How long the readiness check waits for one broker of a `failover:` URL before it also tries the next one.
+const NEXT_BROKER_DELAY: Duration = Duration::from_millis(250);
 
 /// Checks the health of an application. Clones refer to the same application and do not keep it running.
 ///
@@ -167,16 +171,33 @@ async fn check_connection(
 ) -> (String, ComponentHealth) {
     // A client id is exclusive, so the check must not compete with the application's connection for it.
     let factory = factory.clone().without_client_id();
-    let connect = async { factory.create_connection().await?.close().await };
-    let health = match tokio::time::timeout(timeout, connect).await {
+    let health = match tokio::time::timeout(timeout, connect_to_any_broker(&factory)).await {
         Ok(Ok(())) => ComponentHealth::UP,
-        Ok(Err(error)) => ComponentHealth::new(HealthStatus::Down, error.to_string()),
+        Ok(Err(errors)) => ComponentHealth::new(HealthStatus::Down, errors),
         Err(_) => ComponentHealth::new(
             HealthStatus::Down,
             format!("the broker did not respond within {timeout:?} (`management.health_timeout`)"),
         ),
     };
     (format!("connection_factories.{name}"), health)
+}
+
+/// Succeeds if one of the factory's brokers accepts a connection, and otherwise returns the errors of all brokers.
+/// The attempts overlap, because a machine that is switched off would use up the timeout of the whole check.
+async fn connect_to_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
+    let mut brokers = factory.broker_factories().into_iter();
+    let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
+    loop {
+        if let Some(broker) = brokers.next() {
+            attempts.push(async move { broker.create_connection().await?.close().await });
+        }
+        match tokio::time::timeout(NEXT_BROKER_DELAY, attempts.next()).await {
+            Ok(Some(Ok(()))) => return Ok(()),
+            Ok(Some(Err(error))) => errors.push(error.to_string()),
+            Ok(None) => return Err(errors.join("; ")),
+            Err(_) => {}
+        }
+    }
 }
 
 #[cfg(feature = "sql")]

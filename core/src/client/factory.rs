@@ -147,6 +147,25 @@ impl ConnectionFactory {
         self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
     }
 
+    /// Returns a factory for each of the [`broker_urls`](Self::broker_urls). These factories have the options of
+    /// this factory, but neither retry nor fail over.
+    #[must_use]
+    pub fn broker_factories(&self) -> Vec<Self> {
+        let Some(failover) = &self.url.failover else { return vec![self.clone()] };
+        let factories = failover.brokers.iter().map(|broker| {
+            let (scheme, target) = broker.split_once("://").unwrap_or_default();
+            let url = FactoryUrl {
+                address: broker.clone(),
+                scheme: scheme.to_owned(),
+                target: target.to_owned(),
+                failover: None,
+                options: self.url.options.clone(),
+            };
+            Self { url: Arc::new(url), ..self.clone() }
+        });
+        factories.collect()
+    }
+
     /// Returns the default prefetch for consumers of `destination`. For durable subscriptions, see
     /// [`ConnectionFactory::durable_prefetch`].
     #[must_use]

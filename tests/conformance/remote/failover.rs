@@ -248,3 +248,13 @@ async fn application_reports_an_outage_in_its_health_and_can_stop_during_it() {
     }
     or_timeout(app.stop()).await;
 }
+
+#[tokio::test]
+async fn readiness_check_reaches_the_backup_while_the_first_broker_is_silent() {
+    let (silent, backup) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Peer::vm());
+    let url = format!("failover:(tcp://{},{})?randomize=false", silent.local_addr().unwrap(), backup.url());
+    let app = Application::builder().url(url).listeners(Vec::<ListenerDef>::new()).start().await.unwrap();
+    let report = app.health().readiness().await;
+    assert_eq!(report.components["connection_factories.default"].status, HealthStatus::Up, "{report:?}");
+    or_timeout(app.stop()).await;
+}
