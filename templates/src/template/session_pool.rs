@@ -3,6 +3,7 @@
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Instant;
 
 use corriere_core::{AcknowledgeMode, Connection, ConnectionFactory, Error, Session};
 use parking_lot::Mutex;
@@ -29,7 +30,8 @@ pub(super) struct SessionPool {
     /// The session that all asynchronous sends share. A single session is used because brokers preserve
     /// message order only within a session.
     async_session: tokio::sync::Mutex<Option<Session>>,
-    connect_lock: tokio::sync::Mutex<()>,
+    /// The lock for opening the connection. It guards the end time and the error of the last failed attempt.
+    connect_lock: tokio::sync::Mutex<Option<(Instant, Error)>>,
     state: Mutex<State>,
     logged_other_factory: AtomicBool,
     warned_no_transaction: AtomicBool,
@@ -105,7 +107,7 @@ impl SessionPool {
             send_permits: Arc::new(Semaphore::new(limit.min(Semaphore::MAX_PERMITS))),
             async_permits: Arc::new(Semaphore::new(MAX_UNCONFIRMED_SENDS)),
             async_session: tokio::sync::Mutex::new(None),
-            connect_lock: tokio::sync::Mutex::new(()),
+            connect_lock: tokio::sync::Mutex::new(None),
             state: Mutex::new(State::default()),
             logged_other_factory: AtomicBool::new(false),
             warned_no_transaction: AtomicBool::new(false),
@@ -258,12 +260,19 @@ impl SessionPool {
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
+        let start = Instant::now();
         // Serialise connection attempts so that concurrent first calls share one connection.
-        let _guard = self.connect_lock.lock().await;
+        let mut last_failure = self.connect_lock.lock().await;
         if let Some(ready) = self.try_checkout() {
             return Ok(ready);
         }
-        let connection = self.factory.create_connection().await?;
+        // Concurrent calls also share a failure. Each would otherwise wait for the timeouts of all calls before it.
+        if let Some((_, error)) = last_failure.as_ref().filter(|(time, _)| *time > start) {
+            return Err(error.clone());
+        }
+        let connection = self.factory.create_connection().await.inspect_err(|error| {
+            *last_failure = Some((Instant::now(), error.clone()));
+        })?;
         connection.start()?;
         let mut state = self.state.lock();
         state.last_generation += 1;

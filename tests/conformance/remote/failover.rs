@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere::Application;
 use corriere::listener::ListenerDef;
 use corriere::observability::HealthStatus;
+use corriere::prelude::JmsTemplate;
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::AcknowledgeMode::{Auto, Individual, Transacted};
@@ -257,4 +258,16 @@ async fn readiness_check_reaches_the_backup_while_the_first_broker_is_silent() {
     let report = app.health().readiness().await;
     assert_eq!(report.components["connection_factories.default"].status, HealthStatus::Up, "{report:?}");
     or_timeout(app.stop()).await;
+}
+
+#[tokio::test]
+async fn concurrent_template_calls_share_one_connection_timeout() {
+    let factory = ConnectionFactory::from_url("failover:(vm://never-started)?timeout=20").unwrap();
+    let template = JmsTemplate::builder(factory).build().unwrap();
+    let mut first = Box::pin(template.convert_and_send_to("orders", "m1"));
+    let mut second = Box::pin(template.convert_and_send_to("orders", "m2"));
+    assert!((&mut first).now_or_never().is_none() && (&mut second).now_or_never().is_none());
+    or_timeout(first).await.unwrap_err();
+    let error = second.now_or_never().expect("the second call should not connect again").unwrap_err();
+    assert!(error.to_string().contains("`timeout`"), "{error}");
 }
