@@ -105,6 +105,11 @@ pub enum UrlError {
         /// The URL, without its options and with the credentials replaced by `***`.
         url: String,
     },
+    /// The option `jms.password` follows the wrong separator. The error omits the URL to keep the password out of logs.
+    #[error(
+        "option `jms.password` is misplaced; put `?` before the first option of the URL and `&` before the others"
+    )]
+    MisplacedPassword,
     /// The URL has no host or broker name.
     #[error("`{url}` has no host or broker name; expected something like `vm://local`")]
     NoTarget {

@@ -258,6 +258,12 @@ impl FactoryUrl {
             return Err(UrlError::UserInfo { url });
         }
         let (address, query) = url.split_once('?').unwrap_or((url, ""));
+        // Errors and logs quote the address and the values of the other options.
+        let options = query.split('&').filter_map(|option| option.split_once('='));
+        let values = options.filter(|(name, _)| *name != PASSWORD).map(|(_, value)| value);
+        if values.chain([address]).any(|text| text.contains("jms.password=")) {
+            return Err(UrlError::MisplacedPassword);
+        }
         let no_scheme = || UrlError::NoScheme { url: address.to_owned() };
         let (scheme, target) = address.split_once(':').ok_or_else(no_scheme)?;
         if scheme.is_empty() || !scheme.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'+') {

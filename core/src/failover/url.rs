@@ -175,6 +175,8 @@ mod tests {
         for (rest, reason) in [
             ("()", "expected `failover:(URL,URL)?OPTIONS`"),
             ("(tcp://a:1?jms.password=x)", "with all options after the parentheses"),
+            ("(tcp://a:1)&jms.password=x", "`jms.password` is misplaced"),
+            ("(tcp://a:1)?timeout=5?jms.password=x", "`jms.password` is misplaced"),
             ("(tcp://a:1)?randomise=false", "did you mean `randomize`?"),
             ("(tcp://a:1)?priorityURIs=tcp://a:1", "requires `priorityBackup=true`"),
             (
