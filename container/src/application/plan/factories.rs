@@ -90,7 +90,10 @@ pub(crate) fn factories(
         let url = &table.url_with_options();
         let result = match inputs.url {
             Some(override_url) => {
-                let options = url.find('?').map_or("", |options| &url[options..]);
+                let separator = if override_url.contains('?') { '&' } else { '?' };
+                let options = url
+                    .split_once('?')
+                    .map_or_else(String::new, |(_, options)| format!("{separator}{options}"));
                 ConnectionFactory::from_url(&format!("{override_url}{options}"))
             }
             None => ConnectionFactory::from_url(&with_preset(url, configuration)),
