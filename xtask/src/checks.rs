@@ -83,7 +83,11 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
         Check::Unsafe => source::check_unsafe(workspace)?,
         Check::CrateBudget => dependencies::check_budget(workspace)?,
         Check::Clippy => {
-            workspace.cargo("clippy --workspace --all-targets -- -D warnings").run()?;
+            workspace
+                .cargo(
+                    "clippy --workspace --all-targets --features corriere-examples/protocols -- -D warnings",
+                )
+                .run()?;
             for features in ["", "--features embedded", "--features openwire"] {
                 let args = format!("clippy -p corriere --no-default-features {features} -- -D warnings");
                 workspace.cargo(&args).run()?;
