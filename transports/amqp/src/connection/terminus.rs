@@ -2,7 +2,7 @@
 
 use corriere_core::provider::{Command, SubscriptionKind};
 use corriere_core::{Destination, DestinationKind, Selector};
-use fe2o3_amqp_types::messaging::{Source, TerminusDurability};
+use fe2o3_amqp_types::messaging::{Modified, Outcome, Source, TerminusDurability};
 use serde_amqp::Value;
 use serde_amqp::descriptor::Descriptor;
 use serde_amqp::primitives::{Array, Symbol};
@@ -19,6 +19,19 @@ const SELECTOR_FILTER: (u64, &str) = (0x0000_468c_0000_0004, "apache.org:selecto
 /// Returns the kind of destination that the capabilities of a terminus request.
 pub(super) fn requested_kind(capabilities: Option<&Array<Symbol>>) -> Option<DestinationKind> {
     KINDS.iter().find(|(_, name)| has_symbol(capabilities, name)).map(|(kind, _)| *kind)
+}
+
+/// Rejects an outcome that adds annotations to its message, because the broker cannot change a stored message.
+pub(super) fn check_outcome(outcome: Option<&Outcome>) -> Result<()> {
+    match outcome {
+        Some(Outcome::Modified(Modified { message_annotations: Some(annotations), .. }))
+            if !annotations.is_empty() =>
+        {
+            Err(Condition::NOT_IMPLEMENTED
+                .error("the `message-annotations` of a `modified` outcome are not supported"))
+        }
+        _ => Ok(()),
+    }
 }
 
 #[derive(Default)]

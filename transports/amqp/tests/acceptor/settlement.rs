@@ -1,7 +1,7 @@
 //! Dispositions, failed consumers and failed transactions.
 
-use fe2o3_amqp_types::definitions::{Handle, Role};
-use fe2o3_amqp_types::messaging::{Accepted, AmqpValue, DeliveryState, Outcome, TargetArchetype};
+use fe2o3_amqp_types::definitions::{Fields, Handle, Role};
+use fe2o3_amqp_types::messaging::{Accepted, AmqpValue, DeliveryState, Modified, Outcome, TargetArchetype};
 use fe2o3_amqp_types::transaction::{Coordinator, Declare, Discharge, TransactionalState};
 
 use crate::support::*;
@@ -90,4 +90,23 @@ async fn detaching_the_coordinator_rolls_back() {
     peer.settle(0, 0, state).await;
     peer.send(Detach { handle: Handle(COORDINATOR), closed: true, error: None }, &[]).await;
     server.wait_for("orders", |stats| (stats.pending, stats.in_flight) == (1, 0)).await;
+}
+
+#[tokio::test]
+async fn modified_outcome_with_annotations_applies_its_flags_and_detaches_the_link() {
+    let server = Server::start("").await;
+    server.fill("orders", 3, &data(1)).await;
+    let mut peer = consume(&server, 3).await;
+    let mut annotations = Fields::new();
+    annotations.insert("x-opt-retry".into(), serde_amqp::Value::Bool(true));
+    let modified = Modified {
+        delivery_failed: Some(true),
+        undeliverable_here: Some(true),
+        message_annotations: Some(annotations),
+    };
+    peer.settle(0, 1, DeliveryState::Modified(modified)).await;
+    peer.expect_detach("message-annotations").await;
+    server
+        .wait_for("orders", |stats| (stats.dead_lettered, stats.pending, stats.in_flight) == (2, 1, 0))
+        .await;
 }

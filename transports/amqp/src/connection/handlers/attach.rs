@@ -95,6 +95,7 @@ impl Connection {
     async fn open_consumer(&mut self, key: LinkKey, attach: &mut Attach) -> Result<LinkRole> {
         let Some(source) = attach.source.as_deref_mut() else { return self.open_unsubscriber(key, attach) };
         let Filters { selector, no_local } = Filters::parse(source)?;
+        terminus::check_outcome(source.default_outcome.as_ref())?;
         let kind = terminus::requested_kind(source.capabilities.as_ref());
         let destination = self.resolve(key, &mut source.address, source.dynamic, kind).await?;
         let destination = destination

@@ -1,5 +1,7 @@
 //! Applies the outcomes that the client chooses for its deliveries (AMQP 1.0, section 3.4).
 
+use std::collections::BTreeMap;
+
 use corriere_core::provider::{Ack, AckKind, Cause, Command};
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{DeliveryState, Modified, Outcome, Rejected};
@@ -8,6 +10,7 @@ use fe2o3_amqp_types::performatives::Disposition;
 use crate::connection::receipts::Operation;
 use crate::connection::session::Delivery;
 use crate::connection::state::Connection;
+use crate::connection::terminus::check_outcome;
 use crate::connection::transactions::TransactionNumber;
 use crate::error::Result;
 
@@ -35,10 +38,14 @@ impl Connection {
         if role == Role::Sender || (outcome.is_none() && !settled) {
             return Ok(());
         }
+        let (unsupported, mut failed_links) = (check_outcome(outcome.as_ref()).err(), BTreeMap::new());
         let (last, outcome) = (last.unwrap_or(first), outcome.map(remove_unused_fields));
         loop {
             let session = self.sessions.get(channel)?;
-            let Some(mut delivery) = session.first_unsettled(first, last) else { return Ok(()) };
+            let Some(mut delivery) = session.first_unsettled(first, last) else { break };
+            if let Some(error) = &unsupported {
+                failed_links.insert(delivery.subscription, (delivery.link, error));
+            }
             delivery.is_settled |= settled;
             if delivery.is_transacted {
                 session.unsettled.insert(delivery.id, delivery);
@@ -53,10 +60,12 @@ impl Connection {
                 self.apply_outcome(delivery, outcome.clone())?;
             }
             if delivery.id == last {
-                return Ok(());
+                break;
             }
             first = delivery.id.wrapping_add(1);
         }
+        // The rest of the outcome is applied first, so that a failing message still reaches its redelivery limit.
+        failed_links.into_values().try_for_each(|(link, error)| self.fail_link(link, error.clone()))
     }
 
     pub(super) fn apply_outcome(&mut self, delivery: Delivery, outcome: Option<Outcome>) -> Result<()> {
