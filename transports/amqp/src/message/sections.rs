@@ -63,6 +63,8 @@ impl<'a> Sections<'a> {
         let (encoded_annotations, immutable) = (cursor.consumed_of(from_annotations), cursor.rest);
         let properties = cursor.list(PROPERTIES)?;
         let application_properties = cursor.map(APPLICATION_PROPERTIES)?;
+        // The JavaScript client rhea writes the footer before the body.
+        cursor.map(FOOTER)?;
         let from_body = cursor.rest;
         let body = cursor.body()?;
         let (encoded_body, footer_bytes) = (cursor.consumed_of(from_body), cursor.rest.len());

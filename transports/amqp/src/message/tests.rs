@@ -39,11 +39,13 @@ fn bare_message_and_footer_are_preserved_byte_for_byte() {
         (b"\0\x53\x75\xa0\x01h\0\x53\x75\xa0\x01i", Body::bytes("hi")),
         (b"\0\x53\x77\xc0\x02\x01\x45", Body::bytes(&b"\0\x53\x77\xc0\x02\x01\x45"[..])),
     ];
+    let footer: &[u8] = b"\0\x53\x78\xc1\x05\x02\xa3\x01x\x41";
     for (body, expected) in bodies {
-        let sent = [&head, body, b"\0\x53\x78\xc1\x05\x02\xa3\x01x\x41"].concat();
-        let message = receive(&sent);
-        assert_eq!(message.body(), &expected);
-        assert!(deliver(&message).ends_with(&sent), "{expected:?}");
+        for sent in [[&head[..], body, footer].concat(), [&head[..], footer, body].concat()] {
+            let message = receive(&sent);
+            assert_eq!(message.body(), &expected);
+            assert!(deliver(&message).ends_with(&sent), "{expected:?}");
+        }
     }
 }
 
