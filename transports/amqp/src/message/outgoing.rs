@@ -16,6 +16,9 @@ use crate::codec::{Encoded, Value, Writer};
 const USER_ID: &str = "JMSXUserID";
 /// The prefix of an annotation that holds a property which the broker added to an AMQP message.
 const ANNOTATION_PREFIX: &str = "x-opt-";
+/// The prefixes of the properties that brokers and bridges add, change or remove while they route a message.
+const BROKER_PROPERTY_PREFIXES: &[&str] =
+    &["JMS", "ActiveMQ.", "AMQ_", "_AMQ_", "bridge", "dlq", "originalExpiration", "scheduled", "$corriere."];
 
 /// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery.
 pub(crate) fn encode(buffer: &mut Vec<u8>, message: &Message, delivery_count: u32, now: Timestamp) {
@@ -43,7 +46,8 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
     let is_unchanged = before.correlation_id == after.correlation_id
         && before.reply_to == after.reply_to
         && before.message_type == after.message_type
-        && (before.expiration.is_none() || before.expiration == after.expiration);
+        && (before.expiration.is_none() || before.expiration == after.expiration)
+        && has_same_application_properties(original.properties(), message.properties());
     let content: &[u8] = match (sections.verbatim_body().map(Encoded::value), message.body()) {
         _ if !is_unchanged => return None,
         (Some(_), Body::Text(Some(text))) => text.as_bytes(),
@@ -55,6 +59,21 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
     annotate(&mut Writer::new(buffer), &sections, original.properties(), message.properties());
     sections.write_immutable(buffer, content);
     Some(())
+}
+
+fn has_same_application_properties(original: &Properties, current: &Properties) -> bool {
+    let is_managed_by_broker = |name: &str| {
+        name != GROUP_ID && BROKER_PROPERTY_PREFIXES.iter().any(|prefix| name.starts_with(*prefix))
+    };
+    let is_same = |name: &str| match (original.get(name), current.get(name)) {
+        // Comparing the bits makes NaN equal to itself.
+        (Some(JmsValue::Float(before)), Some(JmsValue::Float(after))) => before.to_bits() == after.to_bits(),
+        (Some(JmsValue::Double(before)), Some(JmsValue::Double(after))) => {
+            before.to_bits() == after.to_bits()
+        }
+        (before, after) => before == after,
+    };
+    original.iter().chain(current.iter()).all(|(name, _)| is_managed_by_broker(name) || is_same(name))
 }
 
 /// Writes the sender's annotations. The bare message must not change, so the properties that the broker added,

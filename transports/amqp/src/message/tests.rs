@@ -66,6 +66,26 @@ fn changes_by_a_forwarding_application_replace_the_original_sections() {
 }
 
 #[test]
+fn properties_that_a_forwarding_application_changes_reach_the_consumer() {
+    let original = receive(&build(|writer| {
+        writer.described(APPLICATION_PROPERTIES).map(|map| {
+            map.string("status");
+            map.string("new");
+        });
+    }));
+    let (mut changed, mut added, mut removed) = (original.clone(), original.clone(), original);
+    changed.set_property("status", "approved").unwrap();
+    added.set_property("region", "eu").unwrap();
+    removed.properties_mut_unchecked().remove("status");
+    for forwarded in [changed, added, removed] {
+        let delivered = receive(&deliver(&forwarded));
+        for name in ["status", "region"] {
+            assert_eq!(delivered.properties().get(name), forwarded.properties().get(name));
+        }
+    }
+}
+
+#[test]
 fn sender_cannot_forge_the_verified_user() {
     let mut message = receive(&build(|writer| {
         writer.described(ANNOTATIONS).map(|map| {
