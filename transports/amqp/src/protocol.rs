@@ -8,7 +8,7 @@ use corriere_core::url_option::UrlOption;
 use corriere_net::{
     BrokerContext, CLOSE_LINGER, Client, ListenOptions, Protocol, Stream, Upstream, inbound_channel,
 };
-use fe2o3_amqp_types::definitions::Fields;
+use fe2o3_amqp_types::definitions::{self, AmqpError, ErrorCondition, Fields};
 use fe2o3_amqp_types::performatives::{ChannelMax, Close, MaxFrameSize, Open};
 use serde_amqp::Value;
 use tokio::time::timeout;
@@ -100,10 +100,23 @@ impl Amqp {
             let mut properties = Fields::new();
             properties.insert("amqp:connection-establishment-failed".into(), Value::Bool(true));
             let _ = output.performative(0, &self.open_frame(properties));
-            let _ = output.performative(0, &Close { error: Some(error.into()) });
+            let _ = output.performative(0, &Close { error: Some(refusal(error)) });
         }
         socket.close(&mut output).await;
     }
+}
+
+/// Converts the reason for refusing a connection. A container id that is in use is reported in the form that
+/// the capability `sole-connection-for-container` defines, which JMS clients map to `InvalidClientIDException`.
+fn refusal(error: Error) -> definitions::Error {
+    let is_container_in_use = error.condition == Condition::RESOURCE_LOCKED;
+    let mut error = definitions::Error::from(error);
+    if is_container_in_use {
+        error.condition = ErrorCondition::AmqpError(AmqpError::InvalidField);
+        let info = error.info.insert(Box::new(Fields::new()));
+        info.insert("invalid-field".into(), Value::Symbol("container-id".into()));
+    }
+    error
 }
 
 #[async_trait]

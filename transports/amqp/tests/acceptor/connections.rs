@@ -21,7 +21,10 @@ async fn container_may_have_several_connections_unless_it_demands_a_sole_connect
         peer.attach(sender(0, "orders")).await;
     }
     let desired_capabilities = Some(Array(vec!["sole-connection-for-container".into()]));
-    Peer::open_with(&server, Open { desired_capabilities, ..open() }).await.expect_close("is in use").await;
+    let sole = Open { desired_capabilities, ..open() };
+    for expected in ["is in use", "InvalidField", "container-id"] {
+        Peer::open_with(&server, sole.clone()).await.expect_close(expected).await;
+    }
 }
 
 #[tokio::test]
