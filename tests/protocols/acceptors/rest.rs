@@ -156,6 +156,7 @@ async fn rejected_request_neither_sends_nor_consumes() {
         ("HEAD /api/message/q?type=queue", "a: b", "405", ""),
         (SEND, "origin: https://other.example", "403", "allowedOrigins"),
         (RECEIVE, "sec-fetch-site: cross-site", "403", "CORS"),
+        (RECEIVE, "user-agent: Mozilla/5.0 (KHTML, like Gecko) Chrome/140.0", "403", "CORS"),
         (RECEIVE, "host: rebound.example", "403", "host `rebound.example`"),
     ] {
         server.http(line, &[header], "").await.expect(status, text);

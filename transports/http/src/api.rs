@@ -15,6 +15,7 @@ use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
 use utoipa_axum::routes;
 
+use crate::browser::OPENAPI_PATH;
 use crate::caller::{Caller, Context};
 use crate::error::{Error, Result};
 use crate::parameters::Parameters;
@@ -45,7 +46,7 @@ pub(crate) fn router() -> Router<Arc<Context>> {
     let mut document = json!(document);
     document["components"]["securitySchemes"] = json!({ "basic": { "type": "http", "scheme": "basic" } });
     router
-        .route("/api/openapi.json", get(move || std::future::ready(Json(document))))
+        .route(OPENAPI_PATH, get(move || std::future::ready(Json(document))))
         .fallback(|| async { Error::new(StatusCode::NOT_FOUND, "unknown path; see /api/openapi.json") })
 }
 

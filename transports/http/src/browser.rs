@@ -13,6 +13,9 @@ use corriere_net::web::AllowedOrigins;
 
 use crate::error::{Error, Result};
 
+/// The path of the API description. Any page may link to it, because reading it has no effect.
+pub(crate) const OPENAPI_PATH: &str = "/api/openapi.json";
+
 /// The headers of every response. A message body is untrusted, so a browser must neither run nor cache it.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
     ("cache-control", "no-store"),
@@ -36,13 +39,9 @@ pub(crate) async fn guard(
     let origin = request.headers().get(header::ORIGIN).cloned();
     if let Some(origin) = &origin {
         allowed.check(origin.as_bytes()).map_err(|reason| Error::new(StatusCode::FORBIDDEN, reason))?;
-    } else if request
-        .headers()
-        .get("sec-fetch-site")
-        .is_some_and(|site| site != "same-origin" && site != "none")
-    {
-        // Links and images cause GET requests that have no `Origin` header.
-        return Err(Error::new(StatusCode::FORBIDDEN, "a cross-origin request must use CORS"));
+    } else if request.uri().path() != OPENAPI_PATH && may_be_cross_site(request.headers()) {
+        let reason = "a browser must send the `Origin` header; use CORS, or receive with the DELETE method";
+        return Err(Error::new(StatusCode::FORBIDDEN, reason));
     }
     let mut response = match *request.method() {
         Method::OPTIONS => (StatusCode::NO_CONTENT, PREFLIGHT_HEADERS).into_response(),
@@ -55,6 +54,18 @@ pub(crate) async fn guard(
         response.headers_mut().insert(header::ACCESS_CONTROL_EXPOSE_HEADERS, HeaderValue::from_static("*"));
     }
     Ok((SECURITY_HEADERS, response).into_response())
+}
+
+/// Returns whether a request without an `Origin` header could come from a link or an image on another site.
+fn may_be_cross_site(headers: &HeaderMap) -> bool {
+    if let Some(site) = headers.get("sec-fetch-site") {
+        return site != "same-origin" && site != "none";
+    }
+    // Over plain HTTP, browsers send `Sec-Fetch-Site` only to `localhost`. Every browser's user agent contains
+    // "Gecko". Testing for "Mozilla" would also reject PowerShell.
+    headers
+        .get(header::USER_AGENT)
+        .is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))
 }
 
 /// Blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's address.

@@ -65,7 +65,7 @@ impl FromRequestParts<Arc<Context>> for Caller {
         let user = peer.client.authenticate(&credentials).await;
         let user = user.map_err(|error| Error::new(StatusCode::UNAUTHORIZED, error))?;
         // A broker without users relies on being unreachable from other machines, which rebinding defeats.
-        if user.is_none() && peer.client.address().ip().is_loopback() {
+        if user.is_none() && peer.client.address().ip().to_canonical().is_loopback() {
             browser::check_host(&context.options.allowed_origins, &request.headers)?;
         }
         Ok(Self { context: Arc::clone(context), user, peer, credentials })
