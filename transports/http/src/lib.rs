@@ -27,6 +27,7 @@ mod options;
 mod parameters;
 mod protocol;
 mod registry;
+mod write_timeout;
 
 #[doc(hidden)]
 pub use fuzzing::fuzz;

@@ -18,6 +18,7 @@ use hyper_util::service::TowerToHyperService;
 use crate::caller::{Context, Peer};
 use crate::options::{HttpOptions, URL_OPTIONS};
 use crate::registry::Registry;
+use crate::write_timeout::WriteTimeout;
 use crate::{api, browser};
 
 /// The time within which a new or idle connection must send the headers of a request.
@@ -60,7 +61,8 @@ impl Protocol for Http {
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);
-        let mut connection = Box::pin(builder.serve_connection(TokioIo::new(&mut stream), service));
+        let mut connection =
+            Box::pin(builder.serve_connection(TokioIo::new(WriteTimeout::new(&mut stream)), service));
         let result = tokio::select! {
             result = &mut connection => result,
             () = shutdown_requested(&mut stopping) => {
