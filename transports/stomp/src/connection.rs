@@ -22,7 +22,7 @@ use crate::session::Session;
 /// Reading pauses while unconfirmed frames or unwritten responses exceed this size. TCP then slows the client.
 const MAX_BACKLOG_BYTES: usize = 2 * 1024 * 1024;
 /// The time that blocked sends may wait without progress if they prevent the broker from reading the client's
-/// acknowledgements, or if the client has disconnected.
+/// acknowledgements, or if they delay an `ERROR` frame.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn serve(
@@ -50,7 +50,7 @@ pub(crate) async fn serve(
             };
             let result = connection.run(&mut reader, inbound).await;
             let input = reader.into_stream();
-            let finished = connection.finish(&broker.network).await;
+            let finished = connection.finish(&broker.network, result.is_err()).await;
             (result.and_then(|receipt| finished.map(|()| receipt)), input)
         }
         other => (other.map(|_| None), reader.into_stream()),
@@ -144,17 +144,20 @@ impl Connection<'_> {
 
     /// Requeues the unacknowledged messages, waits for the unconfirmed frames and closes the provider
     /// connection. Returns the first error of an unconfirmed frame.
-    async fn finish(self, network: &Network) -> Result {
+    async fn finish(self, network: &Network, has_error: bool) -> Result {
         let Self { mut session, mut receipts, writer, clock, client } = self;
         if timeout(CLOSE_LINGER, writer.flush()).await.is_ok() && writer.is_idle() {
             session.report_written();
         }
+        session.abort_transactions();
         session.close_subscriptions();
 
         // Closing the provider connection discards blocked sends, so they first get time to complete.
         let permit =
             u32::try_from(receipts.bytes()).ok().and_then(|bytes| network.reserve_orphaned_sends(bytes));
         let patience = if permit.is_some() { STALL_TIMEOUT } else { Duration::ZERO };
+        // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
+        let has_timeout = has_error || permit.is_none();
         let (mut closed, mut errors) = (None, Vec::new());
         while !receipts.is_empty() {
             tokio::select! {
@@ -164,7 +167,7 @@ impl Connection<'_> {
                     Ok(None) => {}
                     Err(error) => errors.push(error),
                 },
-                () = clock.sleep(patience), if closed.is_none() => closed = Some(session.close()),
+                () = clock.sleep(patience), if has_timeout && closed.is_none() => closed = Some(session.close()),
                 _ = interruption(client), if closed.is_none() => closed = Some(session.close()),
             }
         }

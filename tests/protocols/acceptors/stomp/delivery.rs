@@ -161,3 +161,22 @@ async fn connection_whose_blocked_sends_hide_its_acks_is_closed() {
     tokio::io::copy(&mut input, &mut received).await.unwrap();
     assert!(String::from_utf8_lossy(&received).contains("use separate connections"));
 }
+
+#[tokio::test]
+async fn blocked_sends_of_a_disconnected_client_do_not_time_out_or_hold_its_transaction_open() {
+    let server = small_server().await;
+    let mut producer = Peer::stomp(server.url()).await;
+    producer.send("/queue/input", &["order"]).await;
+    producer.subscribe("/queue/input\nack:client").await;
+    let order = producer.message("order").await;
+    producer.request("BEGIN\ntransaction:t").await;
+    producer.settle("ACK\ntransaction:t", &order).await;
+    producer.write(sends(50) + "DISCONNECT\n\n\0").await;
+    wait_until("the requeue", || server.stats("input").in_flight == 0).await;
+    server.clock.advance(Duration::from_secs(120));
+    let mut consumer = Peer::stomp(server.url()).await;
+    consumer.subscribe("/queue/q").await;
+    for number in 0..50 {
+        consumer.message(&body(number)).await;
+    }
+}

@@ -181,6 +181,13 @@ impl Session {
         self.subscriptions.has_unacked()
     }
 
+    /// Aborts the open transactions, so that they hold no messages while blocked sends delay `close`.
+    pub(crate) fn abort_transactions(&mut self) {
+        while let Some(name) = self.transactions.keys().next().cloned() {
+            drop(self.end(&name, false));
+        }
+    }
+
     pub(crate) fn close_subscriptions(&mut self) {
         self.subscriptions.close_all(&self.upstream);
     }
