@@ -29,6 +29,10 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     if WORDS.iter().any(|word| lower.contains(word)) {
         return true;
     }
+    // This policy setting holds the name of a message property.
+    if lower.ends_with("last_value_key") {
+        return false;
+    }
     let words = words(name);
     words.iter().map(String::as_str).any(|word| {
         // `key` alone is too generic: it could be a map key or a message key.
@@ -268,6 +272,7 @@ mod tests {
             "key",
             "keys",
             "monkey",
+            "last_value_key",
             "name",
             "user",
             "sector",
