@@ -282,8 +282,8 @@ pub enum DestinationError {
         /// The most similar valid option name, if any.
         nearest: Option<&'static str>,
     },
-    /// An ActiveMQ option that Corriere does not support yet.
-    #[error("destination `{name}`: option `{option}` is not supported yet")]
+    /// An ActiveMQ option that Corriere does not support.
+    #[error("destination `{name}`: option `{option}` is not supported")]
     UnsupportedOption {
         /// The destination name.
         name: String,

@@ -21,7 +21,7 @@ const CONSUMER_RETROACTIVE: &str = "consumer.retroactive";
 /// The largest allowed prefetch size, the same as in ActiveMQ.
 pub const MAXIMUM_PREFETCH: u32 = 32_767;
 
-/// ActiveMQ options that are not implemented yet. They are rejected rather than silently ignored.
+/// ActiveMQ options that are not supported. They are rejected rather than silently ignored.
 const UNSUPPORTED_OPTIONS: [&str; 5] = [
     "consumer.selector",
     "consumer.noLocal",

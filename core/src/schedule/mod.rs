@@ -49,7 +49,7 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 pub struct Schedule {
     /// The time at which the schedule starts. Default: the time at which the broker receives the message.
     pub start: Option<Timestamp>,
-    /// A cron expression. The delay and the repeats apply anew at each matching time.
+    /// A cron expression. The delay and the repeats start again at each matching time.
     pub cron: Option<Arc<str>>,
     /// The delay before the first delivery.
     pub delay: Option<Duration>,
