@@ -8,6 +8,7 @@ use corriere::config::{Configuration, Document, Origin, Preset};
 use corriere::core::Priority;
 use corriere::listener::Concurrency;
 use corriere::templates::ReceiveTimeout;
+use corriere_tests::log_capture::LogCapture;
 
 use crate::first_lines;
 
@@ -256,6 +257,13 @@ fn variable_with_a_single_underscore_after_the_corriere_prefix_is_ignored() {
     let configuration =
         read(&[("CORRIERE_BROKER_NAME", "other"), ("CORRIERE_PORT_61616_TCP", "tcp://10.0.0.1:61616")]);
     assert_eq!(configuration.broker.unwrap().name, "local");
+}
+
+#[test]
+fn variable_of_the_command_line_tools_causes_no_warning() {
+    let (log, _guard) = LogCapture::capture();
+    let _configuration = read(&[("CORRIERE_ADMIN", "http://127.0.0.1:8161")]);
+    assert_eq!(log.lines_with("CORRIERE_ADMIN"), 0);
 }
 
 #[test]

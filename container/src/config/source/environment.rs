@@ -23,6 +23,9 @@ pub(crate) const CONFIG: &str = "CORRIERE_CONFIG";
 const PREFIX: &str = "CORRIERE__";
 const CHECK: &str = "CORRIERE_CHECK";
 
+/// The variables of the command-line tools. An operator often sets them in the shell that starts the broker.
+const CLI_VARIABLES: [&str; 4] = ["CORRIERE_ADMIN", "CORRIERE_CA", "CORRIERE_USER", "CORRIERE_PASSWORD"];
+
 /// Returns the name and value of the profile variable, if it is set and not empty.
 pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &str)> {
     let found = environment.iter().find(|(variable, _)| variable.eq_ignore_ascii_case(PROFILE));
@@ -89,7 +92,12 @@ pub(crate) fn overlay(
                     nearest: mismatch.nearest.map(|parts| format!("{PREFIX}{}", parts.join("__"))),
                 }),
             }
-        } else if upper.starts_with("CORRIERE_") && upper != PROFILE && upper != CHECK && variable != CONFIG {
+        } else if upper.starts_with("CORRIERE_")
+            && upper != PROFILE
+            && upper != CHECK
+            && variable != CONFIG
+            && !CLI_VARIABLES.contains(&variable.as_str())
+        {
             // Only warn, because other tools use this prefix: Kubernetes sets such variables for a service
             // named `corriere`.
             let known = [PROFILE, CHECK, CONFIG];
