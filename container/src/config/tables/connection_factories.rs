@@ -31,7 +31,8 @@ static SCHEMA: TableSchema = TableSchema {
             "url",
             Kind::Text("a broker URL such as \"vm://local\""),
             "The broker URL, with optional query parameters: `vm://NAME` for an in-process broker, \
-             `tcp://HOST:PORT` for a remote one, or `failover:(URL,URL)` for one of several.",
+             `tcp://HOST:PORT` for Corriere or ActiveMQ, `rabbitmq://HOST:PORT` for RabbitMQ, or \
+             `failover:(URL,URL)` for one of several brokers.",
         )
         .equivalent("`spring.activemq.broker-url`")
         .required(),
