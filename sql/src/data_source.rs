@@ -86,7 +86,7 @@ impl DataSource {
                 match connection.execute(SQLITE_SETUP).await {
                     // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
                     Err(sqlx::Error::Database(error)) if error.code().as_deref() == Some(SQLITE_BUSY) => {
-                        tokio::time::sleep(Duration::from_millis(10)).await
+                        tokio::time::sleep(Duration::from_millis(10)).await;
                     }
                     result => return result.map(|_| connection),
                 }

@@ -82,17 +82,15 @@ impl State {
                 }
             }
             Command::Begin { transaction } => _ = self.intact_transactions.insert(transaction.clone()),
-            Command::Commit { transaction, .. } => {
-                if !self.end_transaction(transaction) {
-                    let reason = "the connection to the broker was interrupted".to_owned();
-                    fixed_outcome =
-                        Some(Err(ProviderError::RolledBack { transaction: transaction.to_string(), reason }));
-                    command = Command::Rollback { transaction: transaction.clone(), cause: None };
-                }
+            Command::Commit { transaction, .. } if !self.end_transaction(transaction) => {
+                let reason = "the connection to the broker was interrupted".to_owned();
+                fixed_outcome =
+                    Some(Err(ProviderError::RolledBack { transaction: transaction.to_string(), reason }));
+                command = Command::Rollback { transaction: transaction.clone(), cause: None };
             }
             // The current broker may not know an interrupted transaction.
             Command::Rollback { transaction, .. } => {
-                fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE)
+                fixed_outcome = (!self.end_transaction(transaction)).then_some(DONE);
             }
             Command::Send(_) if self.link.is_none() && self.log.entries.len() >= MAX_WAITING_COMMANDS => {
                 self.forget(&command);
@@ -221,7 +219,7 @@ impl State {
                 });
             }
             (_, None) if matches!(entry.command, Command::DeleteTemporary { .. }) => {
-                self.close_resources(&entry.command)
+                self.close_resources(&entry.command);
             }
             _ => {}
         }

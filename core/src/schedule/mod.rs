@@ -127,7 +127,7 @@ impl Schedule {
                 REPEAT => schedule.repeats = read_repeats(message)?,
                 CRON => {
                     schedule.cron =
-                        message.property::<String>(name)?.filter(|it| !it.is_empty()).map(Into::into)
+                        message.property::<String>(name)?.filter(|it| !it.is_empty()).map(Into::into);
                 }
                 _ => {
                     return Err(MessageError::property_value(

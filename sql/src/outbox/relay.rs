@@ -64,7 +64,7 @@ impl Relay {
             let result = result.unwrap_or_else(|_| Err(format!("no response within {limit:?}").into()));
             match (&result, std::mem::replace(&mut is_failing, result.is_err())) {
                 (Err(error), false) => {
-                    tracing::warn!(database = %self.source, %error, "outbox relay failed; retrying")
+                    tracing::warn!(database = %self.source, %error, "outbox relay failed; retrying");
                 }
                 (Ok(_), true) => tracing::info!(database = %self.source, "outbox relay recovered"),
                 _ => {}

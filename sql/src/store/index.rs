@@ -183,10 +183,10 @@ impl Index {
             }
             StoreOperation::RemoveQueue(queue) => self.remove_queue(&queue.clone().into()),
             StoreOperation::RemoveSubscription(name) => {
-                self.remove_queue(&Recipient::Subscription(name.clone()))
+                self.remove_queue(&Recipient::Subscription(name.clone()));
             }
             StoreOperation::Remove { stored, reason, transaction: None } => {
-                self.remove(stored.0, (*reason).into())
+                self.remove(stored.0, (*reason).into());
             }
             StoreOperation::Remove { stored, reason, transaction: Some(id) } => {
                 self.transaction(id)

@@ -139,7 +139,7 @@ impl Protocol for Amqp {
                 connection.serve(socket, &client, &self.broker.network).await;
             }
             Err(Disconnect::Io(error)) => {
-                tracing::debug!(%peer, %error, "client disconnected during the AMQP handshake")
+                tracing::debug!(%peer, %error, "client disconnected during the AMQP handshake");
             }
             Err(Disconnect::Amqp(error)) => {
                 tracing::warn!(%peer, "AMQP connection rejected: {error}");

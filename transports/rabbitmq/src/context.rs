@@ -45,7 +45,7 @@ impl Context {
                         context.fail(&error.to_string());
                     }
                     lapin::Event::ConnectionBlocked(reason) => {
-                        tracing::warn!(reason, "RabbitMQ is blocking sends")
+                        tracing::warn!(reason, "RabbitMQ is blocking sends");
                     }
                     _ => {}
                 }

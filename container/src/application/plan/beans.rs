@@ -186,7 +186,7 @@ impl BeanPlan {
                 return self.add(name, owner, types, Vec::new(), Some(Source::Constructor(constructor)));
             }
             Some(Err(source)) => {
-                problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() })
+                problems.push(ConfigError::Bean { location: table.location.clone(), source: source.into() });
             }
             None => {}
         }

@@ -61,7 +61,7 @@ impl fmt::Display for PlannedListener {
             }
             (SubscriptionKind::Shared(name), _) => write!(f, ", shared subscription `{name}`")?,
             (SubscriptionKind::SharedDurable(name), _) => {
-                write!(f, ", shared durable subscription `{name}`")?
+                write!(f, ", shared durable subscription `{name}`")?;
             }
             _ => {}
         }

@@ -77,7 +77,7 @@ impl Output {
     pub(crate) fn accept(&mut self, channel: u16, id: u32) {
         match &mut self.accepted {
             Some(range) if range.channel == channel && range.last.checked_add(1) == Some(id) => {
-                range.last = id
+                range.last = id;
             }
             _ => {
                 self.encode_accepted();

@@ -21,7 +21,7 @@ impl AckBatch {
                     && ack.last + 1 == number
                     && ack.transaction == transaction =>
             {
-                ack.last = number
+                ack.last = number;
             }
             _ => {
                 self.flush(upstream);

@@ -106,7 +106,7 @@ impl Connection {
                 Performative::Attach(attach) => Box::pin(self.on_attach(channel, attach)).await?,
                 Performative::Detach(detach) => self.on_detach(channel, detach).await?,
                 Performative::Begin(begin) => {
-                    self.output.performative(channel, &self.sessions.begin(channel, &begin)?)?
+                    self.output.performative(channel, &self.sessions.begin(channel, &begin)?)?;
                 }
                 Performative::End(_) => self.on_end(channel)?,
                 Performative::Close(_) => return Ok(ControlFlow::Break(())),

@@ -27,7 +27,7 @@ fn encode_typed(writer: &mut Writer<'_>, id: &str) -> Option<()> {
     match id.strip_prefix(PREFIX)?.split_once(':')? {
         ("ULONG", text) => writer.ulong(text.parse().ok()?),
         ("UUID", text) => {
-            writer.uuid(u128::from_be_bytes(parse_hex(&text.replace('-', ""))?.try_into().ok()?))
+            writer.uuid(u128::from_be_bytes(parse_hex(&text.replace('-', ""))?.try_into().ok()?));
         }
         ("BINARY", text) => writer.binary(&parse_hex(text)?),
         ("STRING", text) => writer.string(text),

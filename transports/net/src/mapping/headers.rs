@@ -33,14 +33,14 @@ pub fn set_header(message: &mut Message, name: &str, value: &str) -> Result<(), 
             headers.expiration = (time > 0).then_some(Timestamp(time));
         }
         "persistent" if value.eq_ignore_ascii_case("true") => {
-            headers.delivery_mode = DeliveryMode::Persistent
+            headers.delivery_mode = DeliveryMode::Persistent;
         }
         "persistent" if value.eq_ignore_ascii_case("false") => {
-            headers.delivery_mode = DeliveryMode::NonPersistent
+            headers.delivery_mode = DeliveryMode::NonPersistent;
         }
         "persistent" => return Err(MappingError::value(name, value, "`true` or `false`")),
         "content-type" => {
-            message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, value.into())
+            message.properties_mut_unchecked().set_unchecked(Properties::CONTENT_TYPE, value.into());
         }
         GROUP_SEQUENCE => {
             let sequence = Value::Int(parse_value(name, value, "an integer")?);

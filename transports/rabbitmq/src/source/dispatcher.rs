@@ -137,10 +137,10 @@ impl Dispatcher {
             }
             Command::Acknowledge(ack) => self.settle(&ack, now),
             Command::MarkDelivered { subscription, number } => {
-                self.update(subscription, |consumer| consumer.mark_delivered(number))
+                self.update(subscription, |consumer| consumer.mark_delivered(number));
             }
             Command::GrantCredit { subscription, credit } => {
-                self.update(subscription, |consumer| consumer.granted += credit as usize)
+                self.update(subscription, |consumer| consumer.granted += credit as usize);
             }
             Command::Drain { subscription } => self.update(subscription, |consumer| consumer.granted = 0),
             Command::SetPrefetch { subscription, prefetch, extension } => {
@@ -148,7 +148,7 @@ impl Dispatcher {
                     if consumer.credit != Credit::Explicit {
                         consumer.credit = Credit::Window { prefetch, extension };
                     }
-                })
+                });
             }
             Command::CloseSubscription { subscription, last_delivered } => {
                 if let Some(consumer) = self.consumers.get_mut(&subscription) {
@@ -199,7 +199,7 @@ impl Dispatcher {
             AckKind::Poison { cause } => {
                 self.dead_letters.extend(entries.map(|entry| {
                     (Entry { failures: entry.failures.saturating_add(1), ..entry }, cause.clone())
-                }))
+                }));
             }
             AckKind::Undeliverable { reason } => {
                 self.dead_letters.extend(entries.map(|entry| (entry, Cause::failure(Arc::clone(reason)))));

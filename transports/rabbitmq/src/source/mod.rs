@@ -286,7 +286,7 @@ async fn dead_letter(context: Arc<Context>, publisher: Publisher, entry: Entry, 
             Ok(letter) => {
                 let (sender, result) = oneshot::channel();
                 publisher.publish(Batch { messages: vec![letter], ..Batch::default() }, |result| {
-                    drop(sender.send(result))
+                    drop(sender.send(result));
                 });
                 result.await.ok()?
             }

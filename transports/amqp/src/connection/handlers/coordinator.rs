@@ -108,7 +108,7 @@ impl Connection {
                 }
             }
             Err(error) if error.condition == Condition::TRANSACTION_ROLLBACK => {
-                self.revert_outcomes(transaction)
+                self.revert_outcomes(transaction);
             }
             // The commit may be on disk, and the client would take a rejection for a rollback.
             Err(_) => return result,

@@ -33,7 +33,7 @@ impl Connection {
                 );
             }
             Some((_, LinkRole::Consumer(id))) => {
-                self.schedule(id).into_iter().for_each(|consumer| consumer.update_credit(flow))
+                self.schedule(id).into_iter().for_each(|consumer| consumer.update_credit(flow));
             }
             Some((key, LinkRole::Unsubscriber)) if flow.link_credit > Some(0) => {
                 let reason =

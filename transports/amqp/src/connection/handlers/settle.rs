@@ -84,7 +84,7 @@ impl Connection {
         }
         match outcome {
             Outcome::Accepted(_) => {
-                self.acks.add(&self.upstream, delivery.subscription, delivery.number, None)
+                self.acks.add(&self.upstream, delivery.subscription, delivery.number, None);
             }
             _ => self.upstream.submit_oneway(command_for(delivery, &outcome)),
         }
