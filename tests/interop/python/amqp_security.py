@@ -9,7 +9,7 @@ from proton.utils import BlockingConnection, LinkDetached, SendException
 
 ADDRESS, CA_FILE = sys.argv.pop(1), sys.argv.pop(1)
 LOGIN = dict(user="shop", password="secret", allowed_mechs="PLAIN")
-ORDER = Message({"lines": [ubyte(1)]}, id=uuid.UUID(int=7), durable=True)
+ORDER = Message({"lines": [ubyte(1)]}, id=uuid.UUID(int=7), user_id=b"shop", durable=True)
 
 
 def connect(**options):
@@ -24,6 +24,11 @@ class BeforeRestart(unittest.TestCase):
         for options in [dict(LOGIN, password="guess"), dict(allowed_mechs="ANONYMOUS"), dict(sasl_enabled=False)]:
             with self.assertRaisesRegex(ConnectionException, "unauthorized-access"):
                 connect(**options).create_sender("orders")
+
+    def test_user_id_of_another_user_is_rejected(self):
+        connection = connect(**LOGIN)
+        self.assertRaises(SendException, connection.create_sender("orders").send, Message(user_id=b"admin"))
+        connection.close()
 
     def test_permissions_apply_to_links_and_to_the_anonymous_relay(self):
         connection = connect(**LOGIN)

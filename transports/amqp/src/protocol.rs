@@ -47,18 +47,19 @@ impl Amqp {
         Handshake::new(Socket::new(stream, self.broker.network.frame_budget(), &self.options))
     }
 
-    /// Opens the connection. Returns the provider connection and the client's container id.
+    /// Opens the connection. Returns the provider connection, the client's container id and its user name.
     async fn open(
         &self,
         handshake: &mut Handshake,
         client: &Client,
         sink: Arc<dyn DeliverySink>,
-    ) -> Result<(Upstream, String), Disconnect> {
+    ) -> Result<(Upstream, String, String), Disconnect> {
         let (options, open) =
             timeout(self.options.connect_timeout, handshake.run(Some(client))).await.map_err(|_| {
                 Condition::RESOURCE_LIMIT_EXCEEDED
                     .error("the connection was not opened in time (wireFormat.connectAttemptTimeout)")
             })??;
+        let user = options.user.as_deref().unwrap_or_default().to_owned();
         let client_id = (!open.container_id.is_empty()).then(|| open.container_id.as_str().into());
         let identified = ConnectOptions { client_id, ..options.clone() };
         let mut result = Upstream::open(client, &*self.broker.provider, identified, Arc::clone(&sink)).await;
@@ -70,7 +71,7 @@ impl Amqp {
         }
         let upstream = result.map_err(Error::from)?;
         handshake.output.performative(0, &self.open_frame(Fields::new()))?;
-        Ok((upstream, open.container_id))
+        Ok((upstream, open.container_id, user))
     }
 
     fn open_frame(&self, mut properties: Fields) -> Open {
@@ -132,10 +133,17 @@ impl Protocol for Amqp {
         let (mut handshake, (sink, inbound)) = (self.handshake(stream), inbound_channel());
         let peer = client.address();
         match Box::pin(self.open(&mut handshake, &client, sink)).await {
-            Ok((upstream, container_id)) => {
+            Ok((upstream, container_id, user)) => {
+                let user = self.broker.network.has_users().then_some(user);
                 let Handshake { socket, output, .. } = handshake;
-                let connection =
-                    Connection::new(upstream, inbound, output, container_id, self.options.max_message_bytes);
+                let connection = Connection::new(
+                    upstream,
+                    inbound,
+                    output,
+                    container_id,
+                    user,
+                    self.options.max_message_bytes,
+                );
                 connection.serve(socket, &client, &self.broker.network).await;
             }
             Err(Disconnect::Io(error)) => {

@@ -19,6 +19,8 @@ pub(crate) struct Connection {
     pub(super) inbound: UnboundedReceiver<Inbound>,
     pub(super) output: Output,
     pub(super) container_id: String,
+    /// The authenticated user, which is empty for an anonymous client, or `None` if the broker has no users.
+    pub(super) user: Option<String>,
     pub(super) max_message_bytes: usize,
     pub(super) sessions: Sessions,
     pub(super) producers: BTreeMap<ProducerId, Producer>,
@@ -40,6 +42,7 @@ impl Connection {
         inbound: UnboundedReceiver<Inbound>,
         output: Output,
         container_id: String,
+        user: Option<String>,
         max_message_bytes: usize,
     ) -> Self {
         Self {
@@ -47,6 +50,7 @@ impl Connection {
             inbound,
             output,
             container_id,
+            user,
             max_message_bytes,
             sessions: Sessions::default(),
             producers: BTreeMap::new(),

@@ -27,6 +27,16 @@ const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
     ("x-opt-delivery-cron", schedule::CRON),
 ];
 
+/// Checks that a message names no sender other than `user`. Qpid JMS presents `user-id` as `JMSXUserID`, and
+/// the broker cannot correct the field because it is part of the bare message.
+pub(crate) fn check_user_id(bytes: &[u8], user: &str) -> Result<()> {
+    if Sections::parse(bytes)?.user_id_matches(user) {
+        return Ok(());
+    }
+    Err(Condition::UNAUTHORIZED_ACCESS
+        .error("the `user-id` of a message must be unset or name the authenticated user"))
+}
+
 /// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
 pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp) -> Result<Message> {
     static PROPERTY_NAME: LazyLock<Arc<str>> = LazyLock::new(|| ORIGINAL_SECTIONS.into());

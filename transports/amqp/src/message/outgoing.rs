@@ -43,7 +43,10 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
     let sections = Sections::parse(bytes).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
-    let is_unchanged = before.correlation_id == after.correlation_id
+    // A client of another protocol can supply sections that the AMQP acceptor has never checked.
+    let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str);
+    let is_unchanged = sender.is_none_or(|user| sections.user_id_matches(user))
+        && before.correlation_id == after.correlation_id
         && before.reply_to == after.reply_to
         && before.message_type == after.message_type
         && (before.expiration.is_none() || before.expiration == after.expiration)

@@ -92,6 +92,16 @@ impl<'a> Sections<'a> {
         if let BodySections::Value(value) = self.body { Some(value) } else { None }
     }
 
+    /// Returns whether the `user-id` field is unset or equal to `user`. Some clients send an empty value
+    /// instead of omitting the field.
+    pub(super) fn user_id_matches(&self, user: &str) -> bool {
+        match self.properties.clone().nth(1).map(Encoded::value) {
+            None | Some(Value::Null) => true,
+            Some(Value::Binary(name)) => name.is_empty() || name == user.as_bytes(),
+            Some(_) => false,
+        }
+    }
+
     pub(super) fn annotation(&self, name: &str) -> Option<Value<'a>> {
         let mut entries = self.annotations.clone().entries();
         entries.find(|(key, _)| key.value().text() == Some(name)).map(|(_, value)| value.value())

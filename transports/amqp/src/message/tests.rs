@@ -2,7 +2,7 @@ use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
 use corriere_core::{Body, Destination, Message, Priority, Timestamp, Value as JmsValue};
 
 use super::sections::*;
-use super::{decode, encode};
+use super::{check_user_id, decode, encode};
 use crate::codec::{Value, Writer};
 
 const NOW: Timestamp = Timestamp(1_000);
@@ -101,6 +101,20 @@ fn sender_cannot_forge_the_verified_user() {
             user
         );
     }
+}
+
+#[test]
+fn forwarded_message_has_the_user_id_of_its_verified_sender() {
+    let mut message = receive(&build(|writer| {
+        writer.described(PROPERTIES).list(|fields| {
+            fields.null();
+            fields.binary(b"admin");
+        });
+    }));
+    corriere_net::set_user_id(&mut message, Some(&"shop".into()));
+    let delivered = deliver(&message);
+    check_user_id(&delivered, "shop").unwrap();
+    check_user_id(&delivered, "admin").unwrap_err();
 }
 
 #[test]
