@@ -63,6 +63,12 @@ impl<'a> Encoded<'a> {
         self.0
     }
 
+    /// Returns the content of a binary value or a string, without validating the string again.
+    pub(crate) fn content(self) -> Option<&'a [u8]> {
+        let (&code, mut rest) = self.0.split_first()?;
+        take_content(code, &mut rest).filter(|_| matches!(code, BINARY8 | BINARY32 | STRING8 | STRING32))
+    }
+
     /// Returns the described value if this value has the given descriptor.
     pub(crate) fn described_as(self, expected: Descriptor) -> Option<Self> {
         match self.0 {

@@ -65,9 +65,7 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
         headers.expiration.get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
     }
 
-    let mut original = sections.encoded_annotations.to_vec();
-    sections.write_immutable(&mut original, &[]);
-    let original = JmsValue::Bytes(original.into_boxed_slice().into());
+    let original = JmsValue::Bytes(sections.copy_without_content().into());
     message.properties_mut_unchecked().set_unchecked(Arc::clone(&PROPERTY_NAME), original);
     Ok(message)
 }

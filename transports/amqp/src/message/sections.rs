@@ -115,7 +115,16 @@ impl<'a> Sections<'a> {
     /// Returns the body if it is a single string or binary value, whose content the JMS body holds verbatim.
     pub(super) fn verbatim_body(&self) -> Option<Encoded<'a>> {
         let (BodySections::Data(body) | BodySections::Value(body)) = self.body else { return None };
-        matches!(body.value(), Value::Binary(_) | Value::String(_)).then_some(body)
+        body.content().is_some().then_some(body)
+    }
+
+    /// Copies the annotations, the bare message and the footer, but omits the content of a verbatim body.
+    pub(super) fn copy_without_content(&self) -> Box<[u8]> {
+        let omitted = self.verbatim_body().and_then(Encoded::content).unwrap_or_default().len();
+        let mut copy = Vec::with_capacity(self.encoded_annotations.len() + self.immutable.len() - omitted);
+        copy.extend_from_slice(self.encoded_annotations);
+        self.write_immutable(&mut copy, &[]);
+        copy.into_boxed_slice()
     }
 
     /// Appends the bare message and the footer. `content` replaces the content of a verbatim body.
