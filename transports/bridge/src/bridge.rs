@@ -28,7 +28,8 @@ pub struct Bridge {
 pub struct BridgeStatus(Arc<Mutex<Option<String>>>);
 
 impl BridgeStatus {
-    /// Returns the reason why the bridge is not forwarding, or `None` if it is connected to both brokers.
+    /// Returns the reason why the bridge is disconnected or is retrying a rejected subscription or send.
+    /// Returns `None` if the bridge works normally.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.0.lock().clone()
@@ -74,7 +75,7 @@ async fn run(settings: Settings, status: BridgeStatus, stop: CancellationToken) 
             Ok(link) => {
                 *status.0.lock() = None;
                 tracing::info!("bridge connected");
-                link.run(&stop).await
+                link.run(&stop, |problem| *status.0.lock() = problem).await
             }
             Err(error) => Err(error),
         };

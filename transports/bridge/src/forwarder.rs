@@ -16,7 +16,7 @@ use crate::endpoint::{Endpoint, Producer};
 use crate::options::Settings;
 use crate::provenance;
 
-/// The delay before a message that the target rejected is sent again.
+/// The delay before a rejected send or a rejected dynamic subscription is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of temporary reply destinations that can be reached through one bridge.
 const MAX_REPLY_ROUTES: usize = 1_024;
@@ -44,14 +44,48 @@ struct OpenRoute<'a> {
     /// Each route has its own producer, so that a full destination does not block the others.
     producer: Producer,
     last_delivered: u64,
-    is_failing: bool,
+    /// The reason why the subscription or the latest send is being retried.
+    problem: Option<String>,
+}
+
+impl OpenRoute<'_> {
+    /// Records the outcome of a send. Returns how to settle the message, or `None` if the send must be retried.
+    fn record_send(&mut self, outcome: Result<(), ProviderError>) -> Option<AckKind> {
+        let destination = &self.route.destination;
+        let was_failing = self.problem.take().is_some();
+        let Err(error) = outcome else { return Some(AckKind::Individual) };
+        let would_block_others = match &error {
+            // A reply is discarded if the requester has deleted its temporary destination.
+            ProviderError::InvalidDestination { .. } if destination.is_temporary() => {
+                return Some(AckKind::Individual);
+            }
+            ProviderError::InvalidMessage(_) => true,
+            ProviderError::Remote { exception, .. } => exception.ends_with("MessageFormatException"),
+            // If the route's only destination is rejected, its backlog can wait for an operator.
+            ProviderError::Security { .. } | ProviderError::InvalidDestination { .. } => {
+                destination.is_wildcard()
+            }
+            _ => false,
+        };
+        if would_block_others {
+            tracing::warn!(%destination, %error, "bridge cannot forward a message; dead-lettering it");
+            let cause = Cause::failure(format!("the bridge's target rejected the message: {error}"));
+            return Some(AckKind::Poison { cause });
+        }
+        if !was_failing {
+            tracing::warn!(%destination, %error, "bridge cannot forward a message; retrying");
+        }
+        self.problem = Some(format!("cannot forward messages from {destination}: {error}"));
+        None
+    }
 }
 
 /// A message that has not been acknowledged yet, and the endpoint that delivered it.
 struct Transfer<'a>(&'a Endpoint, Dispatch);
 
 enum Completion<'a> {
-    Subscribed(Route, Result<(), Error>),
+    Subscribed(SubscriptionId, Result<(), Error>),
+    ResubscribeDue(SubscriptionId),
     Sent(Transfer<'a>, Result<(), ProviderError>),
     RetryDue(Transfer<'a>),
 }
@@ -84,12 +118,9 @@ impl<'a> Forwarder<'a> {
         let (from, to) = if is_reply { (self.target, self.source) } else { (self.source, self.target) };
         let credit = Credit::Window { prefetch: self.settings.options.prefetch.max(1), extension: Some(0) };
         let (receipt, producer) = (from.subscribe(id, &route, credit), to.open_producer(ProducerId(id.0)));
-        self.routes.insert(
-            id,
-            OpenRoute { route: route.clone(), from, to, producer, last_delivered: 0, is_failing: false },
-        );
+        self.routes.insert(id, OpenRoute { route, from, to, producer, last_delivered: 0, problem: None });
         let subscribed = async { receipt?.await.map(drop).map_err(Error::from) };
-        self.operations.push(Box::pin(async { Completion::Subscribed(route, subscribed.await) }));
+        self.operations.push(Box::pin(async move { Completion::Subscribed(id, subscribed.await) }));
         id
     }
 
@@ -102,6 +133,11 @@ impl<'a> Forwarder<'a> {
                 .submit(Command::CloseSubscription { subscription, last_delivered: open.last_delivered }),
         );
         drop(open.to.submit(Command::CloseProducer { producer: open.producer.id }));
+    }
+
+    /// Returns the problem of one failing route, or `None` if all routes work.
+    pub(crate) fn problem(&self) -> Option<String> {
+        self.routes.values().filter_map(|open| open.problem.as_ref()).min().cloned()
     }
 
     /// Opens and closes dynamic routes until they are equal to `wanted`.
@@ -182,13 +218,8 @@ impl<'a> Forwarder<'a> {
     pub(crate) async fn complete_next(&mut self) -> Result<(), Error> {
         let Some(completion) = self.operations.next().await else { return pending().await };
         match completion {
-            // A subscription is not found if the bridge has closed its route in the meantime.
-            Completion::Subscribed(_, Ok(()) | Err(Error::Provider(ProviderError::NotFound { .. }))) => {}
-            Completion::Subscribed(Route { kind: RouteKind::Static, .. }, Err(error)) => return Err(error),
-            // A consumer that the bridge cannot serve must not interrupt the other routes.
-            Completion::Subscribed(Route { destination, .. }, Err(error)) => {
-                tracing::warn!(%destination, %error, "bridge cannot subscribe");
-            }
+            Completion::Subscribed(id, outcome) => self.on_subscribed(id, outcome)?,
+            Completion::ResubscribeDue(id) => self.resubscribe(id),
             Completion::Sent(_, Err(error)) if error.ends_connection() => return Err(error.into()),
             Completion::Sent(transfer, outcome) => self.on_sent(transfer, outcome),
             Completion::RetryDue(Transfer(_, dispatch))
@@ -211,26 +242,53 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
+    fn on_subscribed(&mut self, id: SubscriptionId, outcome: Result<(), Error>) -> Result<(), Error> {
+        let Some(open) = self.routes.get_mut(&id) else { return Ok(()) };
+        let Err(error) = outcome else {
+            open.problem = None;
+            return Ok(());
+        };
+        let destination = &open.route.destination;
+        match open.route.kind {
+            RouteKind::Static => return Err(error),
+            // A consumer that the bridge cannot serve must not interrupt the other routes.
+            RouteKind::Dynamic => {
+                if open.problem.replace(format!("cannot subscribe to {destination}: {error}")).is_none() {
+                    tracing::warn!(%destination, %error, "bridge cannot subscribe; retrying");
+                }
+                self.retry_later(Completion::ResubscribeDue(id));
+            }
+            RouteKind::Reply(_) => tracing::warn!(%destination, %error, "bridge cannot subscribe to replies"),
+        }
+        Ok(())
+    }
+
+    /// Replaces a route whose subscription was rejected. Its problem is reported until a subscription succeeds.
+    fn resubscribe(&mut self, id: SubscriptionId) {
+        let Some(failed) = self.routes.remove(&id) else { return };
+        drop(failed.to.submit(Command::CloseProducer { producer: failed.producer.id }));
+        let id = self.open(failed.route);
+        if let Some(open) = self.routes.get_mut(&id) {
+            open.problem = failed.problem;
+        }
+    }
+
     fn on_sent(&mut self, transfer: Transfer<'a>, outcome: Result<(), ProviderError>) {
         let Transfer(from, dispatch) = &transfer;
-        let mut error = outcome.err();
-        if let Some(open) = self.routes.get_mut(&dispatch.subscription) {
-            let destination = &open.route.destination;
-            // A reply is discarded if the requester has deleted its temporary destination.
-            error.take_if(|error| {
-                destination.is_temporary() && matches!(error, ProviderError::InvalidDestination { .. })
-            });
-            if let Some(error) = error.as_ref().filter(|_| !open.is_failing) {
-                tracing::warn!(%destination, %error, "bridge cannot forward a message; retrying");
-            }
-            open.is_failing = error.is_some();
+        let ack = match self.routes.get_mut(&dispatch.subscription) {
+            Some(open) => open.record_send(outcome),
+            None => outcome.is_ok().then_some(AckKind::Individual),
+        };
+        match ack {
+            Some(kind) => from.settle(dispatch.subscription, dispatch.number, kind),
+            None => self.retry_later(Completion::RetryDue(transfer)),
         }
-        if error.is_none() {
-            return from.settle(dispatch.subscription, dispatch.number, AckKind::Individual);
-        }
-        self.operations.push(Box::pin(async {
+    }
+
+    fn retry_later(&mut self, retry: Completion<'a>) {
+        self.operations.push(Box::pin(async move {
             tokio::time::sleep(RETRY_DELAY).await;
-            Completion::RetryDue(transfer)
+            retry
         }));
     }
 

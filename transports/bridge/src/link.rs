@@ -21,8 +21,8 @@ const ADVISORY_TOPIC: &str = "ActiveMQ.Advisory.Consumer.>";
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
 /// The maximum number of inputs that are handled before the routes are updated.
 const MAX_INPUT_BATCH: usize = 256;
-/// How often the bridge checks whether the messages of a closed consumer may move on.
-const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
+/// How often the bridge reports its state and checks whether the messages of a closed consumer may be forwarded.
+const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a stopping bridge waits for the confirmations of the target.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -53,8 +53,13 @@ impl<'a> Link<'a> {
         Ok(Self { settings, source, target, inputs })
     }
 
-    /// Forwards messages until the link fails or `stop` is triggered.
-    pub(crate) async fn run(self, stop: &CancellationToken) -> Result<(), Error> {
+    /// Forwards messages until the link fails or `stop` is triggered. Periodically calls `report` with the
+    /// problem of a failing route, or with `None` if all routes work.
+    pub(crate) async fn run(
+        self,
+        stop: &CancellationToken,
+        report: impl Fn(Option<String>),
+    ) -> Result<(), Error> {
         let Self { settings, source, target, mut inputs } = self;
         let mut forwarder = Forwarder::new(settings, &source, &target, ADVISORIES);
         for route in static_routes(settings) {
@@ -62,12 +67,13 @@ impl<'a> Link<'a> {
         }
         let (mut source_consumers, mut target_consumers) = (Consumers::default(), Consumers::default());
         let mut batch = Vec::new();
-        let mut expiry = tokio::time::interval(EXPIRY_INTERVAL);
+        let mut checks = tokio::time::interval(CHECK_INTERVAL);
         loop {
             let mut has_demand_changed = false;
             tokio::select! {
                 () = stop.cancelled() => break,
-                _ = expiry.tick() => {
+                _ = checks.tick() => {
+                    report(forwarder.problem());
                     target_consumers.expire(Instant::now());
                     has_demand_changed = source_consumers.expire(Instant::now());
                 }

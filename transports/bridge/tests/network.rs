@@ -9,6 +9,10 @@ use std::time::Duration;
 use corriere_bridge::{Bridge, BridgeOptions, Peer};
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
+use corriere_core::provider::{
+    Capabilities, Command, ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError,
+    ProviderScheme, Receipt, provider_for,
+};
 use corriere_core::{
     AcknowledgeMode, Clock, ConnectionFactory, Consumer, Destination, DestinationKind, Message, SendOptions,
     Session,
@@ -38,6 +42,13 @@ impl Node {
         Self { broker, peer: Peer::new(name, factory).unwrap(), session }
     }
 
+    /// Denies bridges access to the destinations in [`DENIED`].
+    fn guarded(mut self) -> Self {
+        let factory = ConnectionFactory::from_url(&format!("guarded://{}", self.broker.name())).unwrap();
+        self.peer = Peer::new("guarded", factory).unwrap();
+        self
+    }
+
     fn bridge_to(&self, target: &Self, options: &BridgeOptions) -> Bridge {
         Bridge::start(self.peer.clone(), target.peer.clone(), options.clone())
     }
@@ -62,6 +73,49 @@ impl Node {
         let consumer = other.consumer(&name).await;
         self.send(&name, &Message::text("sync")).await;
         next(&consumer).await;
+    }
+}
+
+static DENIED: parking_lot::Mutex<Vec<Destination>> = parking_lot::Mutex::new(Vec::new());
+
+/// A provider or connection that rejects sends and subscriptions for the destinations in [`DENIED`].
+#[derive(Debug)]
+struct Guarded<T>(T);
+
+fn open_guarded(address: &str) -> Result<Arc<dyn Provider>, ProviderError> {
+    let provider = provider_for("vm", address)?;
+    Ok(Arc::new(Guarded(provider)))
+}
+
+inventory::submit! { ProviderScheme { scheme: "guarded", open: open_guarded } }
+
+#[async_trait::async_trait]
+impl Provider for Guarded<Arc<dyn Provider>> {
+    async fn connect(
+        &self,
+        options: ConnectOptions,
+        sink: Arc<dyn DeliverySink>,
+    ) -> Result<Arc<dyn ProviderConnection>, ProviderError> {
+        let connection = self.0.connect(options, sink).await?;
+        Ok(Arc::new(Guarded(connection)))
+    }
+}
+
+impl ProviderConnection for Guarded<Arc<dyn ProviderConnection>> {
+    fn capabilities(&self) -> Capabilities {
+        self.0.capabilities()
+    }
+
+    fn submit(&self, command: Command) -> Receipt {
+        let destination = match &command {
+            Command::Send(send) => send.message.headers().destination.as_ref(),
+            Command::OpenSubscription(subscribe) => Some(&subscribe.destination),
+            _ => None,
+        };
+        if destination.is_some_and(|it| DENIED.lock().contains(it)) {
+            return Receipt::ready(Err(ProviderError::Security { reason: "no permission".to_owned() }));
+        }
+        self.0.submit(command)
     }
 }
 
@@ -259,5 +313,36 @@ async fn consumer_queue_and_subscriber_of_a_virtual_topic_each_receive_a_message
                 assert_eq!(text(&next(consumer).await), round);
             }
         }
+    }
+}
+
+#[tokio::test]
+async fn rejected_messages_are_dead_lettered_instead_of_blocking_a_wildcard_route() {
+    DENIED.lock().push(destination("shop.denied"));
+    let (a, b) = (Node::start("a").await, Node::start("b").await.guarded());
+    let _bridge = a.bridge_to(&b, &BridgeOptions { prefetch: 1, ..BridgeOptions::default() });
+    let consumer = b.consumer("shop.>").await;
+    for name in ["shop.denied", "shop.denied", "shop.allowed"] {
+        a.send(name, &Message::text(name)).await;
+    }
+    assert_eq!(text(&next(&consumer).await), "shop.allowed");
+    wait_until(|| a.pending("DLQ.shop.denied") == 2).await;
+}
+
+#[tokio::test]
+async fn denied_route_is_reported_and_resumes_when_access_is_granted() {
+    let (a, b) = (Node::start("a").await.guarded(), Node::start("b").await);
+    for (source, target, expected) in [(&a, &b, "cannot subscribe"), (&b, &a, "cannot forward")] {
+        DENIED.lock().push(destination("payroll"));
+        let bridge = source.bridge_to(target, &BridgeOptions::default());
+        let consumer = target.consumer("payroll").await;
+        source.send("payroll", &Message::text(expected)).await;
+        wait_until(|| bridge.status().problem().is_some_and(|problem| problem.contains(expected))).await;
+
+        DENIED.lock().retain(|it| *it != destination("payroll"));
+        assert_eq!(text(&next(&consumer).await), expected);
+        wait_until(|| bridge.status().problem().is_none()).await;
+        bridge.stop().await;
+        consumer.close().await.unwrap();
     }
 }
