@@ -21,6 +21,7 @@ async fn backup_preserves_the_progress_of_schedules_that_were_not_cancelled() {
     );
     wait_for_stats(app.broker().unwrap(), &queue("q"), |stats| stats.pending == 2).await;
     assert_eq!(client.get("scheduled"), json!([{ "destination": "queue://q", "messages": 2 }]));
+    assert!(client.call("GET /metrics", "").1.contains("corriere_broker_scheduled_messages 2\n"));
     assert_eq!(
         client.ok("POST scheduled/q/purge", r#"{"selector": "name = 'a' AND scheduledDeliveries = 1"}"#)["done"],
         1

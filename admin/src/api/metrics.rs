@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
-use corriere_broker::{DestinationStatus, DurableSubscription};
+use corriere_broker::{BranchState, DestinationStatus, DurableSubscription};
 
 use super::destinations::describe;
 use crate::context::Caller;
@@ -37,15 +37,20 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     let (context, status, mut text) = (&caller.context, caller.status(), Exposition::default());
     let info = labels(&[("broker", context.broker.name()), ("version", env!("CARGO_PKG_VERSION"))]);
     text.add("broker_info", "The broker name and version.", [(info, 1)]);
+    let scheduled: u64 = caller.schedules().iter().map(|it| it.messages).sum();
     for (name, help, value) in [
         ("uptime_seconds", "Time since the broker started.", context.started.elapsed().as_secs()),
         ("memory_used_bytes", "Size of the messages in memory.", status.memory_used),
         ("memory_limit_bytes", "The value of broker.memory_limit.", status.memory_limit),
         ("store_full", "Whether the store is rejecting new messages.", status.store_full.is_some().into()),
         ("connections", "Open connections.", status.connections as u64),
+        ("scheduled_messages", "Messages that await their scheduled delivery.", scheduled),
     ] {
         text.add(&format!("broker_{name}"), help, [("", value)]);
     }
+    let branches = context.broker.in_doubt_branches();
+    let prepared = branches.iter().filter(|it| it.state == BranchState::Prepared).count() as u64;
+    text.add("broker_in_doubt_branches", "Prepared XA branches that await a decision.", [("", prepared)]);
     let mut by_protocol = BTreeMap::new();
     for connection in context.broker.connections() {
         *by_protocol.entry(connection.peer.map_or("vm", |peer| peer.protocol)).or_default() += 1;

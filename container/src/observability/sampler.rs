@@ -56,6 +56,15 @@ impl Sampler {
         for (data_source, outbox) in &components.outboxes {
             sample_outbox(data_source, outbox.last_status());
         }
+        #[cfg(feature = "bridge")]
+        for (component, bridge) in &components.bridges {
+            let name = component.strip_prefix("bridges.").unwrap_or(component).to_owned();
+            describe_gauge!(
+                "corriere_bridge_up",
+                "Whether the bridge is connected and all of its routes work."
+            );
+            gauge!("corriere_bridge_up", "bridge" => name).set(f64::from(bridge.problem().is_none()));
+        }
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {
             self.broker.lock().sample(broker);
