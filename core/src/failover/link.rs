@@ -22,7 +22,7 @@ pub(super) struct Link {
 }
 
 /// The receiving half of a connection to one broker. Outcomes share the channel with deliveries, so that a
-/// delivery still precedes the receipt that promises it.
+/// receipt never completes before the deliveries that the broker sent ahead of it.
 #[derive(Debug)]
 pub(super) struct Inbox {
     pub(super) broker: String,

@@ -59,7 +59,7 @@ pub(crate) struct Consumers {
     recently_closed: HashMap<(Destination, Option<Arc<str>>), Instant>,
 }
 
-/// A destination and a selector.
+/// The messages that a consumer wants: its destination and its selector.
 type Interest<'a> = (Destination, Option<&'a str>);
 
 impl Consumers {

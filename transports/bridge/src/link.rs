@@ -14,7 +14,7 @@ use crate::endpoint::{Endpoint, Input, Side};
 use crate::forwarder::Forwarder;
 use crate::options::Settings;
 
-/// The subscription that creates the durable subscriptions, one after the other.
+/// The id under which each durable subscription is briefly opened in order to create it.
 const SETUP: SubscriptionId = SubscriptionId(1);
 const ADVISORIES: SubscriptionId = SubscriptionId(2);
 const ADVISORY_TOPIC: &str = "ActiveMQ.Advisory.Consumer.>";
