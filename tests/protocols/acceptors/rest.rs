@@ -2,7 +2,11 @@
 
 use std::time::Duration;
 
+use corriere_broker::BrokerConfig;
+use corriere_net::Network;
 use corriere_tests::client_helpers::wait_until;
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
 use crate::clients::{Frame, Peer};
@@ -162,6 +166,17 @@ async fn rejected_request_neither_sends_nor_consumes() {
         server.http(line, &[header], "").await.expect(status, text);
         assert_eq!(server.stats("q").pending, 1);
     }
+}
+
+#[tokio::test]
+async fn send_to_a_full_queue_fails_immediately_if_blocked_sends_have_used_their_budget() {
+    let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
+    let server =
+        Server::start_with("http", "wireFormat.maxFrameSize=65536", config, Network::default()).await;
+    let (line, body) = (format!("{SEND}&JMSDeliveryMode=non_persistent"), "x".repeat(10_000));
+    let sends: FuturesUnordered<_> = (0..30).map(|_| server.http(&line, &[], &body)).collect();
+    // The clock does not advance, so the send timeout cannot cause this response.
+    assert!(sends.any(|response| std::future::ready(response.first_line.contains("503"))).await);
 }
 
 #[tokio::test]

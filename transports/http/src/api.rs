@@ -83,10 +83,11 @@ async fn send(
     headers: HeaderMap,
     body: Body,
 ) -> Result<Response> {
-    let Context { broker, options, registry } = &*caller.context;
+    let Context { broker, options, registry, .. } = &*caller.context;
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
-    let content = body::read(body, options.max_body_bytes, broker.network.frame_budget()).await?;
+    let (content, reservation) =
+        body::read(body, options.max_body_bytes, broker.network.frame_budget()).await?;
     if message::is_form(content_type) {
         parameters.add_form(&content)?;
     }
@@ -103,7 +104,7 @@ async fn send(
     let mut message = message::decode(parameters, content_type, &content, broker.provider.clock().now())?;
     drop(content);
     message.headers_mut().destination = Some(destination);
-    let id = caller.send(message).await?;
+    let id = caller.send(message, reservation).await?;
     Ok(([("messageID", id.to_string())], "Message sent").into_response())
 }
 

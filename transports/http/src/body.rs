@@ -13,7 +13,12 @@ use crate::error::{Error, Result};
 /// The time within which a client must send a small body. The frame budget limits large bodies.
 const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-pub(crate) async fn read(body: Body, max_bytes: usize, budget: FrameBudget) -> Result<Vec<u8>> {
+/// Returns the body together with its share of `budget`.
+pub(crate) async fn read(
+    body: Body,
+    max_bytes: usize,
+    budget: FrameBudget,
+) -> Result<(Vec<u8>, FrameReservation)> {
     let (declared, started) = (body.size_hint().lower(), Instant::now());
     let (mut chunks, mut reservation, mut bytes) =
         (body.into_data_stream(), FrameReservation::new(budget), Vec::new());
@@ -24,7 +29,7 @@ pub(crate) async fn read(body: Body, max_bytes: usize, budget: FrameBudget) -> R
         let deadline = reservation.deadline(bytes.len()).unwrap_or(started + SMALL_BODY_TIMEOUT);
         match timeout_at(deadline, chunks.next()).await {
             Ok(Some(chunk)) => bytes.extend_from_slice(&chunk.map_err(Error::bad_request)?),
-            Ok(None) => return Ok(bytes),
+            Ok(None) => return Ok((bytes, reservation)),
             Err(_) => {
                 return Err(Error::new(StatusCode::REQUEST_TIMEOUT, "the client sent the body too slowly"));
             }

@@ -1,6 +1,7 @@
 //! Authenticates requests and opens their provider connections.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
@@ -8,9 +9,10 @@ use axum::http::{StatusCode, header};
 use corriere_core::provider::{ConnectOptions, Password};
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector};
 use corriere_net::web::basic_credentials;
-use corriere_net::{BrokerContext, Client, Upstream, inbound_channel};
+use corriere_net::{BrokerContext, Client, FrameReservation, Upstream, inbound_channel};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
+use tokio::sync::Semaphore;
 
 use crate::browser;
 use crate::consumer::Consumer;
@@ -24,6 +26,16 @@ pub(crate) struct Context {
     pub(crate) broker: BrokerContext,
     pub(crate) options: HttpOptions,
     pub(crate) registry: Arc<Registry>,
+    /// The memory budget for sends that may wait for a full destination. A permit represents one byte.
+    send_budget: Semaphore,
+}
+
+impl Context {
+    pub(crate) fn new(broker: BrokerContext, options: HttpOptions) -> Self {
+        let registry = Registry::start(broker.provider.clock(), options.max_consumers);
+        let send_budget = Semaphore::new(options.max_body_bytes.min(Semaphore::MAX_PERMITS));
+        Self { broker, options, registry, send_budget }
+    }
 }
 
 /// The state of one HTTP connection.
@@ -74,7 +86,11 @@ impl FromRequestParts<Arc<Context>> for Caller {
 
 impl Caller {
     /// Sends a message and waits for the broker's confirmation. Cancelling the call discards a blocked send.
-    pub(crate) async fn send(self, mut message: Message) -> Result<MessageId> {
+    pub(crate) async fn send(
+        self,
+        mut message: Message,
+        mut reservation: FrameReservation,
+    ) -> Result<MessageId> {
         let Peer { client, producer } = &*self.peer;
         let is_evicted = client.eviction().notified().now_or_never().is_some();
         let cached = producer.lock().take().filter(|(user, _)| *user == self.user && !is_evicted);
@@ -87,7 +103,14 @@ impl Caller {
         };
         let id = upstream.next_message_id();
         message.headers_mut().message_id = Some(id.clone());
-        upstream.send(message, None, None).await?;
+        // A blocked send must not keep its frame reservation, because that would delay the large messages of
+        // all protocols. A send that does not fit in the send budget is therefore not allowed to block.
+        let size = u32::try_from(message.size().min(self.context.options.max_body_bytes)).ok();
+        let permit = size.and_then(|size| self.context.send_budget.try_acquire_many(size).ok());
+        if permit.is_some() {
+            reservation.release();
+        }
+        upstream.send(message, None, permit.is_none().then_some(Duration::ZERO)).await?;
         *producer.lock() = Some((self.user, upstream));
         Ok(id)
     }

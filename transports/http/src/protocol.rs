@@ -17,7 +17,6 @@ use hyper_util::service::TowerToHyperService;
 
 use crate::caller::{Context, Peer};
 use crate::options::{HttpOptions, URL_OPTIONS};
-use crate::registry::Registry;
 use crate::write_timeout::WriteTimeout;
 use crate::{api, browser};
 
@@ -36,8 +35,7 @@ impl Http {
     #[must_use]
     pub fn new(broker: BrokerContext, options: HttpOptions) -> Self {
         let cors = middleware::from_fn_with_state(Arc::new(options.allowed_origins.clone()), browser::guard);
-        let registry = Registry::start(broker.provider.clock(), options.max_consumers);
-        Self(api::router().layer(cors).with_state(Arc::new(Context { broker, options, registry })))
+        Self(api::router().layer(cors).with_state(Arc::new(Context::new(broker, options))))
     }
 }
 
