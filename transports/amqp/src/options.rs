@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::url_option::{UrlOption, milliseconds};
-use corriere_net::ListenOptions;
+use corriere_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings of an AMQP listener.
 #[derive(Clone, Debug)]
@@ -32,8 +32,7 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<AmqpOptions>>] = &[
     UrlOption {
         name: "wireFormat.maxFrameSize",
         set: |options, value| {
-            let size = value.parse().ok().filter(|size| *size >= 65_536);
-            options.protocol.max_message_bytes = size.ok_or("at least 65536 bytes")?;
+            options.protocol.max_message_bytes = parse_max_frame_size(value)?;
             Ok(())
         },
     },

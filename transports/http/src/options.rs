@@ -2,7 +2,7 @@
 
 use corriere_core::url_option::UrlOption;
 use corriere_net::web::AllowedOrigins;
-use corriere_net::{ListenOptions, SMALL_FRAME_BYTES};
+use corriere_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings of an HTTP listener, which are parsed from its URL.
 #[derive(Clone, Debug)]
@@ -31,8 +31,7 @@ pub(crate) const URL_OPTIONS: &[UrlOption<ListenOptions<HttpOptions>>] = &[
     UrlOption {
         name: "wireFormat.maxFrameSize",
         set: |options, value| {
-            let size = value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES);
-            options.protocol.max_body_bytes = size.ok_or("at least 65536 bytes")?;
+            options.protocol.max_body_bytes = parse_max_frame_size(value)?;
             Ok(())
         },
     },

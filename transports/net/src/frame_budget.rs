@@ -30,6 +30,14 @@ const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 /// arrive within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 
+/// Parses the URL option `wireFormat.maxFrameSize`, which is a number of bytes.
+///
+/// # Errors
+/// Returns a description of the valid values unless `value` is a number of at least [`SMALL_FRAME_BYTES`].
+pub fn parse_max_frame_size(value: &str) -> Result<usize, &'static str> {
+    value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES).ok_or("at least 65536 bytes")
+}
+
 /// A memory budget for large incoming frames, shared by all connections.
 ///
 /// Memory is reserved as bytes arrive, so a peer cannot exhaust the budget merely by declaring a large frame.

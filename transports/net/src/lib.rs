@@ -38,7 +38,7 @@ pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
 pub use descriptors::raise_descriptor_limit;
 pub use detect::detect_protocol;
-pub use frame_budget::{FrameBudget, FrameReservation, SMALL_FRAME_BYTES};
+pub use frame_budget::{FrameBudget, FrameReservation, SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions};

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere_core::url_option::{UrlOption, milliseconds};
 use corriere_net::web::AllowedOrigins;
-use corriere_net::{ListenOptions, SMALL_FRAME_BYTES};
+use corriere_net::{ListenOptions, parse_max_frame_size};
 
 /// The settings of a STOMP listener, which are parsed from its URL.
 #[derive(Clone, Debug)]
@@ -69,8 +69,7 @@ pub(crate) const WEBSOCKET_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = 
     UrlOption {
         name: "wireFormat.maxFrameSize",
         set: |options, value| {
-            let size = value.parse().ok().filter(|size| *size >= SMALL_FRAME_BYTES);
-            options.protocol.max_frame_bytes = size.ok_or("at least 65536 bytes")?;
+            options.protocol.max_frame_bytes = parse_max_frame_size(value)?;
             Ok(())
         },
     },
