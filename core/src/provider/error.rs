@@ -233,6 +233,10 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
 }
 
 impl ProviderError {
+    /// The `exception` of a [`Self::Remote`] error for a request that the client cannot encode, for example because
+    /// the request exceeds the maximum frame size of the broker.
+    pub const CLIENT_SIDE: &'static str = "client-side error";
+
     /// Returns `true` if the error means that the connection and all its resources are closed.
     #[must_use]
     pub fn ends_connection(&self) -> bool {

@@ -60,7 +60,9 @@ impl OpenRoute<'_> {
                 return Some(AckKind::Individual);
             }
             ProviderError::InvalidMessage(_) => true,
-            ProviderError::Remote { exception, .. } => exception.ends_with("MessageFormatException"),
+            ProviderError::Remote { exception, .. } => {
+                exception == ProviderError::CLIENT_SIDE || exception.ends_with("MessageFormatException")
+            }
             // If the route's only destination is rejected, its backlog can wait for an operator.
             ProviderError::Security { .. } | ProviderError::InvalidDestination { .. } => {
                 destination.is_wildcard()

@@ -158,7 +158,7 @@ fn encode(
         return Err(error.into());
     }
     let error =
-        ProviderError::Remote { exception: "client-side error".to_owned(), reason: error.to_string() };
+        ProviderError::Remote { exception: ProviderError::CLIENT_SIDE.to_owned(), reason: error.to_string() };
     shared.state().on_encode_error(structure, error);
     shared.changed.notify_one();
     Ok(())

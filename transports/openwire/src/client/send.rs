@@ -39,7 +39,7 @@ impl State {
             (false, headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT))
         };
         let mut wire_message = Message::from_core(&message).map_err(|error| ProviderError::Remote {
-            exception: "client-side error".to_owned(),
+            exception: ProviderError::CLIENT_SIDE.to_owned(),
             reason: error.to_string(),
         })?;
         wire_message.producer_id = Some(producer_id);
