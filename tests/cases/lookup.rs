@@ -17,10 +17,10 @@ pub(crate) fn check_test(test: &str, id: &str) -> Option<String> {
     };
     let above: Vec<_> = lines.iter().take(at).rev().take_while(|line| is_doc_or_attribute(line)).collect();
     let is_test = above.iter().any(|line| line.contains("test]") || line.contains("test(flavor"));
-    let is_in_macro = source
-        .split_once("over_each_peer! {")
-        .and_then(|(_, rest)| rest.split_once('}'))
-        .is_some_and(|(names, _)| names.split(',').any(|listed| listed.trim() == name));
+    let is_in_macro =
+        source.split_once("over_each_peer! {").and_then(|(_, rest)| rest.split_once('}')).is_some_and(
+            |(names, _)| names.split(',').any(|listed| listed.split_whitespace().next() == Some(name)),
+        );
     if !is_test && !is_in_macro {
         return Some("the function is not a test".to_owned());
     }

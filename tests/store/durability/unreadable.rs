@@ -20,7 +20,6 @@ async fn with_unreadable(env: &mut TestEnv, last: usize) -> RunningBroker {
 }
 
 /// Regression test for scenario C-06 (described in `tests/cases/table.rs`).
-/// Covers C-06 in `tests/cases`.
 #[tokio::test]
 async fn corrupt_message_is_skipped_when_evaluating_a_selector() {
     let mut env = TestEnv::simulated();
@@ -32,7 +31,6 @@ async fn corrupt_message_is_skipped_when_evaluating_a_selector() {
 }
 
 /// Regression test for scenario C-06 (described in `tests/cases/table.rs`).
-/// Covers C-06 in `tests/cases`.
 #[tokio::test]
 async fn corrupt_message_is_quarantined_and_delivery_continues() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {

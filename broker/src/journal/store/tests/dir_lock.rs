@@ -130,7 +130,12 @@ fn idle_store_detects_removed_directory() {
     }
     let event = events.recv_timeout(TIMEOUT).expect("the store should detect the removal");
     let StoreEvent::Failed(error) = event else { panic!("{event:?}") };
-    assert!(error.to_string().contains("broker was removed or replaced while in use"), "{error}");
+    // The removal is not atomic, so the store may report a file inside the directory.
+    let text = error.to_string();
+    assert!(
+        text.contains(root.to_str().unwrap()) && text.contains("was removed or replaced while in use"),
+        "{text}"
+    );
     let _ = store.close();
     assert!(!root.exists(), "the directory should not be recreated");
 }
