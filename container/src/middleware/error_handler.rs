@@ -11,7 +11,7 @@ use crate::listener::{Disposition, Invocation, ListenerError};
 /// setting.
 pub(crate) const DEFAULT_ERROR_HANDLER: &str = "error_handler";
 
-/// Receives the errors of listeners, like Spring's `ErrorHandler` and the JMS `ExceptionListener`.
+/// Handles listener errors. Similar to Spring's `ErrorHandler` and the JMS `ExceptionListener`.
 ///
 /// Every `Fn(&ListenerError, &Invocation) -> Disposition` is an error handler. If an error handler panics, the
 /// container logs the panic and applies the error's own disposition.

@@ -87,7 +87,7 @@ impl Supervisor {
     }
 
     fn give_up(&self, error: &ProviderError) {
-        tracing::error!(%error, "failover connection cannot reconnect");
+        tracing::error!(%error, "failover reconnect failed; giving up");
         self.sink.notify(Event::ConnectionLost { error: ProviderError::ConnectionLost });
     }
 }

@@ -126,7 +126,8 @@ impl Relay {
         Ok(state.broker.as_ref().map(|(_, session)| session.clone()))
     }
 
-    /// Runs separately from publishing, so that the lag is reported while the broker is unavailable.
+    /// Periodically measures the outbox lag and deletes expired inbox keys. Runs independently of publishing, so
+    /// that it continues while the broker is unavailable.
     async fn maintain(&self) {
         loop {
             let round = async {

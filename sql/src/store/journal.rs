@@ -29,7 +29,7 @@ const RECORDS_PER_LOAD: usize = 256;
 
 #[derive(Debug)]
 pub(super) struct Journal {
-    /// A random number other than 0.
+    /// A random, non-zero id that identifies this journal.
     pub(super) id: u64,
     pub(super) directory: PathBuf,
     /// The deliveries in progress. They are kept outside the log because they need no fsync.

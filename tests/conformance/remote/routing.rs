@@ -31,7 +31,7 @@ over_each_peer! {
         except RabbitMq "Unsupported(VirtualTopics)",
 }
 
-/// Covers SA-10.
+/// Covers SA-10 (described in `tests/cases/table.rs`).
 async fn features_example_reports_the_expected_messages(peer: &Peer) {
     let expected = [
         r#"browsed 2 messages, then received ["one", "two"]"#,
@@ -135,7 +135,7 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     }
 }
 
-/// Covers C-43.
+/// Covers C-43 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
     let session = Peer::vm().session(Auto).await;

@@ -24,8 +24,8 @@ const MESSAGES_PER_ROUND: usize = 150;
 /// Three brokers with a bridge from each to each.
 struct Network {
     brokers: [Option<Program>; 3],
-    /// The proxies in front of each broker: one for each other broker's bridge, and one for the clients at the
-    /// broker's own index.
+    /// The proxies in front of the brokers. `proxies[i][j]` carries the bridge from broker `j` to broker `i`, and
+    /// `proxies[i][i]` carries the clients of broker `i`.
     proxies: Vec<Vec<FaultProxy>>,
     urls: [String; 3],
     data: TempDir,

@@ -36,7 +36,7 @@ async fn jms_reply_to_header_overrides_the_default_reply_destination() {
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 3]);
 }
 
-/// Covers C-36.
+/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn reply_inherits_the_correlation_id_of_the_request_unless_overridden() {
     let fixture = Fixture::new().await;

@@ -73,7 +73,7 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
     }
 }
 
-/// Covers C-36.
+/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     let fixture = Fixture::start();
@@ -132,7 +132,7 @@ async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
     assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (0, 1));
 }
 
-/// Covers C-36.
+/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn callers_can_use_duplicate_and_unusual_correlation_ids() {
     let fixture = Fixture::start();

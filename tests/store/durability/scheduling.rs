@@ -60,7 +60,7 @@ async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
     }
 }
 
-/// Covers C-49.
+/// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation() {
     for step in 1..=500 {
@@ -101,7 +101,7 @@ async fn each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation() {
     panic!("the schedule never completed");
 }
 
-/// Covers C-50.
+/// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn schedule_takes_effect_on_commit_and_counts_from_the_send() {
     let (env, q) = (TestEnv::simulated(), queue("q"));
@@ -121,7 +121,7 @@ async fn schedule_takes_effect_on_commit_and_counts_from_the_send() {
     assert_eq!(broker.drain(&q).await, first_deliveries(1..=3));
 }
 
-/// Covers C-50 and C-51.
+/// Covers C-50 and C-51 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps() {
     let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
@@ -147,7 +147,7 @@ async fn recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_j
     assert_eq!(env.restart(broker, Shutdown::Kill).broker.schedules(), [(bursts, 1)]);
 }
 
-/// Covers C-50.
+/// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn invalid_schedule_fails_the_send() {
     let broker = TestEnv::simulated().start();
@@ -173,7 +173,7 @@ async fn invalid_schedule_fails_the_send() {
     assert_eq!(broker.broker.schedules(), []);
 }
 
-/// Covers C-49 and C-50.
+/// Covers C-49 and C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq() {
     let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
@@ -202,7 +202,7 @@ async fn delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq() {
     assert_eq!((broker.counts(&q).expired, broker.counts(&q).pending), (1, 0));
 }
 
-/// Covers C-49.
+/// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn schedule_outlives_its_destination_unless_the_destination_is_temporary() {
     let (env, q) = (TestEnv::simulated(), queue("a/%2F"));

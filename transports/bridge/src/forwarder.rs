@@ -113,7 +113,7 @@ impl<'a> Forwarder<'a> {
     }
 
     pub(crate) fn open(&mut self, route: Route) -> SubscriptionId {
-        tracing::debug!(?route, "bridge opens a route");
+        tracing::debug!(?route, "opening bridge route");
         self.last_route += 1;
         let id = SubscriptionId(self.last_route);
         let is_reply = matches!(route.kind, RouteKind::Reply(_));
@@ -129,7 +129,7 @@ impl<'a> Forwarder<'a> {
     /// Closes a route. Its unconfirmed messages are still settled when the outcome of their sends is known.
     fn close(&mut self, subscription: SubscriptionId) {
         let Some(open) = self.routes.remove(&subscription) else { return };
-        tracing::debug!(route = ?open.route, "bridge closes a route");
+        tracing::debug!(route = ?open.route, "closing bridge route");
         drop(
             open.from
                 .submit(Command::CloseSubscription { subscription, last_delivered: open.last_delivered }),

@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 use crate::clients::Peer;
 use crate::server::Server;
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn consumer_can_distinguish_text_from_bytes() {
     let server = Server::start("stomp", "").await;
@@ -76,7 +76,7 @@ async fn transacted_nack_takes_effect_at_commit_and_is_not_covered_by_a_later_ac
         .await;
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn one_unsubscribe_deletes_an_active_durable_subscription() {
     let server = Server::start("stomp", "").await;

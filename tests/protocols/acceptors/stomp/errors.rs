@@ -3,7 +3,7 @@
 use crate::clients::Peer;
 use crate::server::Server;
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn invalid_frame_is_reported_after_the_receipts_of_earlier_frames() {
     let server = Server::start("stomp", "").await;
@@ -54,7 +54,7 @@ async fn client_must_connect_first_and_in_time() {
     Peer::open(server.url()).await.read().await.expect("ERROR", "no CONNECT frame");
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn client_learns_why_the_broker_closes_its_connection() {
     let server = Server::start("stomp", "transport.defaultHeartBeat=100,0").await;

@@ -73,7 +73,7 @@ async fn highest_common_version_is_negotiated(url: &str) {
     Peer::open(url).await.exchange("CONNECT\naccept-version:2.0", "").await.expect("ERROR", "1.2");
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
     let headers = "correlation-id:c\ntype:t\npriority:7\npersistent:true\nexpires:99999999999999\nreply-to:/topic/r\n\
                    content-type:text/xml\nnote:ü\\c\\n\\\\\\r.";
@@ -87,7 +87,7 @@ async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
     }
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn body_with_a_length_may_contain_nul(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/queue/bodies").await;
@@ -96,7 +96,7 @@ async fn body_with_a_length_may_contain_nul(url: &str) {
     assert_eq!((message.get("content-length"), message.get("persistent")), (Some("3"), None));
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn each_version_acknowledges_with_the_id_that_it_received(url: &str) {
     for (version, received, sent) in [
         ("1.0", "message-id", "message-id"),
@@ -117,7 +117,7 @@ async fn each_version_acknowledges_with_the_id_that_it_received(url: &str) {
     }
 }
 
-/// Covers C-52.
+/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn ack_of_an_unknown_id_is_reported_with_its_receipt(url: &str) {
     let mut peer = Peer::stomp_with(url, "accept-version:1.1").await;
     peer.subscribe("/queue/unknown\nack:client").await;

@@ -20,7 +20,7 @@ fn is_allowed<T>(result: Result<T, Error>) -> bool {
     }
 }
 
-/// Covers C-53.
+/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     capture_warnings();
@@ -68,7 +68,7 @@ async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     assert!(!logged().contains(PASSWORD));
 }
 
-/// Covers C-53.
+/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     let app = start_example("secure-dlq").await;
@@ -132,7 +132,7 @@ async fn denied_send_rolls_back_its_transaction() {
     assert_eq!(app.broker().unwrap().counts(&queue("TEST.Q")).unwrap_or_default().pending, 0);
 }
 
-/// Covers C-53.
+/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn durable_subscription_is_unreachable_for_other_users_with_the_same_client_id() {
     let app = start_example("durable-owner").await;

@@ -20,7 +20,7 @@ async fn session(app: &Application, user: &str) -> Session {
     connect_as(app, user).await.unwrap().create_session(AcknowledgeMode::Auto).await.unwrap()
 }
 
-/// Covers C-53.
+/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn routing_requires_permission_on_every_destination_that_it_can_reach() {
     let app = start("routing-permissions", CONFIG).await;
