@@ -1,4 +1,4 @@
-//! Frees connection slots that unauthenticated peers hold, so that idle sockets cannot block health probes.
+//! Evicts unauthenticated connections when the server is full, so that they cannot block health checks.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -6,11 +6,11 @@ use std::time::Duration;
 
 use tokio::sync::watch;
 
-/// The time that a connection to a full server has to authenticate or to complete a public request. It is well
-/// below the default timeout of a Kubernetes probe, which is one second.
+/// The time that a new connection has to authenticate or to complete a public request before it can be
+/// evicted. It is well below the 1 s default timeout of a Kubernetes probe.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
-/// Decides when one connection must give up its slot. Clones refer to the same connection.
+/// Decides when to close one connection to make room for new clients. Clones refer to the same connection.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Eviction {
     is_exempt: Arc<AtomicBool>,

@@ -93,15 +93,16 @@ impl Broker {
         self.0.query(crate::machine::Machine::in_doubt_branches)
     }
 
-    /// Completes a prepared XA branch without its transaction manager, or forgets such a decision. A decision
-    /// that differs from the transaction manager's leaves the transaction's resources inconsistent.
+    /// Commits or rolls back a prepared XA branch heuristically, without its transaction manager, or forgets
+    /// an earlier heuristic outcome. If the manager decides differently, the transaction's resources become
+    /// inconsistent.
     ///
     /// The outcome is durable when this method returns. Dropping the future after its first poll does not
     /// cancel the request.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails if
-    /// the broker or its store stops.
+    /// Returns [`ProviderError::Xa`] if the branch is not in the state that `resolution` requires. Also fails
+    /// if the broker or its store stops.
     pub async fn resolve_branch(&self, xid: &Xid, resolution: Resolution) -> Result<(), ProviderError> {
         self.0.run_admin_request(AdminRequest::ResolveBranch(xid.clone(), resolution)).await.map(drop)
     }
@@ -202,7 +203,7 @@ impl Broker {
         Ok(QueueHandle::new(Arc::clone(&self.0), Recipient::Subscription(name), topic))
     }
 
-    /// Returns each destination that has scheduled messages, with their number, sorted by kind and name.
+    /// Returns the number of scheduled messages for each destination that has any, sorted by kind and name.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
         self.0.query(crate::machine::Machine::schedules)
@@ -210,18 +211,19 @@ impl Broker {
 
     /// Returns an admin handle for the messages that are scheduled for `destination`, which need not exist.
     ///
-    /// The handle lists the messages with the properties `scheduledJobId`, `scheduledNextTime` and
-    /// `scheduledDeliveries`. Purging cancels messages, and importing restores listed messages. Scheduled
-    /// messages cannot be moved, copied or retried.
+    /// Browsed messages carry the properties `scheduledJobId`, `scheduledNextTime` and `scheduledDeliveries`.
+    /// Purging a message cancels it, and importing a browsed message schedules it again. Scheduled messages
+    /// cannot be moved, copied or retried.
     ///
     /// # Errors
-    /// Fails if the name of the destination is reserved, or too long for scheduled delivery.
+    /// Fails if the destination name is reserved, or too long for scheduled delivery.
     pub fn scheduled(&self, destination: &Destination) -> Result<QueueHandle, ProviderError> {
         QueueHandle::scheduled(Arc::clone(&self.0), destination.clone())
     }
 
-    /// Starts delivering the due messages of `destination` without waiting for the timer task. Returns `true`
-    /// while a delivery is waiting for the store. Tests poll this method after advancing a manual clock.
+    /// Starts delivering the scheduled messages that are due for `destination`, without waiting for the timer
+    /// task. Returns `true` while a delivery is waiting for the store. Tests poll this after advancing a
+    /// manual clock.
     #[doc(hidden)]
     #[must_use]
     pub fn fire_scheduled(&self, destination: &Destination) -> bool {
@@ -353,7 +355,7 @@ pub enum StartError {
     Setting {
         /// The broker name.
         name: String,
-        /// The setting and its fault.
+        /// The setting and the reason why it is invalid.
         error: InvalidSetting,
     },
     /// The message store could not be opened.

@@ -54,8 +54,8 @@ pub struct BrokerConfig {
     /// Whether undeliverable non-persistent messages are dead-lettered instead of discarded. Default:
     /// `false`.
     pub dead_letter_non_persistent: bool,
-    /// The name of the dead-letter queue, which replaces the name that `dead_letter_strategy` would choose.
-    /// `{name}` stands for the source queue, or for `topic.<topic>`. Default: `None`.
+    /// The name of the dead-letter queue. Overrides the name that `dead_letter_strategy` would choose.
+    /// `{name}` expands to the source queue's name, or to `topic.<topic>` for a topic. Default: `None`.
     pub dead_letter_queue: Option<String>,
     /// How long a message stays in its dead-letter queue before it expires. Default: zero, which means no expiry.
     pub dead_letter_expiration: Duration,

@@ -7,7 +7,7 @@ const PREFIX: &str = "$corriere.";
 const JOB_QUEUE_PREFIX: &str = "$corriere.scheduled.";
 /// The queue that holds one record for each remembered duplicate id.
 pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
-/// Replacements for the text that has a special meaning in a queue name.
+/// Percent-encodings of the characters that have a special meaning in a queue name.
 const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("*", "%2A"), (">", "%3E")];
 
 pub(crate) fn is_internal(destination: &Destination) -> bool {
@@ -24,7 +24,8 @@ pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
     Ok(())
 }
 
-/// Rejects a command that reads an internal queue or creates a reserved name. Sends are validated separately.
+/// Rejects a command that subscribes to, browses or creates a reserved destination. Sends are checked
+/// elsewhere.
 pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
     match command {
         Command::OpenSubscription(subscribe) => check(&subscribe.destination),
@@ -33,7 +34,7 @@ pub(crate) fn check_command(command: &Command) -> Result<(), ProviderError> {
     }
 }
 
-/// Returns the queue that holds the scheduled messages of `target`.
+/// Returns the job queue of `target`: the internal queue that holds the messages scheduled for `target`.
 pub(crate) fn job_queue(target: &Destination) -> Result<Destination, ProviderError> {
     check(target)?;
     let name =
@@ -51,7 +52,7 @@ pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
     format!("{scheme}://{name}").parse().ok()
 }
 
-/// Returns the destination to name in errors, warnings and advisories. For a job queue, this is its target.
+/// Returns the destination to show in errors, warnings and advisories. Maps a job queue to its target.
 pub(crate) fn public_name(destination: &Destination) -> Destination {
     job_target(destination).unwrap_or_else(|| destination.clone())
 }

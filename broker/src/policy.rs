@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_core::{DestinationPattern, RedeliveryOverrides};
 
-/// The text that stands for the source destination in the name of a dead-letter queue.
+/// The placeholder for the source destination in the name of a dead-letter queue.
 pub(crate) const SOURCE_PLACEHOLDER: &str = "{name}";
 
 /// Settings for the queues or topics that match a pattern. Unset fields fall back to the broker's
@@ -25,13 +25,14 @@ pub struct DestinationPolicy {
     pub dead_letter_strategy: Option<DeadLetterStrategy>,
     /// Whether non-persistent messages are also dead-lettered.
     pub dead_letter_non_persistent: Option<bool>,
-    /// The name of the dead-letter queue, in which `{name}` stands for the source. A name without `{name}` also
-    /// applies to the other dead-letter queues that the policy matches, so dead-letter queues can form a chain.
+    /// The name of the dead-letter queue. `{name}` expands to the source destination. If the policy matches a
+    /// dead-letter queue, only a name without `{name}` applies to it. Use such a name to chain dead-letter
+    /// queues.
     pub dead_letter_queue: Option<String>,
     /// How long a message stays in its dead-letter queue before it expires. Zero means no expiry.
     pub dead_letter_expiration: Option<Duration>,
-    /// The property that makes each matching queue or subscription a last-value queue. A message replaces the
-    /// waiting message that has the same value of this property.
+    /// If set, each matching queue or subscription is a last-value queue keyed by this message property. A
+    /// new message replaces the waiting message that has the same property value.
     pub last_value_key: Option<String>,
     /// Limits that apply to each matching destination separately.
     pub limits: DestinationLimits,
@@ -62,8 +63,8 @@ pub struct DestinationLimits {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum FullPolicy {
-    /// Block the send, up to its timeout. A session with
-    /// unacknowledged deliveries may exceed the destination's limits by half, so that cycles cannot deadlock.
+    /// Block the send, up to its timeout. A session with unacknowledged deliveries may exceed the
+    /// destination's limits by 50%, so that consumers that send to each other's queues do not deadlock.
     #[default]
     Block,
     /// Reject the send.

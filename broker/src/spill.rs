@@ -17,8 +17,8 @@ use crate::journal::{decode_message, encode_message};
 use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";
-/// The allocation unit of the spill file. The index may hold one entry per block of the file's size limit, so
-/// that limit also bounds the memory that spilled messages use.
+/// The allocation unit of the spill file. `Index` is capped at `temp_limit / BLOCK_BYTES` entries, so
+/// `temp_limit` also bounds the memory that spilled messages use.
 const BLOCK_BYTES: u64 = 1024;
 
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
@@ -120,8 +120,8 @@ struct SpillFile {
 }
 
 impl SpillFile {
-    /// Fails if the index is full. Subscriptions that share a record use no further blocks, but each of them
-    /// keeps its own entry in memory.
+    /// Fails if `Index` has reached its maximum number of entries. The file size limit alone does not bound
+    /// the index, because many subscriptions can share one record while each has its own entry.
     fn check_entry_limit(&self) -> io::Result<()> {
         let (limit, max_entries) = (self.limit, self.limit / BLOCK_BYTES);
         if self.index.lock().len() as u64 >= max_entries {
@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn limit_bounds_the_number_of_entries_that_share_a_record() {
+    fn temp_limit_caps_index_entries_even_if_they_share_one_record() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 4 * BLOCK_BYTES).unwrap();
         let message = Arc::new(Message::bytes(vec![7]));

@@ -10,7 +10,8 @@ pub struct DestinationStats {
     pub recovered: u64,
     /// Messages sent to the destination.
     pub enqueued: u64,
-    /// Messages moved here from another destination, such as dead letters, and scheduled deliveries.
+    /// Messages moved here from another destination, such as dead letters. Includes delivered scheduled
+    /// messages.
     pub moved_in: u64,
     /// Messages acknowledged by consumers.
     pub acknowledged: u64,

@@ -119,11 +119,11 @@ pub struct BranchStatus {
     pub xid: Xid,
     /// The state of the branch.
     pub state: BranchState,
-    /// The time at which the branch was prepared, or `None` if that was before the broker started.
+    /// The time at which the branch was prepared, or `None` if it was prepared before the broker started.
     pub prepared_at: Option<Timestamp>,
-    /// The number of messages that a commit publishes.
+    /// The number of messages sent in the branch. They become visible when the branch commits.
     pub sent: usize,
-    /// The number of messages that a commit acknowledges.
+    /// The number of messages received in the branch. They are acknowledged when the branch commits.
     pub received: usize,
 }
 

@@ -1,4 +1,4 @@
-//! Checks the settings of a broker whose validity depends on other settings or on the host.
+//! Validates the broker settings that depend on other settings or on the host.
 
 use corriere_core::{Destination, DestinationPattern};
 

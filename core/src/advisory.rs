@@ -43,27 +43,27 @@ pub fn is_advisory_topic(destination: &Destination) -> bool {
     destination.kind() == DestinationKind::Topic && destination.name().starts_with(TOPIC_PREFIX)
 }
 
-/// A family of advisory topics that report on destinations.
+/// A category of advisory topics that report events on destinations.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum AdvisoryTopic {
-    /// Created and deleted destinations. All destinations of one kind share a topic.
+    /// A destination was created or deleted. All destinations of the same kind share one advisory topic.
     Destination,
-    /// Opened and closed consumers.
+    /// A consumer was opened or closed.
     Consumer,
-    /// Opened and closed producers.
+    /// A producer was opened or closed.
     Producer,
-    /// Expired messages.
+    /// A message expired.
     Expired,
-    /// Messages that were dead-lettered after failed deliveries.
+    /// A message was dead-lettered after failed deliveries.
     DeadLettered,
-    /// Consumers that do not keep up with their messages.
+    /// A consumer is not keeping up with its messages.
     SlowConsumer,
-    /// Limits that block or reject sends.
+    /// A resource limit was reached, so the broker blocks or rejects sends.
     Full,
 }
 
-/// The name segment of each family that has one topic per destination.
+/// The name segment that follows `TOPIC_PREFIX`, for each category that has one topic per destination.
 const FAMILIES: [(AdvisoryTopic, &str); 6] = [
     (AdvisoryTopic::Consumer, "Consumer"),
     (AdvisoryTopic::Producer, "Producer"),
@@ -74,7 +74,8 @@ const FAMILIES: [(AdvisoryTopic, &str); 6] = [
 ];
 
 impl AdvisoryTopic {
-    /// Returns the topic that reports on `destination`, such as `ActiveMQ.Advisory.Consumer.Queue.orders`.
+    /// Returns this category's advisory topic for `destination`, such as
+    /// `ActiveMQ.Advisory.Consumer.Queue.orders`.
     ///
     /// # Errors
     /// Fails if the resulting name exceeds [`Destination::MAXIMUM_NAME_BYTES`].
@@ -89,7 +90,7 @@ impl AdvisoryTopic {
         })
     }
 
-    /// Splits the name of an advisory topic into its family and the destination that it reports on. Returns
+    /// Splits the name of an advisory topic into its category and the destination that it reports on. Returns
     /// `None` if the topic does not belong to a particular destination.
     #[must_use]
     pub fn parse(name: &str) -> Option<(Self, Destination)> {
@@ -121,21 +122,21 @@ pub enum Advisory {
     DestinationCreated(Destination),
     /// A destination was deleted.
     DestinationDeleted(Destination),
-    /// A consumer was opened. The message's `consumerCount` property has the destination's new total.
+    /// A consumer was opened. The `consumerCount` property holds the destination's new consumer count.
     ConsumerOpened(ConsumerDetails),
-    /// A consumer was closed. The message's `consumerCount` property has the destination's new total.
+    /// A consumer was closed. The `consumerCount` property holds the destination's new consumer count.
     ConsumerClosed {
         /// The [id](ConsumerDetails::id) of the consumer.
         id: Arc<str>,
     },
-    /// A producer was opened. The message's `producerCount` property has the destination's new total.
+    /// A producer was opened. The `producerCount` property holds the destination's new producer count.
     ProducerOpened {
         /// The producer id, in the form `<connection id>:<session>:<producer>`.
         id: Arc<str>,
         /// The producer's destination.
         destination: Destination,
     },
-    /// A producer was closed. The message's `producerCount` property has the destination's new total.
+    /// A producer was closed. The `producerCount` property holds the destination's new producer count.
     ProducerClosed {
         /// The producer id.
         id: Arc<str>,
@@ -156,9 +157,9 @@ pub enum Advisory {
     },
     /// Messages are waiting for a consumer whose prefetch window is full.
     SlowConsumer(ConsumerDetails),
-    /// A limit blocks or rejects sends.
+    /// A resource limit was reached, so the broker blocks or rejects sends.
     Full {
-        /// The destination of the sends.
+        /// The destination whose sends are blocked or rejected.
         destination: Destination,
         /// The broker's description of the limit.
         limit: Arc<str>,
@@ -197,13 +198,13 @@ pub struct ConsumerDetails {
     pub priority: i8,
     /// Whether the consumer is a queue browser. Only ActiveMQ reports browsers.
     pub is_browser: bool,
-    /// Whether the consumer belongs to a network connector of ActiveMQ.
+    /// Whether the consumer belongs to an ActiveMQ network connector.
     pub is_network: bool,
 }
 
 impl Advisory {
-    /// Decodes an advisory from Corriere or ActiveMQ. Returns `None` for any other message, and for the
-    /// advisories of ActiveMQ that this type has no variant for.
+    /// Decodes an advisory from Corriere or ActiveMQ. Returns `None` for any other message, and for ActiveMQ
+    /// advisories that have no corresponding variant.
     #[must_use]
     pub fn from_message(message: &Message) -> Option<Self> {
         message.headers().message_type.as_deref().filter(|name| *name == MESSAGE_TYPE)?;
@@ -246,7 +247,7 @@ impl Advisory {
         })
     }
 
-    /// Adds the properties that [`Advisory::from_message`] reads. Intended for providers.
+    /// Encodes this advisory as the properties that [`Advisory::from_message`] reads. Intended for providers.
     pub fn write_properties(&self, properties: &mut Properties) {
         let mut set = |name: &str, value: Value| {
             if !value.is_null() {

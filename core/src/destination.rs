@@ -199,8 +199,8 @@ impl Destination {
         self.options.consumer_priority.unwrap_or(0)
     }
 
-    /// Returns the `consumer.retroactive` option. A new subscription of a retroactive consumer starts with the
-    /// messages that the topic has retained. Default: `false`.
+    /// Returns the `consumer.retroactive` option. A retroactive consumer that creates a subscription first
+    /// receives the messages that the topic has retained. Default: `false`.
     #[must_use]
     pub fn consumer_retroactive(&self) -> bool {
         self.options.consumer_retroactive.unwrap_or(false)

@@ -53,8 +53,8 @@ impl DestinationPattern {
         Destination::parse(pattern, kind).map(Self).map_err(PatternError::Name)
     }
 
-    /// Returns `true` if the pattern matches `destination`. For a wildcard or composite destination, the
-    /// pattern must match every queue or topic that it can include. Temporary destinations never match.
+    /// Returns `true` if the pattern matches `destination`. A wildcard or composite destination matches only
+    /// if every queue or topic that it refers to matches. Temporary destinations never match.
     #[must_use]
     pub fn matches(&self, destination: &Destination) -> bool {
         if destination.is_composite() {
@@ -63,7 +63,7 @@ impl DestinationPattern {
         destination.kind() == self.0.kind() && covers(self.0.name(), destination.name())
     }
 
-    /// Returns `true` if the pattern matches at least one queue or topic that `destination` can include.
+    /// Returns `true` if the pattern matches at least one queue or topic that `destination` refers to.
     #[must_use]
     pub fn overlaps(&self, destination: &Destination) -> bool {
         self.0.overlaps(destination)

@@ -105,7 +105,8 @@ pub enum UrlError {
         /// The URL, without its options and with the credentials replaced by `***`.
         url: String,
     },
-    /// The option `jms.password` follows the wrong separator. The error omits the URL to keep the password out of logs.
+    /// The `jms.password` option is preceded by the wrong separator. The error omits the URL to keep the
+    /// password out of logs.
     #[error(
         "option `jms.password` is misplaced; put `?` before the first option of the URL and `&` before the others"
     )]

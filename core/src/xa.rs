@@ -7,7 +7,7 @@
 pub enum Vote {
     /// `XA_OK`: the branch is prepared, and waits for a commit or a rollback.
     Prepared,
-    /// `XA_RDONLY`: the branch has neither sent nor received a message. It is complete and has no second phase.
+    /// `XA_RDONLY`: no messages were sent or received in the branch. It is complete and needs no commit.
     ReadOnly,
 }
 
@@ -19,9 +19,9 @@ pub enum Vote {
 pub enum XaCode {
     /// `XA_RBROLLBACK`: the branch was rolled back.
     RolledBack = 100,
-    /// `XA_HEURCOM`: an operator has committed the branch.
+    /// `XA_HEURCOM`: an operator has heuristically committed the branch.
     HeuristicCommit = 7,
-    /// `XA_HEURRB`: an operator has rolled back the branch.
+    /// `XA_HEURRB`: an operator has heuristically rolled back the branch.
     HeuristicRollback = 6,
     /// `XAER_RMERR`: the broker rejected the request, for example because the user lacks a permission.
     Rejected = -3,

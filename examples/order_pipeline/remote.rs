@@ -19,8 +19,8 @@ use crate::summary::Summary;
 /// The number of sends that are in flight at once, so that the broker can combine their fsyncs.
 const BATCH_SIZE: u64 = 64;
 
-/// Middleware that reports each e-mail and each dead letter on the `outcomes` queue. A report has the
-/// correlation ID of its order. Its body is empty for an e-mail, and holds the cause for a dead letter.
+/// Middleware that reports the outcome of each order on the `outcomes` queue, under the order's correlation
+/// ID. The report is empty if the e-mail was sent, and contains the cause if the order was dead-lettered.
 pub(crate) struct ReportOutcome;
 
 #[async_trait]

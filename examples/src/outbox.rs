@@ -59,8 +59,8 @@ impl Outbox {
         }
     }
 
-    /// Sets whether several writers may store the same e-mail at once. Each write then uses its own temporary
-    /// file, which a crash leaves behind.
+    /// Sets whether several writers may store the same e-mail at once. If so, each write uses a uniquely
+    /// named temporary file. Such files are not cleaned up after a crash.
     #[must_use]
     pub fn shared(self, is_shared: bool) -> Self {
         Self { is_shared, ..self }

@@ -18,7 +18,7 @@ struct Shop {
 }
 
 impl Shop {
-    /// Stores the order and its message in one transaction. Returns `false` if the order already exists.
+    /// Inserts the order and its outbox message atomically. Returns `false` if the order already exists.
     async fn store(&self, order: &Order) -> anyhow::Result<bool> {
         let mut transaction = self.pool.begin().await?;
         let insert = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
@@ -55,7 +55,7 @@ async fn place_order(State(shop): State<Shop>, headers: HeaderMap, Json(order): 
     }
 }
 
-/// Responds with `placed` or `confirmed`.
+/// Responds with the order's status: `placed` or `confirmed`.
 async fn order_status(State(shop): State<Shop>, Path(id): Path<i64>) -> Result<String, StatusCode> {
     let status =
         sqlx::query_scalar("SELECT status FROM orders WHERE id = $1").bind(id).fetch_optional(&shop.pool);

@@ -31,11 +31,11 @@ use proc_macro::TokenStream;
 /// | `concurrency` | Minimum and maximum number of workers, such as `"2-8"`. A single number is the maximum. |
 /// | `selector` | A message selector, such as `"region = 'eu'"`. It is validated at startup. |
 /// | `durable`, `subscription`, `client_id` | A durable topic subscription, its name and its client id. `subscription` implies `durable`. Default name: the listener id. |
-/// | `shared` | Lets several workers and application instances divide the messages of `subscription`. Needs no client id. |
+/// | `shared` | Makes `subscription` a shared subscription, so that several workers and application instances can consume from it. Needs no client id. |
 /// | `prefetch`, `message_converter`, `connection_factory` | Values that override the settings of the listener's container. |
 /// | `reply(delivery_mode, priority, time_to_live)` | The quality of service of replies, such as `reply(time_to_live = "30s")`. |
 /// | `send_to` | The reply destination for requests without `JMSReplyTo`. |
-/// | `batch(size, linger)` | The batches of a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
+/// | `batch(size, linger)` | The maximum batch size and the time to wait for a batch to fill, for a handler with a `Batch<T>` argument. Default: 100 messages and `"50ms"`. |
 /// | `timeout`, `stall_threshold` | The time after which a handler is cancelled (default: never) or reported as stalled (default: `"60s"`). |
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | Overrides for the keys of `[broker.redelivery]`. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
@@ -57,10 +57,10 @@ use proc_macro::TokenStream;
 /// An argument with `#[header("name")]` receives a message property or a JMS header. Without a name, `#[header]`
 /// uses the name of the argument. The header is required unless the argument is an `Option`.
 ///
-/// On an `impl` block, the attribute declares one listener, `Type::DEF`, that selects a method by the type id of
-/// each message. `#[jms_handler]` selects a method by its payload type, `#[jms_handler(type_id = "…")]` selects it
-/// by an explicit id, and `#[jms_handler(default)]` receives all other messages. To give each method its own
-/// destination, use [`jms_listeners`](macro@jms_listeners).
+/// On an `impl` block, the attribute declares one listener, `Type::DEF`, that routes each message to a method by
+/// the message's type id. A `#[jms_handler]` method receives the messages of its payload type, or those with the
+/// id given in `#[jms_handler(type_id = "…")]`. A `#[jms_handler(default)]` method receives all other messages.
+/// To give each method its own destination, use [`jms_listeners`](macro@jms_listeners).
 ///
 /// The function is unchanged, so unit tests can call it directly. The macro adds a type with the same name
 /// that holds the listener definition, `on_order::DEF`, so no other type or module in that scope can use the

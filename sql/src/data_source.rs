@@ -15,7 +15,7 @@ use crate::error::SqlError;
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(30);
 const SQLITE_BUSY: &str = "5";
 
-/// Write-ahead logging lets readers run during a write, and `FULL` fsyncs every commit.
+/// The SQLite connection settings. WAL mode allows reads during a write, and `FULL` fsyncs every commit.
 const SQLITE_SETUP: &str =
     "PRAGMA busy_timeout = 30000; PRAGMA journal_mode = WAL; PRAGMA synchronous = FULL";
 

@@ -6,11 +6,12 @@ use crate::data_source::DataSource;
 use crate::dialect::Dialect;
 use crate::error::SqlError;
 
-/// The tables of one component.
+/// The schema migrations of one component, such as the outbox.
 pub(crate) struct Schema {
     pub(crate) component: &'static str,
-    /// The statements of each version, in the syntax of [`Dialect::sql`]. MySQL commits DDL implicitly, so
-    /// each statement must be safe to repeat after an interrupted migration. `CREATE INDEX` is exempt.
+    /// The statements of each version, in the syntax of [`Dialect::sql`]. They must be idempotent, because
+    /// MySQL cannot roll back an interrupted migration. For `CREATE INDEX`, `upgrade` ignores the
+    /// duplicate-name error.
     pub(crate) versions: &'static [&'static [&'static str]],
 }
 
@@ -41,7 +42,7 @@ impl Schema {
         Ok(version.unwrap_or(0) as usize)
     }
 
-    /// Applies the missing versions under a database-wide lock, and returns the version that it found.
+    /// Applies the pending migrations under a database-wide lock. Returns the previous schema version.
     async fn upgrade(&self, connection: &mut AnyConnection, dialect: Dialect) -> sqlx::Result<usize> {
         let lock = match dialect {
             Dialect::Postgres => {

@@ -1,4 +1,4 @@
-//! Sending, receiving, browsing and removing messages.
+//! Tests sending, receiving, browsing and removing messages through the admin API.
 
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Release};

@@ -45,7 +45,7 @@ async fn every_operation_except_health_probes_requires_credentials() {
     }
 }
 
-/// Covers C-53 and SA-08. The most specific permission rule takes precedence. A rule for a queue does not
+/// Covers C-53. The most specific permission rule takes precedence. A rule for a queue does not
 /// apply to a topic with the same name.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_requires_its_permissions() {
@@ -208,7 +208,7 @@ async fn console_is_served_over_https_with_a_strict_content_security_policy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn idle_sockets_neither_block_health_probes_nor_displace_an_admitted_client() {
+async fn idle_sockets_neither_block_health_probes_nor_evict_an_active_client() {
     let (app, client) = start("").await;
     let address = app.admin_url().unwrap().replace("http://", "");
     let admitted = TcpStream::connect(&address).unwrap();

@@ -295,7 +295,7 @@ pub(crate) const CASES: &[Case] = &[
         "templates::request_reply::calls_that_are_cancelled_at_any_stage_leak_nothing",
     ]),
     covered("C-35", "(b) the requester disconnects", &[
-        "templates::request_reply::pending_call_fails_if_the_temporary_reply_queue_is_lost_and_the_queue_is_recreated",
+        "templates::request_reply::losing_the_temporary_reply_queue_fails_the_pending_call_but_not_later_calls",
         "listeners::replies::reply_to_deleted_temporary_queue_is_dropped_without_retry",
     ]),
     covered("C-35", "(c) another connection consumes", &[
@@ -350,28 +350,28 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-49", "", &[
         "durability::scheduling::delayed_messages_arrive_once_and_in_time_order_across_restarts",
-        "durability::scheduling::each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation",
+        "durability::scheduling::each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_operation",
         "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
         "durability::scheduling::schedule_outlives_its_destination_unless_the_destination_is_temporary",
     ]),
     covered("C-50", "", &[
-        "durability::scheduling::schedule_takes_effect_on_commit_and_counts_from_the_send",
-        "durability::scheduling::recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps",
+        "durability::scheduling::transacted_schedule_takes_effect_on_commit_with_its_delay_measured_from_the_send",
+        "durability::scheduling::recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps",
         "durability::scheduling::invalid_schedule_fails_the_send",
         "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
     ]),
     // The unit tests of the broker's calendar cover the daylight saving changes.
     covered("C-51", "", &[
-        "durability::scheduling::recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps",
+        "durability::scheduling::recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps",
     ]),
     covered("C-52", "", &[
-        "acceptors::stomp::delivery::one_unsubscribe_deletes_an_active_durable_subscription",
-        "acceptors::stomp::errors::client_learns_why_the_broker_closes_its_connection",
+        "acceptors::stomp::delivery::single_unsubscribe_frame_deletes_an_active_durable_subscription",
+        "acceptors::stomp::errors::broker_sends_an_error_frame_with_the_reason_before_closing_a_connection",
         "acceptors::stomp::errors::invalid_frame_is_reported_after_the_receipts_of_earlier_frames",
-        "acceptors::stomp::scenarios::ack_of_an_unknown_id_is_reported_with_its_receipt",
-        "acceptors::stomp::scenarios::body_with_a_length_may_contain_nul",
+        "acceptors::stomp::scenarios::ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id",
+        "acceptors::stomp::scenarios::body_may_contain_nul_if_content_length_is_set",
         "acceptors::stomp::delivery::consumer_can_distinguish_text_from_bytes",
-        "acceptors::stomp::scenarios::each_version_acknowledges_with_the_id_that_it_received",
+        "acceptors::stomp::scenarios::ack_identifies_the_message_by_the_header_that_each_stomp_version_defines",
         "acceptors::stomp::scenarios::jms_headers_and_escaped_properties_are_preserved",
     ]),
     covered("C-53", "", &[
@@ -379,7 +379,7 @@ pub(crate) const CASES: &[Case] = &[
         "admin::security::each_operation_requires_its_permissions",
         "admin::security::every_operation_except_health_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
-        "openwire::security::routing::routing_requires_permission_on_every_destination_that_it_can_reach",
+        "openwire::security::routing::wildcard_composite_and_virtual_destinations_need_permission_on_every_possible_match",
         "openwire::security::permissions::most_specific_permission_rule_takes_precedence_for_each_operation",
         "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",
         "openwire::security::permissions::durable_subscription_is_unreachable_for_other_users_with_the_same_client_id",

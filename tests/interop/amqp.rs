@@ -1,4 +1,5 @@
-//! Runs Qpid Proton against a broker with users, TLS and a journal. The protocol scenarios are in `transports/amqp`.
+//! Tests Qpid Proton against a broker with users, TLS and a journal. The protocol tests are in
+//! `transports/amqp`.
 
 use std::process::Command;
 
@@ -9,7 +10,7 @@ use crate::external::{address, output_of};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs python3-qpid-proton"]
-async fn secured_broker_checks_amqp_clients_and_preserves_their_message_across_a_restart() {
+async fn amqp_client_authenticates_over_tls_and_its_message_survives_a_restart() {
     let (certificates, directory) = (Certificates::generate(), tempfile::tempdir().unwrap());
     let config = format!(
         "listen = ['amqps://127.0.0.1:0']

@@ -1,4 +1,4 @@
-//! A real Prometheus server scrapes the admin API.
+//! Tests that a real Prometheus server can scrape the admin API.
 
 use std::fs::{self, File};
 use std::net::TcpListener;

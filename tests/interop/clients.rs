@@ -1,4 +1,4 @@
-//! Runs the programs in `examples/clients` against the listeners of their order service.
+//! Tests that each client program in `examples/clients` can place an order with the example's order service.
 
 #[path = "../../examples/clients/service/listeners.rs"]
 mod listeners;

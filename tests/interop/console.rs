@@ -1,4 +1,4 @@
-//! Drives the web console with Chromium. The steps are in `node/console.js`.
+//! Tests the web console by driving it with Chromium. The steps are in `node/console.js`.
 
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Request/reply with Spring and Jackson. Spring calls a transacted Rust listener, which in turn calls a Spring
-//! listener, so requests and replies with type ids travel in both directions.
+//! Tests request/reply with Spring and Jackson. Spring calls a transacted Rust listener, which in turn calls
+//! a Spring listener, so requests and replies with type ids travel in both directions.
 
 use corriere::config::Document;
 use corriere::prelude::*;

@@ -1,8 +1,8 @@
-//! Sends every body type from every protocol to every protocol, through one `auto://` port.
+//! Tests that every body type passes between every pair of protocols, through one `auto://` port.
 //!
-//! Each third-party client sends the six sample bodies to the queue of each protocol. It then prints one line for
-//! each message in its own queue: the correlation id (the sender), the type, the priority, the property `region`,
-//! the body type and the content.
+//! Each protocol has its own queue and third-party client. A client sends the six sample bodies to every
+//! queue. It then prints one line per message in its own queue: the correlation id (which names the sender),
+//! the type, the priority, the `region` property, the body type and the content.
 
 use std::process::Command;
 

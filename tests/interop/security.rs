@@ -1,4 +1,4 @@
-//! Connects the Java client with passwords and over TLS.
+//! Tests password authentication and TLS with the Java client.
 
 use corriere::Application;
 use corriere_tests::certificates::Certificates;

@@ -1,4 +1,5 @@
-//! Kills the broker while the Bitronix transaction manager commits. See `java/BitronixRecovery.java`.
+//! Tests XA recovery by killing the broker during a Bitronix two-phase commit. See
+//! `java/BitronixRecovery.java`.
 
 use std::io::{BufRead, BufReader, Write};
 use std::process::{Child, Command, Stdio};
@@ -23,7 +24,8 @@ impl Drop for Process {
     }
 }
 
-/// Runs the scenario. The broker takes its data directory as an argument and prints its URL.
+/// Runs `BitronixRecovery`, restarting the broker on request, and asserts that no branch stays in doubt. The
+/// `broker` command must take a data directory as its argument and print its URL.
 fn assert_recovers(mut broker: Command) {
     let directory = tempfile::tempdir().unwrap();
     broker.arg(directory.path().join("broker"));

@@ -1,4 +1,4 @@
-//! Checks the interleavings of the threads that execute the broker's effects.
+//! Loom tests of the threads that execute the broker's effects concurrently.
 
 use std::sync::Arc;
 
@@ -7,11 +7,11 @@ use loom::thread::{self, JoinHandle};
 use crate::effect_queue::{EffectQueue, QueueGuard};
 use crate::sync::{Mutex, MutexGuard};
 
-/// The effect that only a background thread may execute, like a file write.
+/// The number of the effect that simulates blocking I/O. Only a background thread may execute it.
 const BLOCKING: u32 = 2;
 
 struct Runtime {
-    /// The queue, and the number of effects that have been added to it. Each effect is its own sequence number.
+    /// The effect queue and the number of effects added so far. An effect is just its sequence number.
     state: Mutex<(EffectQueue<u32>, u32)>,
     executed: Mutex<Vec<u32>>,
 }

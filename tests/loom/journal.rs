@@ -1,4 +1,4 @@
-//! Checks the hand-off between clients, the journal's writer thread and its ack thread.
+//! Loom tests of the hand-off between clients, the journal's writer thread and its ack thread.
 
 use std::sync::Arc;
 
@@ -21,7 +21,7 @@ pub enum Durability {
 #[derive(Default)]
 struct Journal {
     queue: WriteQueue,
-    /// The records in write order. This mutex plays the part of the committer lock.
+    /// The records in write order. This mutex stands in for the real journal's committer lock.
     written: Mutex<Vec<Completion>>,
     changed: Condvar,
 }
@@ -57,7 +57,7 @@ impl Journal {
     }
 }
 
-/// Submits a send and two awaited acks, calls `before_shutdown`, and checks what was written.
+/// Submits a send and two acks that a client waits for, calls `before_shutdown`, and checks what was written.
 fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);

@@ -1,4 +1,4 @@
-//! Checks the interleavings of the broker's hand-written synchronization. Run with `cargo xtask test loom`.
+//! Loom tests of the broker's hand-written synchronization. Run with `cargo xtask test loom`.
 
 #[path = "../../broker/src/runtime/effect_queue.rs"]
 mod effect_queue;

@@ -71,7 +71,7 @@ impl Instant {
         Self(Duration::ZERO)
     }
 
-    /// Returns a long time, which ends any spin loop at once.
+    /// Returns `Duration::MAX`, so that a time-limited spin loop ends immediately.
     pub fn elapsed(self) -> Duration {
         Duration::MAX
     }

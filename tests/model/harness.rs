@@ -65,7 +65,7 @@ pub(crate) struct Harness {
     pub(crate) store_is_full: bool,
     /// Whether the store is rejecting sends. Cleared when the broker tells the store to resume appends.
     rejects_sends: bool,
-    /// The delivery attempts recorded in the simulated store, keyed by storage slot.
+    /// The delivery attempts that the broker has recorded in the simulated store.
     slots: BTreeMap<AttemptSlot, Attempt>,
     marks: BTreeMap<u32, DispatchMark>,
     /// The store transactions in which at least one write failed.

@@ -42,8 +42,8 @@ impl SendRecord {
         self.message.headers().destination.as_ref() == Some(destination)
     }
 
-    /// Returns whether the broker must eventually deliver the message. This holds for a message on a
-    /// permanent queue, unless it can expire or may have been lost in a restart.
+    /// Returns whether the broker must eventually deliver the message. This is true for a message on a
+    /// non-temporary queue, unless it can expire or may have been lost in a restart.
     fn must_be_delivered(&self) -> bool {
         let headers = self.message.headers();
         !self.may_be_lost

@@ -138,8 +138,8 @@ fn acknowledge(ack: AckAction, transacted: bool) -> Operation {
     Operation::Acknowledge { subscription: FIRST, skip: 0, count: 1, ack, transacted }
 }
 
-/// Builds an operation that opens a consumer with a prefetch of 1 on durable subscription 0 of the first
-/// client.
+/// Builds an operation that opens a consumer on the first client's first durable subscription, with a
+/// prefetch of 1.
 fn subscribe_durable(no_local: bool) -> Operation {
     let credit = Credit::Window { prefetch: 1, extension: None };
     let (session, policy) = (FIRST, Policy::Default);

@@ -31,7 +31,7 @@ enum Start {
     WebSocket,
 }
 
-/// Returns each attack as its initial state, its input and a part of the expected error.
+/// Returns the attacks as `(initial connection state, input, substring of the expected error)`.
 fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
     use Start::{Socket, Stomp, WebSocket};
     let (flood, nested) = ("x".repeat(4 * MIB), "[".repeat(100_000));
@@ -69,7 +69,7 @@ fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
 }
 
 #[tokio::test]
-async fn hostile_client_gets_an_error_while_memory_stays_flat_and_other_clients_continue() {
+async fn hostile_input_is_rejected_without_exhausting_memory_or_affecting_other_clients() {
     let (server, attacks) = (Server::start("auto", "wireFormat.maxFrameSize=262144").await, attacks());
     let mut healthy = Peer::stomp(server.url()).await;
     healthy.subscribe("/queue/q").await;

@@ -1,4 +1,4 @@
-//! Runs private PostgreSQL and MariaDB servers. `cargo xtask interop` installs the programs.
+//! Runs throwaway PostgreSQL and MariaDB servers for tests. `cargo xtask interop` installs both.
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
@@ -15,12 +15,13 @@ use tempfile::TempDir;
 /// The password of the database user `corriere`.
 pub const PASSWORD: &str = "s3cr3t-pw";
 
-/// The id of the user and the group `nobody`. The servers refuse to run as root.
+/// The user id and group id of `nobody`, which are needed because the servers refuse to run as root.
 const NOBODY: u32 = 65_534;
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(180);
 const INSTALL_HINT: &str = "apt-get install --no-install-recommends postgresql mariadb-server";
 const MARIADB_OPTIONS: [&str; 3] = ["--no-defaults", "--innodb-log-file-size=32M", "--skip-name-resolve"];
-/// Runs a program and sends it the signal `$0` when stdin closes, so that a server cannot outlive a test.
+/// A shell script that runs a server and sends it the signal `$0` when stdin closes. This keeps the server
+/// from outliving the test.
 const SUPERVISOR: &str = r#"exec 3<&0; (read -r _ <&3; kill -s "$0" $$) & exec "$@""#;
 
 /// A database server on a free loopback port. Dropping the value stops the server and deletes its data.

@@ -1,4 +1,4 @@
-//! Log capture for assertions.
+//! Captures `tracing` output so that tests can assert on it.
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 

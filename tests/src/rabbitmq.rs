@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 
 const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
-/// One scheduler without busy waiting, so that several nodes can share a small machine.
+/// Erlang VM flags. Each node gets one scheduler and does not busy-wait, so that several nodes can share a
+/// small machine.
 const ERLANG_FLAGS: &str = "+S 1:1 +SDcpu 1:1 +sbwt none +sbwtdcpu none +sbwtdio none \
                             -start_epmd false -kernel inet_dist_use_interface {127,0,0,1}";
 
@@ -121,8 +122,8 @@ pub fn free_port() -> u16 {
     ports.find(|port| TcpListener::bind(("127.0.0.1", *port)).is_ok()).unwrap()
 }
 
-/// A program with a temporary directory. A shell kills the program and deletes the directory when the shell's
-/// stdin closes, so that neither outlives the tests.
+/// A child process and its temporary directory. A wrapper shell kills the process and deletes the directory
+/// when its stdin closes, so that neither outlives the tests.
 #[derive(Debug)]
 struct Process {
     shell: Child,

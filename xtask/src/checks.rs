@@ -36,7 +36,7 @@ enum Check {
     Clippy,
     /// Run the unit tests, integration tests and examples.
     Tests,
-    /// Check the thread interleavings of the effect queue and the journal's write queue with loom.
+    /// Use loom to check the broker's effect queue and the journal's write queue for concurrency bugs.
     Loom,
     /// Run the documentation tests.
     Doctests,

@@ -24,7 +24,7 @@ enum Task {
     Interop,
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
-    /// Install ActiveMQ and the other peers, then run the benchmarks.
+    /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
     #[command(disable_help_flag = true)]
     Bench {
         /// Arguments passed to the benchmark runner.

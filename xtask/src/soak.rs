@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn consecutive_base_seeds_produce_distinct_seeds_for_soak_test_rounds() {
+    fn runs_with_consecutive_seeds_share_no_round_seeds() {
         let rounds = |first| (0..50).map(|round| round_seed(first, round)).collect::<Vec<_>>();
         assert!(rounds(1).iter().all(|seed| !rounds(2).contains(seed)));
     }

@@ -21,9 +21,9 @@ use super::options::Load;
 use crate::driver::{self, Meter, Producer, Shape, Stamp};
 
 const QUEUE: &str = "lapin";
-/// The largest size of the framework's adaptive prefetch.
+/// The prefetch count of the `lapin` loop. It equals the maximum of the framework's adaptive prefetch.
 const PREFETCH: u16 = 1_000;
-/// RabbitMQ loads its code on first use.
+/// The minimum warm-up, which is needed because RabbitMQ loads its code lazily.
 const WARM_UP_SECONDS: f64 = 1.5;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {

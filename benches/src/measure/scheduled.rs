@@ -12,9 +12,9 @@ use crate::process::memory_mib;
 
 const BATCH: u64 = 1_000;
 const PAYLOAD_BYTES: usize = 128;
-/// The delivery times are spread over this many seconds, in an order that is unrelated to the order of the sends.
+/// The messages are scheduled across this many seconds, in pseudo-random order.
 const SPREAD_SECONDS: u64 = 3_600;
-/// The broker delivers the messages of this many seconds, which is a twentieth of all messages.
+/// How far the benchmark advances the broker's clock. This makes 5% of the messages due.
 const DUE_SECONDS: u64 = 180;
 
 pub(super) async fn measure(directory: &Path, messages: u64) -> Result<Value> {

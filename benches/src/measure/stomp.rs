@@ -1,4 +1,4 @@
-//! A minimal STOMP 1.2 client, which is used with both brokers and leaves most of the CPU time to them.
+//! A minimal STOMP 1.2 client for both Corriere and ActiveMQ. It leaves most of the CPU to the broker.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;

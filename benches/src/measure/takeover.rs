@@ -15,10 +15,11 @@ use crate::process::Background;
 
 const LOCK_INTERVAL_MILLIS: u64 = 100;
 const KILLS: u64 = 4;
-/// The time that a standby gets to start and reach the lock, so that JVM startup is not measured.
+/// How long the standby may start up before the master is killed, so that JVM startup is not measured.
 const STANDBY_STARTUP: Duration = Duration::from_secs(3);
 
-/// Returns the mean time from `kill -9` until a failover client receives a message from a backlog of 10,000.
+/// Returns the mean time from killing the master until a failover client receives its next message. The queue
+/// has a backlog of 10,000 messages.
 pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value> {
     let mut urls = [free_address()?, free_address()?].map(|address| format!("tcp://{address}"));
     let url = format!("failover:({})?useExponentialBackOff=false&timeout=60000", urls.join(","));

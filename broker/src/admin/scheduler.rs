@@ -13,7 +13,8 @@ use crate::internal;
 use crate::machine::{AdminAction, Machine};
 use crate::runtime::BrokerRuntime;
 
-/// Starts executing the request that `message` carries. The receipt resolves when the request is complete.
+/// Starts executing `request`, which was parsed from `message`. The receipt resolves when the request is
+/// complete.
 pub(crate) fn submit_scheduler_request(
     runtime: &Arc<BrokerRuntime>,
     request: SchedulerRequest,

@@ -28,10 +28,11 @@ use crate::store::{Completion, StoreError};
 const SPARSE_RATIO: u64 = 4;
 /// Number of bytes of live records that compaction copies in each write.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum number of segments whose index pages are read in one compaction run to measure their live records.
+/// Maximum number of segments whose exact live size is measured per compaction run. Measuring reads index
+/// pages.
 const MAX_MEASUREMENTS: usize = 4;
 
-/// The exact size of a segment's live records, and the index's upper bound at the same time.
+/// The measured size of a segment's live records, and the estimated upper bound at the time of measurement.
 #[derive(Debug)]
 struct Measurement {
     exact: u64,
@@ -128,8 +129,8 @@ impl Maintenance {
         copied > 0
     }
 
-    /// Returns an upper bound on the size of the live records in each segment that can be compacted.
-    /// Measures a segment if the index's estimate does not show whether the segment is sparse.
+    /// Returns an upper bound on the size of the live records in each segment that can be compacted. If the
+    /// estimate is too coarse to tell whether a segment is sparse, reads index pages to get the exact size.
     fn live_bytes(&self) -> BTreeMap<Lsn, u64> {
         let mut segments = self.segments.live();
         // The active segment can still grow, which would invalidate its measurement.

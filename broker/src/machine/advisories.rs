@@ -40,7 +40,7 @@ pub(crate) fn subscribed_topics(subscribe: &Subscribe) -> impl Iterator<Item = D
     subscribe.destination.members().filter(is_advisory_topic)
 }
 
-/// Fails if a new consumer subscribes to advisories that the broker would never deliver to it.
+/// Fails if a consumer requests an unsupported advisory topic, or a durable or shared advisory subscription.
 pub(crate) fn check_subscription(subscribe: &Subscribe) -> Result<(), ProviderError> {
     for topic in subscribed_topics(subscribe) {
         let name = topic.name().strip_prefix(TOPIC_PREFIX).unwrap_or_default();
@@ -93,7 +93,8 @@ impl Notice {
             .filter(|_| subject.is_physical())
     }
 
-    /// Returns whether a subscriber that misses this notice has a wrong view of the broker from then on.
+    /// Returns whether this advisory reports that a connection, destination, consumer or producer was added
+    /// or removed. A subscriber that tracks the broker's state must not miss such an advisory.
     pub(crate) fn is_state_change(&self) -> bool {
         use Advisory::{DeadLettered, Expired, Full, SlowConsumer};
         !matches!(self.advisory, Expired { .. } | DeadLettered { .. } | SlowConsumer(_) | Full { .. })
@@ -178,7 +179,8 @@ impl Endpoint {
 pub(crate) struct Advisories {
     subscribers: BTreeMap<ConsumerKey, Subscriber>,
     endpoints: BTreeMap<EndpointKey, Endpoint>,
-    /// The number of endpoints, keyed by the name of the count property and the destination.
+    /// The number of open consumers or producers, keyed by property (such as `consumerCount`) and
+    /// destination.
     counts: BTreeMap<(&'static str, Destination), i32>,
     pending: VecDeque<Notice>,
     last_id: Option<MessageId>,
@@ -238,7 +240,7 @@ impl Advisories {
         }
     }
 
-    /// Returns the notices that announce the open consumers and producers to a new subscriber.
+    /// Returns the advisories that tell a new subscriber which consumers and producers are already open.
     pub(crate) fn existing_endpoints(&self) -> impl Iterator<Item = Notice> {
         self.endpoints.iter().flat_map(|(key, endpoint)| self.endpoint_notices(*key, endpoint, true))
     }
@@ -276,8 +278,8 @@ impl Advisories {
         self.has_subscribers() && !std::mem::replace(&mut self.is_check_scheduled, true)
     }
 
-    /// Reports the consumers that have fallen behind in two consecutive checks. A consumer is reported again
-    /// only after it has caught up.
+    /// Publishes a slow-consumer advisory for each of `consumers` that was also lagging at the previous
+    /// check. A consumer is not reported again until it has caught up.
     pub(crate) fn report_lagging(&mut self, consumers: impl Iterator<Item = (ConsumerKey, Destination)>) {
         self.is_check_scheduled = false;
         let previous = std::mem::take(&mut self.lagging);

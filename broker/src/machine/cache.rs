@@ -67,8 +67,8 @@ pub(crate) struct RoutedMessage {
     pub(crate) message: Arc<MessageRef>,
     /// One reference to the message for each durable subscription that matched the message when it was sent.
     pub(crate) copies: Vec<(QueueKey, Arc<MessageRef>)>,
-    /// The copies for the other recipients of a composite, wildcard or virtual topic, in ascending order of
-    /// id. These copies have no forwards of their own.
+    /// The copies for any further destinations that a composite, wildcard or virtual topic adds, in ascending
+    /// order of id. Their own `forwards` lists are empty.
     pub(crate) forwards: Vec<RoutedMessage>,
     pub(crate) _usage: UsageToken,
 }
@@ -80,7 +80,7 @@ impl RoutedMessage {
         self
     }
 
-    /// Returns a separate value for each recipient.
+    /// Splits the message into one `RoutedMessage` per destination.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
         let forwards = std::mem::take(&mut self.forwards);
         std::iter::once(self).chain(forwards)
@@ -142,7 +142,8 @@ impl MessageRef {
     }
 }
 
-/// The memory that removing a set of entries would free. A shared body is freed only with its last entry.
+/// Computes how much memory would be freed by removing a set of queue entries. A shared body counts only if
+/// all entries that refer to it are in the set.
 #[derive(Debug, Default)]
 pub(crate) struct ReleasePlan {
     /// The entries whose bodies would be freed.

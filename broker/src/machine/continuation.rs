@@ -26,9 +26,9 @@ pub(crate) enum OnStored {
     AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
     /// Enqueue a message that an admin request imported.
     Import { request: RequestId, routed: RoutedMessage },
-    /// Enqueue a scheduled message, and remove or advance its job.
+    /// Enqueue a scheduled message that is due, and then remove its job or set the job's next delivery time.
     Firing(Box<Firing>),
-    /// Accept or release the duplicate id of a non-transacted send.
+    /// Remember the duplicate id of a non-transacted send, or forget the id if the write failed.
     DuplicateId(DuplicateKey),
     /// Mark a transacted message as stored, so that its body can be paged out.
     TransactedSend { transaction: TransactionKey, stored: StoredId },
@@ -36,11 +36,11 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
-    /// Warn if the binding of a virtual topic's consumer queue could not be stored.
+    /// Warn if the store failed to record a new consumer queue of a virtual topic.
     VirtualQueue(Destination),
-    /// Reply to the client whose consumer created the consumer queue of a virtual topic.
+    /// Reply to a subscribe request that created a consumer queue of a virtual topic.
     ConsumerOpened { consumer: ConsumerKey, request: RequestId },
-    /// Finishes a transaction's commit or prepare request after the store write completes.
+    /// Finish a transaction's commit or prepare request.
     Decision { transaction: TransactionKey, decision: Decision, request: RequestId },
 }
 

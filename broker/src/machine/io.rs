@@ -144,7 +144,7 @@ pub struct Effects {
     /// Messages that were quarantined in this step because they could not be read from the store. The runtime
     /// should log them.
     pub quarantined: Vec<QuarantinedMessage>,
-    /// Notifications about temporary destinations and prefetch changes. They are sent before deliveries, so
+    /// Client notifications, for example about temporary destinations. They are sent before deliveries, so
     /// that a client already knows a message's reply-to destination when the message arrives.
     pub notifications: Vec<(ConnectionKey, Event)>,
     /// Messages to deliver, grouped by connection.
@@ -169,7 +169,7 @@ pub struct Batch {
     pub id: BatchId,
     /// The operations, in the order in which to apply them.
     pub operations: Vec<StoreOperation>,
-    /// Whether a client response or a continuation is waiting for this batch to complete.
+    /// Whether a client response or further work in the state machine is waiting for this batch to complete.
     pub is_awaited: bool,
 }
 
@@ -242,7 +242,7 @@ pub struct MessageOperation {
 pub enum AdminAction {
     /// Delete the message.
     Purge,
-    /// Move a dead letter back to its original destination.
+    /// Move a dead-lettered message back to its original destination.
     Retry,
     /// Move the message to the given destination.
     Move(Destination),

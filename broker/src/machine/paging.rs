@@ -176,8 +176,8 @@ impl Pager {
         }
     }
 
-    /// Marks the store read of message `id` as finished and returns the record of who requested it. Returns
-    /// `None` if the read was cancelled.
+    /// Marks the store read of message `id` as finished, and returns the queue and browsers that requested
+    /// it. Returns `None` if the read was cancelled.
     pub(crate) fn complete(&mut self, id: StoredId) -> Option<Load> {
         self.loads.remove(&id)
     }

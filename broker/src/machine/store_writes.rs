@@ -121,7 +121,7 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Returns the last batch after the `since` mark that appends a message.
+    /// Returns the last batch that was recorded after `since` and appends a message.
     pub(crate) fn append_since(&mut self, since: WriteMark) -> Option<&mut Unsubmitted<C>> {
         self.batches[since.batches..]
             .iter_mut()
@@ -141,7 +141,7 @@ impl<C: Continuation> StoreWrites<C> {
         self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
     }
 
-    /// Closes the current batch and returns a mark that separates it from later batches.
+    /// Closes the current batch and returns a `WriteMark` that separates it from later batches.
     pub(crate) fn mark(&mut self) -> WriteMark {
         self.is_last_open = false;
         WriteMark { batches: self.batches.len(), transfers: self.transfers.len() }

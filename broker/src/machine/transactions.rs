@@ -67,8 +67,8 @@ pub(crate) struct TransactedAck {
 
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    /// The open connections that have worked on an XA branch, each with the number of its sessions that have not
-    /// ended their work. Empty for a local transaction, whose key identifies its connection.
+    /// The open connections that have joined an XA branch, each with its number of sessions that have yet to
+    /// call XA `end`. Empty for a local transaction, whose key identifies its connection.
     participants: BTreeMap<ConnectionKey, u64>,
     /// The time at which the branch was prepared. `None` if it was recovered from the store.
     prepared_at: Option<Timestamp>,
@@ -230,8 +230,8 @@ impl Transaction {
 pub(crate) struct Transactions {
     by_key: BTreeMap<TransactionKey, Transaction>,
     next_prepare_order: u64,
-    /// The branches that an operator has completed. They are kept until the transaction manager has learned
-    /// the outcome, but are not stored.
+    /// The XA branches that an operator has completed heuristically. They are kept, in memory only, until the
+    /// transaction manager has learned the outcome.
     heuristics: BTreeMap<TransactionId, BranchStatus>,
     /// The transactions that may hold uncommitted messages that can be paged out.
     pageable: BTreeSet<TransactionKey>,
@@ -361,8 +361,8 @@ impl Transactions {
 
     /// Removes a closing connection from its transactions, and returns the transactions to roll back.
     ///
-    /// A branch that other connections have joined remains. If it were removed, they could start it again and
-    /// commit only a part of its work.
+    /// An XA branch is kept while other connections have joined it. Otherwise, those connections could start
+    /// the branch again and commit only part of its work.
     pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
         let mut abandoned = Vec::new();
         for scope in [connection, NO_CONNECTION] {
@@ -414,8 +414,10 @@ impl Transactions {
         Ok(())
     }
 
-    /// Compares the transaction manager's decision with an earlier decision of an operator. Returns `false` if
-    /// there is none, and `true` if they agree, in which case the branch is forgotten. Fails if they differ.
+    /// Checks the transaction manager's decision against an operator's heuristic decision for the branch.
+    ///
+    /// If they agree, forgets the branch and returns `true`. Fails if they differ. Returns `false` if no
+    /// operator has completed the branch.
     pub(crate) fn confirm_heuristic(
         &mut self,
         id: &TransactionId,

@@ -1,4 +1,4 @@
-//! Reads the stored duplicate ids at startup. The broker must know them before it accepts the first send.
+//! Loads the persisted duplicate-detection ids at startup, before the broker accepts its first send.
 
 use std::collections::BTreeMap;
 use std::sync::mpsc;

@@ -1,4 +1,5 @@
-//! A queue of effects that any thread may execute, but only one thread at a time.
+//! The queue of the state machine's effects. Any thread may execute the effects, but only one thread at a
+//! time.
 //!
 //! This module depends only on the standard library, so that `tests/loom` can check all its interleavings.
 
@@ -11,7 +12,7 @@ pub(super) struct EffectQueue<E> {
     pub(super) pending: VecDeque<E>,
     /// The thread that is executing effects.
     executor: Option<ThreadId>,
-    /// Reusable buffer for the effects that the executor has taken from `pending`.
+    /// Reusable buffer for the effects that the executing thread has taken from `pending`.
     buffer: Vec<E>,
 }
 

@@ -35,7 +35,8 @@ use crate::store::{
 };
 use state::{State, StoreState, Work};
 
-/// Number of deferred sends at which the sender executes their effects itself.
+/// Maximum number of sends whose effects `defer_effects` postpones. At the limit, the sending thread runs
+/// them.
 const MAX_DEFERRED_SENDS: usize = 256;
 
 /// The state shared by all handles and connections of a running broker.
@@ -46,7 +47,7 @@ pub(crate) struct BrokerRuntime {
     store: Arc<dyn MessageStore>,
     opened: OpenedStore,
     spill: Option<SpillStore>,
-    /// The tokio runtime in which the broker was started. Clients can submit commands from other threads.
+    /// The tokio runtime in which the broker was started. Used to spawn tasks from non-tokio client threads.
     tasks: Option<Handle>,
     state: Mutex<State>,
     /// Wakes the I/O thread when the next effect writes to a file.
@@ -255,8 +256,8 @@ impl BrokerRuntime {
         receipt
     }
 
-    /// Leaves the effects of a confirmed send to the timer task or to the next step, whichever runs first. A
-    /// burst of sends then wakes each consumer once.
+    /// Postpones the effects of a send that completed immediately. They run in the timer task or with the
+    /// next input, whichever comes first. A burst of sends therefore wakes each consumer only once.
     fn defer_effects(&self, mut state: MutexGuard<'_, State>) {
         state.deferred_sends += 1;
         if state.deferred_sends >= MAX_DEFERRED_SENDS {

@@ -39,7 +39,7 @@ pub(super) struct State {
     pub(super) records_deliveries: bool,
     /// The value of `WriteBatch::resumes_appends` for the next batch.
     resumes_appends: bool,
-    /// Number of sends whose effects are still in the state machine.
+    /// Number of completed sends whose effects have not yet been collected from the state machine.
     pub(super) deferred_sends: usize,
     last_connection: u64,
     last_request_id: u64,
@@ -199,7 +199,8 @@ impl State {
         Ok(request_id)
     }
 
-    /// Returns a receipt that resolves after all effects that precede the request's result.
+    /// Registers a pending command and returns its receipt. The result is delivered through the effect queue,
+    /// so the receipt resolves only after all earlier effects have run.
     pub(super) fn pending_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
         let (confirmer, receipt) = Receipt::pending();
         self.confirmers.insert(request_id, (connection, confirmer));

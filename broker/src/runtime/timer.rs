@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers. The task also executes the effects of
-//! deferred sends, and those that are left over when a calling thread reaches its limit.
+//! The background task that fires the state machine's timers. The task also runs the effects that other
+//! threads leave behind, either in `defer_effects` or on reaching `MAX_EFFECTS_PER_CALL`.
 
 use std::sync::{Arc, Weak};
 

@@ -128,7 +128,7 @@ impl From<Vec<StoreOperation>> for WriteBatch {
     }
 }
 
-/// A range of positions in one queue or durable subscription.
+/// A range of messages in one queue or durable subscription, selected by priority and sequence number.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct ScanRange {
     /// The queue or durable subscription.
@@ -140,7 +140,7 @@ pub struct ScanRange {
 }
 
 impl ScanRange {
-    /// Returns whether a message's position is in the range.
+    /// Returns whether the message's priority and sequence number are in this range.
     #[must_use]
     pub fn contains(&self, message: &RecoveredMessage) -> bool {
         self.sequences.contains(&message.sequence) && self.priority.is_none_or(|it| it == message.priority)
@@ -161,8 +161,8 @@ pub fn group_key(message: &Message) -> Option<u32> {
 /// A callback that the store invokes with the result of writing a batch.
 pub struct Completion {
     callback: HintedCallback,
-    /// Whether the callback takes a [`CompletionHint`]. Such callbacks may defer their work when given
-    /// [`CompletionHint::More`], so the last of them must be given [`CompletionHint::Last`].
+    /// Whether the callback takes a [`CompletionHint`]. Such a callback may defer its work when it receives
+    /// [`CompletionHint::More`], so the final one in a group must receive [`CompletionHint::Last`].
     uses_hint: bool,
 }
 
@@ -408,7 +408,7 @@ impl StoredId {
 }
 
 impl SubscriptionName {
-    /// The reserved client id under which the bindings of virtual-topic consumer queues are stored.
+    /// The client id of the pseudo-subscriptions that persist which consumer queues a virtual topic has.
     const VIRTUAL_CLIENT_ID: &str = "@virtual";
 
     pub(crate) fn shared(name: &Arc<str>) -> Self {
@@ -456,7 +456,8 @@ impl DeliveryState {
     }
 }
 
-/// Index of the slot that holds a consumer's [`Attempt`]. Slots are reused after their consumer closes.
+/// Index of the `AttemptLog` slot that holds a consumer's [`Attempt`]. It is reused after the consumer
+/// closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptSlot(pub u32);
 

@@ -121,8 +121,8 @@ async fn burst_of_non_persistent_sends_is_delivered_as_one_batch() {
     assert_eq!(DELIVERIES.get(), 1);
 }
 
-/// Upper bound on the number of deliveries that one `submit` call may perform. A call handles at most 256
-/// work items, and each delivery in these tests needs three, except for one window of 10.
+/// Upper bound on the number of deliveries that one `submit` call may perform. A call executes at most 256
+/// work items, and each delivery in these tests needs three. The extra 10 allow for one prefetch window.
 const MAX_DELIVERIES_PER_CALL: u64 = 256 / 3 + 10;
 
 thread_local! {

@@ -11,7 +11,7 @@ use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, Schedule
 use crate::support::{orders, with_timeout};
 
 #[tokio::test]
-async fn shuffled_messages_arrive_in_time_order_from_a_paged_out_backlog() {
+async fn scheduled_messages_arrive_in_delivery_time_order_from_a_paged_out_backlog() {
     const MESSAGES: u64 = 4_000;
     const SECONDS_PER_ROUND: u64 = 500;
     let (files, clock) = (SimFileSystem::new(), Clock::manual(Clock::system().now()));

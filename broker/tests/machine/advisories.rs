@@ -1,4 +1,4 @@
-//! The advisories that depend on timers and limits. The conformance suite covers the others.
+//! Tests of the advisories that depend on timers and limits. The conformance suite covers the rest.
 
 use std::time::Duration;
 
@@ -42,7 +42,7 @@ fn slow_consumer_is_reported_once_until_it_has_caught_up() {
 }
 
 #[test]
-fn full_destination_is_reported_with_its_limit() {
+fn full_destination_advisory_names_the_limit_that_was_reached() {
     for full_policy in [FullPolicy::Block, FullPolicy::Fail] {
         let limits = DestinationLimits { max_messages: Some(1), full_policy, ..Default::default() };
         let mut harness = Harness::with_config(limited(limits));
@@ -59,7 +59,7 @@ fn full_destination_is_reported_with_its_limit() {
 }
 
 #[test]
-fn lost_connection_closes_its_consumers_and_creates_no_advisory_topics() {
+fn lost_connection_publishes_consumer_closed_advisories_without_creating_topics() {
     let mut harness = Harness::new();
     let (watcher, connection) = (watch(&mut harness, AdvisoryTopic::Consumer), harness.connect());
     harness.consumer(connection, &queue("orders"), window(1));
@@ -74,7 +74,7 @@ fn lost_connection_closes_its_consumers_and_creates_no_advisory_topics() {
 }
 
 #[test]
-fn stalled_subscriber_loses_message_advisories_but_is_closed_before_it_loses_state_changes() {
+fn stalled_advisory_subscriber_is_closed_only_if_it_would_miss_a_state_change() {
     let mut harness = Harness::new();
     let families = [AdvisoryTopic::Expired, AdvisoryTopic::Producer];
     let [of_expiry, _] = families.map(|family| watch(&mut harness, family));

@@ -1,4 +1,4 @@
-//! Exponential backoff and jitter of redelivery delays.
+//! Tests exponential backoff and jitter of redelivery delays.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Dead-lettering and expiry in a durable subscription while the store is full or the subscription is being
-//! recreated.
+//! Tests dead-lettering and expiry in a durable subscription while the store is full or the subscription is
+//! being recreated.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Message expiry.
+//! Tests of message expiry.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Producer flow control at the memory limit.
+//! Tests producer flow control at the memory limit.
 
 use std::sync::Arc;
 use std::time::Duration;

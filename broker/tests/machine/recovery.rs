@@ -63,7 +63,7 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
 }
 
 #[test]
-fn recovery_restores_statistics_and_delivery_counts_and_redelivery_delays() {
+fn recovery_restores_statistics_and_delivery_state() {
     let delayed = DeliveryState { not_before: Some(Timestamp(1_005_000)), ..failed_times(1) };
     let messages = vec![
         recovered_message(3, DeliveryState::default()),

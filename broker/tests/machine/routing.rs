@@ -21,7 +21,7 @@ fn limited(pattern: &Destination, limits: DestinationLimits) -> BrokerConfig {
 }
 
 #[test]
-fn queues_of_a_wildcard_consumer_take_turns_to_fill_one_window() {
+fn wildcard_consumer_receives_from_its_queues_in_round_robin_order() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     let consumer = harness.consumer(connection, &queue("q.*,q.a"), window(1));
@@ -70,7 +70,7 @@ fn wildcard_consumer_applies_the_redelivery_policy_of_each_queue() {
 }
 
 #[test]
-fn dead_letter_of_a_wildcard_subscriber_belongs_to_its_physical_topic() {
+fn wildcard_subscriber_dead_letters_to_the_dlq_of_the_physical_topic() {
     let mut harness = Harness::new();
     let (connection, gold, dead) = (harness.connect(), topic("prices.gold"), queue("DLQ.topic.prices.gold"));
     let consumer = harness.consumer(connection, &topic("prices.*,prices.>"), window(10));
@@ -118,7 +118,7 @@ fn full_recipient_blocks_or_fails_the_whole_send() {
 }
 
 #[test]
-fn every_full_recipient_drops_its_oldest_message() {
+fn composite_send_drops_the_oldest_message_of_each_full_queue() {
     let full_policy = FullPolicy::DropOldest;
     let limits = DestinationLimits { memory_limit: Some(1), full_policy, ..DestinationLimits::default() };
     let mut harness = Harness::with_config(limited(&queue(">"), limits));
@@ -223,7 +223,7 @@ fn send_is_rejected_if_its_stored_copies_would_exhaust_the_memory() {
 }
 
 #[test]
-fn scheduled_fan_out_follows_the_pace_of_its_consumers_while_the_store_is_full() {
+fn scheduled_composite_messages_wait_for_consumers_while_the_store_is_full() {
     let mut harness = Harness::new();
     let (connection, both, second) = (harness.connect(), queue("a,b"), Duration::from_secs(1));
     let consumer = harness.consumer(connection, &both, window(10));

@@ -1,4 +1,4 @@
-//! Ownership, delivery and cleanup of temporary destinations.
+//! Tests ownership, delivery and cleanup of temporary destinations.
 
 use std::time::Duration;
 

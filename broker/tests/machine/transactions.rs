@@ -1,4 +1,4 @@
-//! Atomicity of local transactions.
+//! Tests that local transactions are atomic.
 
 use std::time::Duration;
 

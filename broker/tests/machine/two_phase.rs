@@ -1,4 +1,4 @@
-//! XA transactions.
+//! Tests of XA transactions.
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
 use corriere_broker::store::{
@@ -66,7 +66,7 @@ fn prepared_xa_branch_can_be_completed_from_another_connection() {
 }
 
 #[test]
-fn active_branch_is_protected_from_other_connections_and_aborted_on_disconnect() {
+fn active_branch_rejects_other_connections_and_rolls_back_on_disconnect() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     begin(&mut harness, connection);
@@ -90,7 +90,7 @@ fn active_branch_is_protected_from_other_connections_and_aborted_on_disconnect()
 }
 
 #[test]
-fn joined_branch_can_commit_after_a_disconnect_only_if_that_connection_had_ended_its_work() {
+fn joined_branch_survives_a_disconnect_only_if_the_lost_connection_called_xa_end() {
     for has_ended in [true, false] {
         let mut harness = Harness::new();
         let (connection, other) = (harness.connect(), harness.connect());
@@ -106,7 +106,7 @@ fn joined_branch_can_commit_after_a_disconnect_only_if_that_connection_had_ended
 }
 
 #[test]
-fn prepared_branch_cannot_be_joined_and_is_not_reported_unknown_while_it_commits() {
+fn joining_a_prepared_branch_or_committing_it_twice_fails_with_a_specific_xa_code() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     begin(&mut harness, connection);

@@ -1,22 +1,23 @@
-//! The state of an application whose broker waits for another broker to release the store.
+//! Standby mode, in which the embedded broker waits for another broker to release the message store.
 
 use tokio_util::sync::CancellationToken;
 
 use crate::observability::Health;
 
-/// Reports that the embedded broker is a standby.
+/// A handle through which the embedded broker tells the application and its health checks that it is a
+/// standby.
 #[derive(Debug)]
 #[cfg_attr(not(feature = "embedded"), expect(dead_code, reason = "only a broker can be a standby"))]
 pub(super) struct Standby {
     pub(super) health: Health,
-    /// Triggered when the broker first has to wait.
+    /// Cancelled when the broker first finds the store locked and becomes a standby.
     pub(super) entered: CancellationToken,
 }
 
 #[cfg(feature = "embedded")]
 impl Standby {
-    /// Waits for `interval` before the next attempt to lock the store. During the wait, the health checks report
-    /// `reason`, which describes the holder of the lock.
+    /// Sleeps for `interval` before the next attempt to lock the store. Meanwhile, the health checks report
+    /// `reason`, which explains why the store is unavailable.
     pub(super) async fn wait(&self, reason: &str, interval: std::time::Duration) {
         self.health.set_standby(reason);
         if !self.entered.is_cancelled() {

@@ -63,7 +63,7 @@ pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;
 pub struct InterfaceProbe<T, I: ?Sized>(PhantomData<UpcastFn<T, I>>);
 
 impl<T: Upcast<I>, I: ?Sized + 'static> InterfaceProbe<T, I> {
-    /// The dependency lookup key under which the bean can be injected as `I`.
+    /// The `BeanRequest` for the trait object type `I`, which the bean can be injected as.
     pub const REQUEST: Option<BeanRequest> = Some(BeanRequest::of::<I>());
 
     /// The function that converts the bean to the trait object `I`.

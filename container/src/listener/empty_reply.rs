@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn listener_return_value_is_classified_as_empty_or_as_a_payload_or_as_a_result() {
+    fn return_value_is_classified_as_empty_payload_or_result() {
         assert_eq!(kind_of(&()), ReplyKind::Empty);
         assert_eq!(kind_of(&None::<u8>), ReplyKind::Empty);
         assert_eq!(kind_of(&Some(())), ReplyKind::Value);

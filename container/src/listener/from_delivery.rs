@@ -152,8 +152,8 @@ impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     }
 }
 
-/// If `bean` is a `JmsTemplate`, returns a copy that is marked for use in a transacted listener. Returns any
-/// other bean unchanged.
+/// If `bean` is a `JmsTemplate`, returns a clone that logs a warning if it is used outside the listener's
+/// transaction. Returns any other bean unchanged.
 fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> {
     let Some(template) = (&bean as &dyn Any).downcast_ref::<Bean<JmsTemplate>>() else { return bean };
     let marked: Box<dyn Any> = Box::new(Bean::new(template.for_transaction()));

@@ -10,16 +10,19 @@ use corriere_sql::{Driver, Inbox, InboxError, InboxTransaction, Outbox};
 use super::{Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, Outcome};
 use crate::beans::{Bean, BeanArgument, BeanRequest};
 
-/// The disposition for errors that the message did not cause, so that an outage dead-letters nothing.
+/// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
+/// not count towards the redelivery limit, so an outage cannot dead-letter messages.
 const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
 
-/// The uncommitted effects of a handler call. Dropping this value rolls them back.
+/// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
+/// back the transaction and discards the messages.
 #[derive(Debug)]
 pub(super) struct UnitOfWork {
     transaction: Box<dyn InboxTransaction>,
     sends: SendCapture,
     outbox: Bean<Outbox>,
-    /// The session's count of redelivery requests when the transaction began.
+    /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
+    /// handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
 }
 
@@ -52,7 +55,8 @@ impl<DB: Driver> FromDelivery for Inbox<DB> {
 }
 
 impl ListenerDef {
-    /// Returns the handler's [`Inbox`] arguments, which are recognized by the beans that they request.
+    /// Returns the handler's [`Inbox`] arguments, which are identified by their dependency on an `Outbox`
+    /// bean.
     pub(crate) fn inbox_arguments(&self) -> impl Iterator<Item = &'static BeanArgument> {
         self.beans.iter().filter(|argument| argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()))
     }
@@ -63,8 +67,9 @@ impl Invocation {
         self.unit_of_work = None;
     }
 
-    /// Rolls back after a failure, before any middleware can replace the failure with a success. Treats a
-    /// duplicate as handled. A batch that contains a duplicate fails, and is split until the duplicate is alone.
+    /// Rolls back the database transaction if the handler failed, before middleware can turn the failure into
+    /// a success. A single message that failed as a duplicate is reported as handled. A batch with a
+    /// duplicate still fails, so the container retries smaller batches until the duplicate is isolated.
     pub(crate) fn apply_to_inbox(&mut self, outcome: Outcome) -> Outcome {
         let Outcome::Failed(error) = &outcome else { return outcome };
         self.roll_back_inbox();

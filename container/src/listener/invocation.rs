@@ -18,7 +18,8 @@ pub struct Invocation {
     /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
     batch: Vec<Delivery>,
     success_actions: SuccessActions,
-    /// Whether one of the success actions holds the locks on the idempotency keys of the deliveries.
+    /// Whether the idempotent consumer has locked the idempotency keys of these deliveries and moved the lock
+    /// guard into `success_actions`.
     pub(crate) holds_key_locks: bool,
     /// The open database transaction, if the handler has an `Inbox` argument.
     #[cfg(feature = "sql")]

@@ -73,7 +73,7 @@ impl<T: schemars::JsonSchema> PayloadProbe<T> {
     }
 }
 
-/// Fallback for [`PayloadProbe`].
+/// Fallback methods for [`PayloadProbe`], used when `T` is not a wrapper or has no JSON Schema.
 pub trait PlainPayload<T>: Sized {
     /// Returns the same probe, because `T` is not a wrapper.
     #[must_use]

@@ -22,7 +22,7 @@ pub(super) struct Connector {
     /// The connection that all workers share. A worker holds the lock while it connects, so the other workers
     /// wait.
     connection: AsyncMutex<Option<Arc<Connection>>>,
-    /// The same connection, for status checks, which must not wait for the lock.
+    /// A weak reference to `connection`, so that status checks need not wait for a worker that is connecting.
     observed: Mutex<Weak<Connection>>,
     failure: watch::Sender<Option<String>>,
 }

@@ -330,7 +330,7 @@ impl Worker {
         let attempts = self.shared.connection_failures.fetch_add(1, Ordering::Relaxed);
         if self.shared.settings.options.maximum_recovery_attempts == Some(attempts) {
             let listener = self.shared.listener.id;
-            tracing::error!(listener, %error, attempts, "listener reached `maximum_recovery_attempts` and stops");
+            tracing::error!(listener, %error, attempts, "stopping listener: `maximum_recovery_attempts` reached");
             drain::begin(&self.shared);
         }
     }
@@ -371,8 +371,8 @@ impl Worker {
     /// Returns whether the consumer has buffered far more messages than its adaptive prefetch size now
     /// allows. If so, the worker reopens the consumer to return the messages to the queue.
     ///
-    /// Always returns `false` for most topic consumers and for exclusive consumers, because reopening them would
-    /// change which messages they receive.
+    /// Always returns `false` for exclusive consumers and for topic consumers without a shared durable
+    /// subscription, because reopening them would change which messages they receive.
     fn has_surplus(&self, consumer: &Consumer) -> bool {
         let destination = &self.shared.settings.destination;
         self.prefetch().is_none()

@@ -36,7 +36,7 @@ pub struct Health {
 pub(super) enum Phase {
     #[default]
     Starting,
-    /// The embedded broker is waiting for the store. The field describes the holder of the lock.
+    /// The embedded broker is a standby. The field explains why the message store is unavailable.
     #[cfg(feature = "embedded")]
     Standby(String),
     Running(Arc<Components>),
@@ -182,8 +182,8 @@ async fn check_connection(
     (format!("connection_factories.{name}"), health)
 }
 
-/// Succeeds if one of the factory's brokers accepts a connection, and otherwise returns the errors of all brokers.
-/// The attempts overlap, because a machine that is switched off would use up the timeout of the whole check.
+/// Succeeds if any of the factory's brokers accepts a connection, and otherwise returns all the errors. The
+/// attempts run concurrently, so that one unresponsive host cannot use up the whole health check timeout.
 async fn connect_to_any_broker(factory: &ConnectionFactory) -> Result<(), String> {
     let mut brokers = factory.broker_factories().into_iter();
     let (mut attempts, mut errors) = (FuturesUnordered::new(), Vec::new());
@@ -227,8 +227,8 @@ async fn check_database(
 pub struct HealthReport {
     /// The worst status of any component.
     pub status: HealthStatus,
-    /// The components by name: `application`, `broker`, `bridges.NAME.DIRECTION`, `listeners.ID` and
-    /// `connection_factories.NAME`.
+    /// The components by name: `application`, `broker`, `bridges.NAME.DIRECTION`, `listeners.ID`,
+    /// `connection_factories.NAME` and `data_sources.NAME`.
     pub components: BTreeMap<String, ComponentHealth>,
 }
 

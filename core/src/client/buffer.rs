@@ -248,7 +248,7 @@ impl Buffer {
         self.len.store(0, Ordering::Release);
     }
 
-    /// Clears the buffer when the provider takes back the prefetched messages. Also increments the buffer's
+    /// Clears the buffer when the provider requeues the prefetched messages. Also increments the buffer's
     /// epoch, so that messages still in transit are recognized as stale and dropped on arrival.
     pub(super) fn recall(&self) {
         let mut state = self.state.lock();

@@ -140,15 +140,15 @@ impl ConnectionFactory {
         &self.url.address
     }
 
-    /// Returns the brokers that a `failover:` URL lists. For any other URL, the only element is
+    /// Returns the broker URLs listed in a `failover:` URL. For any other URL, the only element is
     /// [`url`](Self::url).
     #[must_use]
     pub fn broker_urls(&self) -> &[String] {
         self.url.failover.as_ref().map_or(std::slice::from_ref(&self.url.address), |url| &url.brokers)
     }
 
-    /// Returns a factory for each of the [`broker_urls`](Self::broker_urls). These factories have the options of
-    /// this factory, but neither retry nor fail over.
+    /// Returns one factory for each of the [`broker_urls`](Self::broker_urls). The returned factories inherit
+    /// this factory's options, but do not retry or fail over.
     #[must_use]
     pub fn broker_factories(&self) -> Vec<Self> {
         let Some(failover) = &self.url.failover else { return vec![self.clone()] };

@@ -73,7 +73,7 @@ impl Destination {
         !self.is_physical() && self.members().any(|member| member.form == Form::Wildcard)
     }
 
-    /// Returns the members of a composite destination. Any other destination is its own only member.
+    /// Returns the members of a composite destination. Any other destination yields only itself.
     pub fn members(&self) -> impl Iterator<Item = Self> {
         let parts = self.is_composite().then(|| self.name.split(',')).into_iter().flatten();
         let members = parts.map(|part| {
@@ -83,7 +83,8 @@ impl Destination {
         members.chain((!self.is_composite()).then(|| self.clone()))
     }
 
-    /// Returns `true` if this destination is, lists or matches the physical destination `other`.
+    /// Returns `true` if the physical destination `other` is this destination, is one of its members, or
+    /// matches its wildcards.
     ///
     /// ```
     /// # use corriere_core::Destination;
@@ -99,7 +100,7 @@ impl Destination {
         self.members().any(|member| member.kind == other.kind && covers(&member.name, &other.name))
     }
 
-    /// Returns `true` if this destination and `other` can include the same queue or topic.
+    /// Returns `true` if at least one queue or topic name matches both this destination and `other`.
     #[must_use]
     pub fn overlaps(&self, other: &Self) -> bool {
         if self.is_composite() || other.is_composite() {
@@ -171,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn pattern_comparisons_agree_with_the_sets_of_matching_names() {
+    fn covers_and_overlap_agree_with_brute_force_matching() {
         let patterns = ["a", "a.b", "a.*", "*.b", "b.*", "*", "*.*", "a.>", "a.*.>", "a.b.>", "*.b.>", ">"];
         let names = ["a", "b", "a.a", "a.b", "b.a", "b.b", "c.b", "a.a.a", "a.b.a", "b.b.a"];
         for (left, right) in patterns.iter().flat_map(|left| patterns.map(|right| (*left, right))) {
@@ -182,7 +183,7 @@ mod tests {
     }
 
     #[test]
-    fn consumer_queue_names_its_virtual_topic() {
+    fn virtual_topic_is_derived_from_the_consumer_queue_name() {
         for (queue, topic) in [
             ("Consumer.a.VirtualTopic.x.y", Some("VirtualTopic.x.y")),
             ("*.a.*.x", Some("VirtualTopic.x")),

@@ -1,4 +1,5 @@
-//! The commands that a new link may need: those that opened a resource, and those without an outcome.
+//! Records the commands that may have to be replayed after a reconnect: commands that opened a resource, and
+//! commands that the broker has not responded to yet.
 
 use std::collections::BTreeMap;
 
@@ -18,13 +19,13 @@ pub(super) struct CommandLog {
 #[derive(Debug)]
 pub(super) struct Entry {
     pub(super) command: Command,
-    /// The caller's confirmer, or `None` once the command has completed.
+    /// The sender that completes the caller's receipt, or `None` once the command has completed.
     confirmer: Option<Confirmer>,
-    /// The outcome to report instead of the broker's response.
+    /// A predetermined result to report to the caller instead of the broker's response.
     fixed_outcome: Option<Outcome>,
-    /// The time since which the command has been waiting for a link.
+    /// When the command started waiting for a reconnect.
     pub(super) waiting_since: Option<Instant>,
-    /// The number of links that failed since a broker last responded to the command.
+    /// The number of connection failures since a broker last responded to the command.
     pub(super) interruptions: u32,
 }
 
@@ -61,16 +62,17 @@ impl Entry {
     }
 }
 
-/// The treatment of a command when its link fails.
+/// Determines what happens to a command when the connection to the broker fails.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Role {
-    /// The command opens a resource, and is repeated on every link until the resource is closed.
+    /// The command opens a resource. It is replayed after every reconnect until the resource is closed.
     Open,
-    /// The command closes a resource, which the failure of the link also does.
+    /// The command closes a resource. It is not replayed, because the failure has already closed the
+    /// resource.
     Close,
-    /// The command refers to the state of one link, and is meaningless on the next one.
+    /// The command, such as an ack, is valid only on the connection that failed. It is not replayed.
     LinkState,
-    /// The command is repeated until a broker responds.
+    /// The command is replayed until a broker responds.
     Request,
 }
 
@@ -96,7 +98,7 @@ pub(super) fn role(command: &Command) -> Role {
     }
 }
 
-/// Returns whether `close` ends the resource that `open` opened.
+/// Returns whether the command `close` closes the resource that the command `open` opened.
 pub(super) fn closes(close: &Command, open: &Command) -> bool {
     match (close, open) {
         (

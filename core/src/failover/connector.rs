@@ -10,7 +10,7 @@ use super::link::{self, Inbox, Link};
 use super::url::FailoverUrl;
 use crate::provider::{ConnectOptions, ProviderError};
 
-/// How often a connection to a backup broker checks whether a priority broker is available.
+/// How often a client that is connected to a backup broker checks whether a priority broker is available.
 const PRIORITY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug)]
@@ -29,7 +29,7 @@ impl Connector {
         Ok(Self { url, options })
     }
 
-    /// Opens the first link.
+    /// Opens the initial connection, retrying as the URL's options allow.
     pub(super) async fn connect(&self) -> Result<(Link, Inbox), ProviderError> {
         let attempts = self.url.startup_attempts.or(self.url.maximum_attempts);
         let limit = self.url.timeout.unwrap_or(Duration::MAX);
@@ -38,8 +38,8 @@ impl Connector {
             .map_err(|_| self.unreachable(format!("no broker was available within {limit:?} (`timeout`)")))?
     }
 
-    /// Replaces the link to the broker `failed`. `failures` is the number of earlier links that failed without
-    /// making progress.
+    /// Opens a new connection after the connection to the broker `failed` was lost. `failures` determines the
+    /// backoff before the first attempt (see `State::failures_without_progress`).
     pub(super) async fn reconnect(
         &self,
         failed: &str,
@@ -53,7 +53,7 @@ impl Connector {
     }
 
     /// Waits until a priority broker accepts a connection. Never completes if `current` is a priority broker
-    /// or if there is none.
+    /// or if no priority brokers are configured.
     pub(super) async fn connect_to_priority_broker(&self, current: String) -> (Link, Inbox) {
         let brokers = &self.url.priority_brokers;
         if brokers.is_empty() || brokers.contains(&current) {
@@ -96,8 +96,8 @@ impl Connector {
         }
     }
 
-    /// Returns the brokers in the order to try them. The failed broker comes last, because connecting to a
-    /// host that is down takes until the connection times out.
+    /// Returns the brokers in the order in which to try them. The failed broker comes last, because an
+    /// attempt to reach a host that is down blocks until it times out.
     fn candidates(&self, failed: Option<&str>) -> Vec<&String> {
         let random = RandomState::new();
         let mut brokers: Vec<_> = self.url.brokers.iter().collect();

@@ -17,12 +17,13 @@ pub(super) type Outcome = Result<Confirmation, ProviderError>;
 pub(super) struct Link {
     pub(super) connection: Arc<dyn ProviderConnection>,
     inputs: UnboundedSender<Input>,
-    /// The runtime that awaits the receipts. Commands can also be submitted from threads outside of it.
+    /// The runtime on which receipts are awaited. Stored because commands may be submitted from other
+    /// threads.
     runtime: Handle,
 }
 
-/// The receiving half of a connection to one broker. Outcomes share the channel with deliveries, so that a
-/// receipt never completes before the deliveries that the broker sent ahead of it.
+/// The receiving half of a connection to one broker. Command results and deliveries share one channel, so
+/// that a receipt never completes before the deliveries that the broker sent ahead of it.
 #[derive(Debug)]
 pub(super) struct Inbox {
     pub(super) broker: String,
@@ -33,7 +34,7 @@ pub(super) struct Inbox {
 pub(super) enum Input {
     Deliveries(Vec<Dispatch>),
     Event(Event),
-    /// The outcome of the command with this key in the command log.
+    /// A command's key in the `CommandLog`, and the command's result.
     Outcome(u64, Outcome),
 }
 
@@ -50,14 +51,14 @@ impl Link {
         Ok((link, Inbox { broker: broker.to_owned(), inputs }))
     }
 
-    /// Posts the outcome of `receipt` to the inbox when it is known.
+    /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`.
     pub(super) fn watch(&self, key: u64, receipt: Receipt) {
         let inputs = self.inputs.clone();
         self.runtime.spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });
     }
 }
 
-/// The sink of a link. Its inputs are discarded once the link has been replaced.
+/// Forwards a link's deliveries and events to its `Inbox`. Discards them once the link has been replaced.
 #[derive(Debug)]
 struct Sink(UnboundedSender<Input>);
 

@@ -1,8 +1,8 @@
 //! The provider for `failover:` URLs. It wraps the providers of the listed brokers, whatever their scheme.
 //!
-//! A failover connection uses one *link*, a connection of a wrapped provider, at a time. When the link fails, a
-//! background task opens another link with the same connection id, and replays the commands that are still
-//! relevant. [`state`] describes how each kind of command is treated.
+//! A failover connection is connected to one broker at a time. That underlying connection is called a *link*.
+//! When the link fails, a background task opens a new link with the same connection id and replays the
+//! commands that are still relevant. [`state`] describes how each kind of command is treated.
 
 mod command_log;
 mod connector;
@@ -34,7 +34,7 @@ use crate::selector::Selector;
 pub(crate) struct FailoverProvider(pub(crate) FailoverUrl);
 
 impl FailoverProvider {
-    /// Returns the providers of the listed brokers. An invalid broker URL is reported when connecting.
+    /// Returns the providers of the listed brokers. Skips invalid broker URLs, which `connect` reports.
     fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
         self.0.brokers.iter().filter_map(|broker| link::provider(broker).ok())
     }
@@ -72,7 +72,7 @@ impl Provider for FailoverProvider {
 
 #[derive(Debug)]
 struct FailoverConnection {
-    /// The capabilities of the first broker. All brokers of a URL are expected to be of the same kind.
+    /// The capabilities of the first broker connected to, without XA. The other brokers are assumed to match.
     capabilities: Capabilities,
     state: Arc<Mutex<State>>,
     task: AbortHandle,

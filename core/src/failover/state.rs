@@ -1,12 +1,12 @@
-//! Decides what happens to each command when the link fails.
+//! Decides what happens to each command when the link (the connection to the current broker) fails.
 //!
-//! | Command | In progress when the link fails | Submitted during the outage |
+//! | Command | In flight when the link fails | Submitted during the outage |
 //! | --- | --- | --- |
-//! | open a resource | repeated | waits |
+//! | open a resource | replayed | waits for a new link |
 //! | close a resource, grant credit, drain | succeeds | succeeds |
-//! | send | repeated with the same message id | waits |
-//! | send in a transaction that the failure interrupted | succeeds, but the commit fails | the same |
-//! | acknowledge | fails with `Interrupted` | the same |
+//! | send | replayed with the same message id | waits for a new link |
+//! | send in an interrupted transaction | succeeds, but the commit fails | succeeds, but the commit fails |
+//! | acknowledge | fails with `Interrupted` | fails with `Interrupted` |
 //! | commit | fails with `CommitInDoubt` | fails with `RolledBack` |
 
 use std::collections::HashSet;
@@ -23,10 +23,11 @@ use super::url::FailoverUrl;
 use crate::id::TransactionId;
 use crate::provider::{AckKind, Command, Confirmation, Dispatch, Event, ProviderError, Receipt};
 
-/// The number of links that may fail before a request is abandoned. The request itself may cause the failures.
+/// The number of connection failures after which a pending request fails instead of being replayed. The limit
+/// prevents an endless loop if the request itself causes the failures.
 const MAX_INTERRUPTIONS: u32 = 12;
-/// The length of the command log at which sends are rejected during an outage. Cancelling a send does not
-/// withdraw it, so callers with their own timeouts could otherwise exhaust the memory.
+/// The number of logged commands at which new sends are rejected during an outage. A cancelled send stays in
+/// the log, so callers that time out and retry could otherwise exhaust memory.
 const MAX_WAITING_COMMANDS: usize = 65_536;
 
 const DONE: Outcome = Ok(Confirmation::Done);
@@ -41,7 +42,7 @@ pub(super) struct State {
     is_closed: bool,
     log: CommandLog,
     subscriptions: Subscriptions,
-    /// The open transactions that can still commit. Any other transaction has lost a part of its work.
+    /// The open transactions that can still commit. A transaction is removed if it loses a send or an ack.
     intact_transactions: HashSet<TransactionId>,
     address: String,
     timeout: Option<Duration>,
@@ -109,7 +110,8 @@ impl State {
         self.forward(command, fixed_outcome, is_awaited)
     }
 
-    /// Submits a command to the link, or holds it back until there is a link.
+    /// Submits a command to the link. During an outage, logs the command if it can be replayed, and otherwise
+    /// completes it immediately.
     fn forward(&mut self, command: Command, fixed_outcome: Option<Outcome>, is_awaited: bool) -> Receipt {
         let role = role(&command);
         if role == Role::Close {
@@ -141,7 +143,8 @@ impl State {
         logged
     }
 
-    /// Returns whether the broker has received all of the transaction's work.
+    /// Stops tracking a transaction. Returns `true` if it can commit, because none of its sends or acks were
+    /// lost.
     fn end_transaction(&mut self, id: &TransactionId) -> bool {
         if self.link.is_none() {
             self.resolve(|entry| (transaction(&entry.command) == Some(id)).then_some(DONE));
@@ -157,7 +160,8 @@ impl State {
         self.log.resolve(decide).iter().for_each(|command| self.forget(command));
     }
 
-    /// Discards the state that depends on a command that will not reach a broker again.
+    /// Cleans up after an abandoned `command`: removes the subscription that it opened, or marks its
+    /// transaction as unable to commit.
     fn forget(&mut self, command: &Command) {
         if let Some(subscription) = opened_subscription(command) {
             self.subscriptions.remove(subscription);
@@ -187,7 +191,7 @@ impl State {
         self.intact_transactions.is_empty() && !self.log.entries.values().any(Entry::is_pending)
     }
 
-    /// Returns how many links before the last one failed while the same command had no response.
+    /// Returns the highest number of consecutive reconnects after which a replayed command got no response.
     pub(super) fn failures_without_progress(&self) -> u32 {
         self.log.entries.values().map(|entry| entry.interruptions.saturating_sub(1)).max().unwrap_or(0)
     }
@@ -204,7 +208,8 @@ impl State {
         }
     }
 
-    /// Completes a command. Returns an event for the application if a resource could not be restored.
+    /// Handles the broker's response to a command. Returns an event for the application if a resource could
+    /// not be reopened after a reconnect.
     pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
         let mut entry = self.log.entries.remove(&key)?;
         let (was_restored, error) = (!entry.is_pending(), outcome.as_ref().err().cloned());
@@ -226,8 +231,9 @@ impl State {
         None
     }
 
-    /// Abandons the link and completes the commands that cannot be repeated. Returns the events for the
-    /// application. `is_planned` is set if the link still works.
+    /// Drops the link and completes the commands that cannot be replayed. Returns the events for the
+    /// application. `is_planned` means that the link still works and the client is switching to a priority
+    /// broker.
     pub(super) fn interrupt(&mut self, is_planned: bool) -> Vec<Event> {
         if let Some(link) = self.link.take().filter(|_| is_planned) {
             drop(link.connection.submit(Command::Close));

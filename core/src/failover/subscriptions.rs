@@ -1,8 +1,9 @@
-//! Translates delivery numbers, epochs and credit between the application and the current link.
+//! Translates delivery numbers, epochs and credit between the application and the current link (the
+//! connection to the current broker).
 //!
 //! Each link numbers its deliveries from 1. The application sees these numbers plus an offset, which is the
-//! highest number of any earlier link. A number up to the offset therefore identifies a *stale* delivery,
-//! which can no longer be acknowledged.
+//! highest number that it saw before the last reconnect. A number up to the offset therefore identifies a
+//! *stale* delivery, which can no longer be acknowledged.
 
 use std::collections::HashMap;
 
@@ -24,22 +25,23 @@ struct Subscription {
     credit: u32,
     /// Whether the broker keeps the subscription's messages when the link fails.
     survives_link: bool,
-    /// The application's [epoch](Dispatch::epoch).
+    /// The subscription's current [epoch](Dispatch::epoch), as the application sees it.
     epoch: u32,
-    /// The application's epoch that corresponds to epoch 0 of the current link.
+    /// The value of `epoch` at the last reconnect. Added to the broker's epochs, which restart at 0.
     epoch_offset: u32,
 }
 
 /// The result of translating an acknowledgement.
 pub(super) struct AckTranslation {
-    /// Whether the current link needs the acknowledgement.
+    /// Whether the acknowledgement must be sent to the current broker.
     pub(super) is_relevant: bool,
-    /// Whether the acknowledgement covers stale deliveries that the broker delivers again.
+    /// Whether the acknowledgement covers messages received before the reconnect, which the broker will
+    /// redeliver.
     pub(super) is_incomplete: bool,
 }
 
 impl Subscriptions {
-    /// Records the effect of a command, and converts its delivery number to that of the current link.
+    /// Updates the subscription state for `command`, and translates its delivery number for the current link.
     pub(super) fn on_command(&mut self, command: &mut Command) {
         match command {
             Command::OpenSubscription(subscribe) => {
@@ -72,7 +74,7 @@ impl Subscriptions {
         }
     }
 
-    /// Restricts an acknowledgement to the deliveries of the current link.
+    /// Translates the range of `ack` to the current link's delivery numbers, which excludes stale deliveries.
     pub(super) fn translate(&mut self, ack: &mut Ack) -> AckTranslation {
         let open = self.open.get_mut(&ack.subscription);
         let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
@@ -102,7 +104,8 @@ impl Subscriptions {
     }
 
     /// Marks all deliveries as stale, and returns the subscriptions that must discard their prefetched
-    /// messages. A pull consumer keeps its message, because a `receive` call has spent its credit on it.
+    /// messages. Pull consumers are excluded, because a `receive` call has already spent its credit on the
+    /// buffered message.
     pub(super) fn interrupt(&mut self) -> Vec<SubscriptionId> {
         self.offset = self.highest_number;
         let requeued =
@@ -110,7 +113,8 @@ impl Subscriptions {
         requeued.map(|(id, _)| *id).collect()
     }
 
-    /// Updates `subscribe` for a new link. Returns the command that restores its unused credit, if it has any.
+    /// Updates `subscribe` for replay after a reconnect. Returns a `GrantCredit` command if the subscription
+    /// has unused credit.
     pub(super) fn restore(&mut self, subscribe: &mut Subscribe) -> Option<Command> {
         let open = self.open.get_mut(&subscribe.subscription)?;
         open.epoch_offset = open.epoch;

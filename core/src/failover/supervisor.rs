@@ -1,5 +1,6 @@
-//! The background task of a failover connection. It relays the inputs of the current link and replaces the link
-//! when it fails. Only this task calls the application's sink, and never while the state is locked.
+//! The background task of a failover connection. It relays the broker's deliveries, events and responses, and
+//! reconnects after a failure. Only this task calls the application's sink, and never while `State` is
+//! locked.
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -15,7 +16,7 @@ use crate::provider::{DeliverySink, Event, ProviderError};
 
 /// How often the timeouts of waiting commands are checked during an outage.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// How long a return to a priority broker waits for a moment without requests or transactions in progress.
+/// The maximum time to wait for pending requests and open transactions before switching to a priority broker.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Supervisor {
@@ -51,7 +52,8 @@ impl Supervisor {
         }
     }
 
-    /// Relays inputs until the link fails or, if `until_idle` is set, until nothing is in progress. Cancel safe.
+    /// Relays the broker's deliveries, events and responses until the link fails. If `until_idle` is set,
+    /// also returns once there are no pending requests or open transactions. Cancel safe.
     async fn relay(&self, inbox: &mut Inbox, until_idle: bool) {
         while !(until_idle && self.state.lock().is_idle()) {
             match inbox.inputs.recv().await {

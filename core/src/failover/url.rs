@@ -1,4 +1,4 @@
-//! Parses the broker list and the options of a `failover:` URL. Names and defaults are those of ActiveMQ.
+//! Parses the broker list and options of a `failover:` URL. Option names and defaults follow ActiveMQ.
 
 use std::time::Duration;
 
@@ -18,15 +18,15 @@ pub(crate) struct FailoverUrl {
     maximum_delay: Duration,
     uses_backoff: bool,
     backoff_multiplier: f64,
-    /// The number of passes over the brokers after a connection is lost, or `None` for no limit.
+    /// The maximum number of reconnect attempts, or `None` for no limit. Each attempt tries every broker.
     pub(super) maximum_attempts: Option<u32>,
-    /// The number of passes for the first connection. If `None`, `maximum_attempts` applies.
+    /// The maximum number of attempts for the initial connection. If `None`, `maximum_attempts` applies.
     pub(super) startup_attempts: Option<u32>,
-    /// The number of failed passes between warnings, or 0 for no warnings.
+    /// The number of failed attempts between logged warnings, or 0 for no warnings.
     pub(super) warning_attempts: u32,
     pub(super) randomize: bool,
     priority_backup: bool,
-    /// The brokers that a connection returns to when they become available.
+    /// The preferred brokers. The client switches back to one of them as soon as it is available.
     pub(super) priority_brokers: Vec<String>,
     /// How long an operation waits for a broker, or `None` for no limit.
     pub(super) timeout: Option<Duration>,
@@ -156,7 +156,7 @@ mod tests {
     use crate::ConnectionFactory;
 
     #[test]
-    fn broker_list_is_parsed_in_each_of_activemqs_notations() {
+    fn broker_list_is_parsed_in_every_activemq_syntax() {
         for list in [
             "(tcp://a:1,tcp://b:2)",
             "//(TCP://a:1, tcp://b:2)",

@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn read_bytes_handles_null_items_and_empty_arrays_and_empty_buffers() {
+    fn read_bytes_returns_none_for_null_but_zero_for_an_empty_array_or_buffer() {
         let mut body = StreamBody::new();
         body.push(Vec::<u8>::new()).push(None::<Vec<u8>>).push(vec![1]);
         let mut reader = body.reader();

@@ -37,11 +37,11 @@ pub enum Capability {
     /// Virtual topics: a message sent to `VirtualTopic.X` is copied to every queue that matches
     /// `Consumer.*.VirtualTopic.X`.
     VirtualTopics,
-    /// Consumers of destinations with `*` or `>` segments.
+    /// Consuming from wildcard destinations, whose names have `*` or `>` segments.
     Wildcards,
     /// Sending to and consuming from a list of destinations.
     CompositeDestinations,
-    /// Subscriptions that start with the messages that their topic has retained.
+    /// Retroactive consumers, which first receive the messages that their topic has retained.
     RetroactiveConsumers,
     /// Topic subscriptions with several consumers, both durable and non-durable.
     SharedSubscriptions,

@@ -10,12 +10,13 @@ use crate::message::Message;
 use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 
-/// The total size of prefetched messages at which a provider may pause dispatch within a [`Credit::Window`].
-/// A message stops counting when it is settled or reported with [`Command::MarkDelivered`] or
-/// [`Command::MarkWritten`].
+/// The total size of a consumer's prefetched messages at which a provider may pause dispatch, even if the
+/// [`Credit::Window`] is not full. A message stops counting towards this limit when it is settled or reported
+/// with [`Command::MarkDelivered`] or [`Command::MarkWritten`].
 pub const MAX_PREFETCH_BYTES: u64 = 2 * 1024 * 1024;
 
-/// The total size of deliveries after which a client reports them, so that dispatch continues.
+/// The number of delivered bytes after which a client sends `MarkDelivered`, so that dispatch does not pause
+/// at `MAX_PREFETCH_BYTES`.
 pub const PREFETCH_REPORT_BYTES: u64 = MAX_PREFETCH_BYTES / 4;
 
 /// A request on a connection. Each variant documents when its [`Receipt`](super::Receipt) completes.
@@ -98,8 +99,8 @@ pub enum Command {
         subscription: SubscriptionId,
         /// The delivery number.
         number: u64,
-        /// The reason why processing failed, in which case the redelivery policy applies. If `None`, the
-        /// message is available immediately and its delivery count is unchanged.
+        /// The reason why processing failed. If set, the redelivery policy applies. If `None`, the message is
+        /// available immediately and its delivery count is unchanged.
         failure: Option<Cause>,
     },
     /// Notifies the provider that a message has been passed to the application. The provider then extends the
@@ -118,10 +119,12 @@ pub enum Command {
         number: u64,
     },
     /// Records that an acceptor wrote deliveries to the network. They no longer count towards
-    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out. Acceptors send this for third-party clients,
-    /// which acknowledge by count and would stall if they received less than their prefetch.
+    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out. Acceptors submit this for third-party
+    /// clients, which may delay their acks until they have received a certain number of messages and would
+    /// otherwise stall.
     MarkWritten {
-        /// The subscription that the messages were dispatched to. An unknown one is ignored.
+        /// The subscription that the messages were dispatched to. The command is ignored if it does not
+        /// exist.
         subscription: SubscriptionId,
         /// The delivery number. All earlier deliveries are marked too.
         number: u64,
@@ -158,7 +161,7 @@ pub enum Command {
         /// A client-assigned transaction id.
         transaction: TransactionId,
     },
-    /// Marks an active transaction rollback-only. Has no effect on any other transaction.
+    /// Marks an active transaction rollback-only. Has no effect if the transaction is not active.
     ///
     /// Only the broker's protocol acceptors submit this command. They do so when they reject a transacted
     /// operation themselves, because the provider would otherwise commit the rest of the transaction.
@@ -201,7 +204,7 @@ pub enum Command {
         /// The transaction to forget.
         transaction: TransactionId,
     },
-    /// Requests the prepared and the heuristically completed XA branches, which are returned in the confirmation.
+    /// Requests the ids of all prepared or heuristically completed XA branches. The receipt returns them.
     Recover,
     /// Opens a browser on a snapshot of a queue. Completes when the snapshot has been taken.
     ///
@@ -232,8 +235,9 @@ pub enum Command {
         /// The destination to delete.
         destination: Destination,
     },
-    /// Deletes a queue or topic with its messages and durable subscriptions. Fails if a consumer, a transaction
-    /// or an unconfirmed send refers to it. Confirmed once the deletion is durable, or if it does not exist.
+    /// Deletes a queue or topic with its messages and durable subscriptions. Completes when the deletion is
+    /// durable. Succeeds if the destination does not exist. Fails if a consumer, a transaction or an
+    /// unconfirmed send is using the destination.
     DeleteDestination {
         /// The destination to delete, which must not be temporary.
         destination: Destination,
@@ -297,9 +301,10 @@ pub struct Subscribe {
     pub priority: i8,
     /// Whether to skip topic messages published on the same connection.
     pub no_local: bool,
-    /// The name, lifetime and sharing of a topic subscription.
+    /// Whether a topic subscription is durable or shared, and its name.
     pub kind: SubscriptionKind,
-    /// Whether a new subscription starts with the messages that its topic has retained. Ignored for queues.
+    /// Whether a new subscription first receives the messages that its topic has retained. Ignored for
+    /// queues.
     pub is_retroactive: bool,
     /// Overrides for the broker's redelivery policy.
     pub redelivery: Option<RedeliveryOverrides>,

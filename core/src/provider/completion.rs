@@ -1,10 +1,10 @@
-//! The commands that can complete an XA branch, and the interpretation of their results.
+//! The requests that can commit or roll back an XA branch, and how to interpret their results.
 
 use super::{Command, Confirmation, ProviderError};
 use crate::id::TransactionId;
 use crate::xa::XaCode;
 
-/// A request that can complete an XA branch.
+/// A request that can complete an XA branch. This includes a prepare, which completes a read-only branch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BranchRequest {
     /// The first phase of a two-phase commit.
@@ -29,8 +29,8 @@ impl BranchRequest {
         }
     }
 
-    /// Returns whether the branch is committed or rolled back, given the `result` of this request. Returns
-    /// `None` if the branch may still be incomplete.
+    /// Interprets the `result` of this request. Returns `Some(true)` if the branch is committed,
+    /// `Some(false)` if it is rolled back, and `None` if it may still be incomplete.
     #[must_use]
     pub fn is_committed(self, result: &Result<Confirmation, ProviderError>) -> Option<bool> {
         match result.as_ref().map_err(ProviderError::xa_code) {

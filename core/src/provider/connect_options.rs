@@ -22,8 +22,8 @@ pub struct ConnectOptions {
     pub password: Option<Password>,
     /// The certificates for a connection that uses TLS.
     pub tls: TlsFiles,
-    /// How long closing the connection waits for a remote broker to respond. `None` selects the provider's
-    /// default.
+    /// How long to wait for a remote broker's response when closing the connection. `None` selects the
+    /// provider's default.
     pub close_timeout: Option<Duration>,
     /// The remote client, if an acceptor is opening this connection for a network client. `None` for an
     /// in-process client.

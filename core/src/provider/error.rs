@@ -33,15 +33,15 @@ pub enum ProviderError {
     /// The connection was closed or the peer disconnected.
     #[error("connection to the broker lost")]
     ConnectionLost,
-    /// An operation could not continue after a `failover:` connection lost its broker. The connection remains
-    /// usable.
+    /// An operation failed because a `failover:` connection lost contact with the broker. The connection
+    /// remains usable.
     #[error("the connection to the broker was interrupted: {consequence}")]
     Interrupted {
-        /// The effect on the operation.
+        /// A description of how the interruption affected the operation.
         consequence: &'static str,
     },
-    /// A `failover:` connection lost its broker during a commit. The transaction was either committed or rolled
-    /// back as a whole. The connection remains usable.
+    /// A `failover:` connection lost contact with the broker during a commit. The transaction is atomic, but
+    /// the client cannot tell whether it was committed or rolled back. The connection remains usable.
     #[error(
         "transaction {transaction} is in doubt: the connection was interrupted before the broker confirmed the commit"
     )]
@@ -93,7 +93,7 @@ pub enum ProviderError {
     },
     /// A message was resent while the outcome of the original send is still unknown.
     #[error(
-        "message {message_id} is in doubt: an earlier send of it has not been committed or stored yet; \
+        "message {message_id} is in doubt: the original send has not been committed or stored yet; \
          retry later"
     )]
     InDoubt {
@@ -177,7 +177,8 @@ pub enum ProviderError {
         /// The store's description of the limit that was reached.
         reason: String,
     },
-    /// A send reached a limit of its destination, or any resource limit of a remote broker.
+    /// A send was rejected because of a per-destination limit, or because of any resource limit on a remote
+    /// broker.
     #[error("broker resources exhausted while sending {message_id} to {destination}: {reason}")]
     ResourceExhausted {
         /// The id of the rejected message.
@@ -212,7 +213,7 @@ pub enum ProviderError {
     /// A request for an XA branch failed.
     #[error("XA request failed: {reason}")]
     Xa {
-        /// The code for the transaction manager.
+        /// The XA error code to report to the transaction manager.
         code: XaCode,
         /// The broker's explanation.
         reason: String,
@@ -233,8 +234,8 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
 }
 
 impl ProviderError {
-    /// The `exception` of a [`Self::Remote`] error for a request that the client cannot encode, for example because
-    /// the request exceeds the maximum frame size of the broker.
+    /// The value of `exception` in a [`Self::Remote`] error if the client could not encode the request, for
+    /// example because it exceeds the broker's maximum frame size.
     pub const CLIENT_SIDE: &'static str = "client-side error";
 
     /// Returns `true` if the error means that the connection and all its resources are closed.

@@ -36,11 +36,11 @@ pub enum Event {
         /// The cause of the failure.
         error: ProviderError,
     },
-    /// A `failover:` connection lost its broker and is reconnecting. The deliveries so far can no longer be
-    /// acknowledged.
+    /// A `failover:` connection lost contact with the broker and is reconnecting. Messages delivered before
+    /// this event can no longer be acknowledged.
     Interrupted {
-        /// The subscriptions that must discard their prefetched messages, because the broker dispatches them
-        /// again. Their epochs do not change.
+        /// The subscriptions that must discard their prefetched messages, because the broker will dispatch
+        /// those messages again. The subscriptions' epochs (`Dispatch::epoch`) do not change.
         requeued: Vec<SubscriptionId>,
     },
     /// A `failover:` connection has reconnected after [`Event::Interrupted`].
@@ -83,8 +83,8 @@ pub enum Event {
         /// The number of unacknowledged messages.
         unacknowledged: u64,
     },
-    /// An XA branch that this connection worked on has completed, possibly through another connection. Only
-    /// the embedded broker sends this event, for the benefit of its protocol acceptors.
+    /// An XA branch that this connection took part in was committed or rolled back, possibly on another
+    /// connection. Only the embedded broker sends this event, which its protocol acceptors use.
     BranchCompleted {
         /// The id of the branch.
         xid: Xid,

@@ -63,8 +63,8 @@ pub trait Provider: Debug + Send + Sync {
         Ok(())
     }
 
-    /// Returns `false` if a failure during a commit can apply only part of the transaction. Such a provider
-    /// applies the sends before the acknowledgements, so that no message is lost.
+    /// Returns whether commits are atomic. A provider without atomic commits must apply a transaction's sends
+    /// before its acknowledgements, so that a failure during the commit cannot lose a message.
     fn has_atomic_transactions(&self) -> bool {
         true
     }

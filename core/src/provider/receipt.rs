@@ -22,7 +22,7 @@ pub enum Confirmation {
         /// it is prepared.
         must_commit: bool,
     },
-    /// The ids of the prepared XA transactions that are awaiting commit or rollback.
+    /// The ids of the prepared or heuristically completed XA branches, in response to `Command::Recover`.
     Recovered(Vec<Xid>),
     /// The temporary destination that was created, with the name assigned by the provider.
     Created(Destination),

@@ -5,13 +5,13 @@ use std::sync::Arc;
 /// The reserved client id under which a broker stores and lists shared durable subscriptions.
 pub const SHARED_CLIENT_ID: &str = "@shared";
 
-/// The name, lifetime and sharing of a subscription (Jakarta Messaging 3.1, section 8.3).
+/// Specifies whether a subscription is durable or shared (Jakarta Messaging 3.1, section 8.3).
 ///
-/// A named subscription requires a topic and is created on first use. The name of a shared subscription does
-/// not depend on the client id. Each variant has its own namespace.
+/// A named subscription requires a topic and is created on first use. The name of a shared subscription is
+/// not scoped to the client id. Each variant has its own namespace.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub enum SubscriptionKind {
-    /// A queue consumer, or a topic subscription that ends with its only consumer.
+    /// A queue consumer, or an unshared non-durable topic subscription.
     #[default]
     Unnamed,
     /// A subscription that belongs to the connection's client id, allows one consumer at a time, and retains
@@ -20,10 +20,11 @@ pub enum SubscriptionKind {
     /// Subscribing with a different topic, selector or `no_local` value replaces the subscription and
     /// discards its messages.
     Durable(Arc<str>),
-    /// A subscription whose consumers divide the messages among them. It ends with its last consumer.
+    /// A subscription in which each message goes to one of several consumers. It is deleted when its last
+    /// consumer closes.
     Shared(Arc<str>),
-    /// A subscription whose consumers divide the messages among them. It retains messages until it is
-    /// deleted. While it has no consumers, it can be replaced like an unshared durable subscription.
+    /// A shared subscription that retains messages until it is deleted. If it has no consumers, subscribing
+    /// with a different topic or selector replaces it.
     SharedDurable(Arc<str>),
 }
 

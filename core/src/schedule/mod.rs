@@ -1,7 +1,7 @@
 //! Delayed and repeated delivery.
 //!
-//! A [`Schedule`] travels in message properties, so clients of every protocol can set one. Applications list and
-//! cancel scheduled messages with a [`SchedulerRequest`].
+//! A [`Schedule`] is stored in message properties, so a client can set one over any protocol. Applications
+//! list and cancel scheduled messages with a [`SchedulerRequest`].
 
 mod request;
 
@@ -21,16 +21,16 @@ pub const PERIOD: &str = "AMQ_SCHEDULED_PERIOD";
 pub const REPEAT: &str = "AMQ_SCHEDULED_REPEAT";
 /// Name of the property that holds a cron expression.
 pub const CRON: &str = "AMQ_SCHEDULED_CRON";
-/// Name of the property in which the broker reports the id of the send that scheduled a message.
+/// Name of the property that holds the job id, which is the id of the message that was originally scheduled.
 pub const JOB_ID: &str = "scheduledJobId";
-/// Name of the property in which a listing reports the time of the next delivery, in milliseconds since 1970.
+/// Name of the property that holds the next delivery time of a browsed job, in milliseconds since 1970.
 pub const NEXT_TIME: &str = "scheduledNextTime";
-/// Name of the property in which a listing reports how often a message has already been delivered.
+/// Name of the property that holds how many times a browsed job has already been delivered.
 pub const DELIVERIES: &str = "scheduledDeliveries";
 
 /// The common prefix of ActiveMQ's scheduling properties.
 const PREFIX: &str = "AMQ_SCHEDULED_";
-/// The repeat limit for a schedule without a period, whose deliveries all happen at once.
+/// The maximum number of repeats if a schedule has no period, in which case all deliveries happen at once.
 const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 
 /// The times at which the broker delivers a message.
@@ -49,7 +49,7 @@ const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 pub struct Schedule {
     /// The time at which the schedule starts. Default: the time at which the broker receives the message.
     pub start: Option<Timestamp>,
-    /// A cron expression. The delay and the repeats start again at each matching time.
+    /// A cron expression. At each matching time, the schedule restarts with its `delay` and `repeats`.
     pub cron: Option<Arc<str>>,
     /// The delay before the first delivery.
     pub delay: Option<Duration>,
@@ -106,7 +106,7 @@ impl Schedule {
         self.start.is_some() && self.delay.is_none() && !self.is_recurring()
     }
 
-    /// Returns whether the schedule has no effect, because it is a delivery time that is not later than `now`.
+    /// Returns whether the schedule consists only of a JMS delivery time that has been reached at `now`.
     #[must_use]
     pub fn has_elapsed(&self, now: Timestamp) -> bool {
         self.is_delivery_time() && self.start <= Some(now)

@@ -16,26 +16,26 @@ const END_TIME: &str = "ACTION_END_TIME";
 const DESTINATION: &str = "AMQ_SCHEDULER_DESTINATION";
 const ALL_TIMES: RangeInclusive<Timestamp> = Timestamp(0)..=Timestamp(u64::MAX);
 
-/// A request to list or cancel scheduled messages. The broker confirms the send when it has executed the request.
+/// A request to list or cancel scheduled messages. Sending it completes once the broker has executed it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchedulerRequest {
     /// The action to apply to the selected messages.
     pub action: SchedulerAction,
-    /// The destination whose messages are selected, or `None` for all destinations. ActiveMQ ignores this field.
+    /// Selects only the messages for this destination. `None` selects all. ActiveMQ ignores this field.
     pub destination: Option<Destination>,
-    /// The range in which the next delivery of a selected message lies.
+    /// Selects only the messages whose next delivery time is in this range.
     pub due: RangeInclusive<Timestamp>,
 }
 
 /// The action of a [`SchedulerRequest`].
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum SchedulerAction {
-    /// Sends a copy of each message to the given destination.
+    /// Sends a copy of each selected message to the given destination.
     Browse(Destination),
     /// Cancels the message with the given [job id](JOB_ID).
     Remove(String),
-    /// Cancels all messages.
+    /// Cancels all selected messages.
     RemoveAll,
 }
 
@@ -105,7 +105,8 @@ impl SchedulerRequest {
         message
     }
 
-    /// Returns whether a listed message has the requested job id and delivery time.
+    /// Returns whether `listed`, a message returned by a `Browse` request, is due within this request's time
+    /// range. For a `Remove` request, the job id must match too.
     #[must_use]
     pub fn selects(&self, listed: &Message) -> bool {
         let job_id = listed.properties().get(JOB_ID).and_then(Value::as_str);

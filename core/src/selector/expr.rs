@@ -124,7 +124,7 @@ impl Scalar<'_> {
 pub(super) enum Typing {
     /// The comparison is false, as JMS specifies.
     Strict,
-    /// The string is converted first.
+    /// The string is parsed as a number or a boolean before the comparison.
     ConvertStrings,
 }
 

@@ -63,8 +63,9 @@ impl Selector {
         if source.trim_ascii().is_empty() { Ok(None) } else { Self::parse(source).map(Some) }
     }
 
-    /// Like [`Selector::parse_optional`], but the selector converts a string before comparing it with a number
-    /// or a boolean. Use this for clients whose properties are always strings, such as STOMP clients.
+    /// Like [`Selector::parse_optional`], but the selector parses a string as a number or a boolean when
+    /// comparing it with one. Use this for clients whose properties are always strings, such as STOMP
+    /// clients.
     ///
     /// # Errors
     /// See [`Selector::parse`].

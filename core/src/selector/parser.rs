@@ -10,7 +10,7 @@ use super::number::{Number, Operator};
 
 const MAX_SOURCE_BYTES: usize = 65_535;
 
-/// ActiveMQ's prefix for a selector that compares strings with numbers and booleans.
+/// ActiveMQ's selector prefix that allows strings to be compared with numbers and booleans.
 pub(super) const CONVERT_STRINGS: &str = "convert_string_expressions:";
 
 /// Maximum nesting of parentheses and unary operators.

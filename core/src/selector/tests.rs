@@ -1,3 +1,5 @@
+//! Tests for parsing and evaluating message selectors.
+
 use std::collections::HashSet;
 
 use proptest::prelude::*;

@@ -31,7 +31,7 @@ impl Filter {
         }
     }
 
-    /// Returns the words that precede "messages" in a confirmation prompt.
+    /// Returns "all" or "the selected", to describe the affected messages in a confirmation prompt.
     pub(super) fn scope(&self) -> &'static str {
         if self.to_request() == MessageFilter::default() { "all" } else { "the selected" }
     }

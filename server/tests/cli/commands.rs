@@ -92,7 +92,7 @@ async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker
 }
 
 #[test]
-fn using_the_openwire_port_as_the_admin_port_is_explained() {
+fn error_suggests_checking_the_port_if_admin_url_points_to_openwire() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
     let error = server.run(&format!("queues --admin {}", server.url.replace("tcp:", "http:")), 2);

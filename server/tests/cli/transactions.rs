@@ -1,4 +1,4 @@
-//! Operator resolution of in-doubt XA transactions.
+//! Tests of `corriere transactions`, with which an operator resolves in-doubt XA transactions.
 
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionFactory, Destination, Message, SendOptions, XaSession, Xid};
@@ -11,7 +11,7 @@ async fn open(server: &Server) -> XaSession {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn operator_resolves_branches_after_a_crash_and_the_transaction_manager_learns_of_it() {
+async fn branches_resolved_by_an_operator_report_heuristic_outcomes() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(directory.path(), "");
     let [committed, discarded] =

@@ -13,12 +13,13 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::driver::Driver;
 use super::{keys, send};
 
-/// A handler argument that gives each message exactly one effect on the database.
+/// A handler argument that applies the handler's database changes exactly once per message.
 ///
 /// The argument dereferences to a connection with an open transaction, so pass `&mut *inbox` to `sqlx`. The
-/// transaction already contains the message's key. If the handler returns `Ok`, the container writes the
-/// handler's sends and its reply to the outbox, commits, and then acknowledges the message. Otherwise it rolls
-/// back. A message whose key is already recorded is acknowledged without calling the handler.
+/// transaction has already inserted the message's deduplication key. If the handler returns `Ok`, the
+/// container writes the handler's sends and its reply to the outbox, commits, and then acknowledges the
+/// message. Otherwise it rolls back. A message whose key is already recorded is acknowledged without calling
+/// the handler.
 ///
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
@@ -43,10 +44,10 @@ impl<DB: Driver> DerefMut for Inbox<DB> {
 #[derive(Debug, Error)]
 #[non_exhaustive]
 pub enum InboxError {
-    /// The key of a message is already recorded.
+    /// The inbox has already processed a message with the same deduplication key.
     #[error("the inbox has already processed a message with the same key")]
     Duplicate,
-    /// The sender disabled message ids.
+    /// The message has no deduplication key, because the sender disabled message ids.
     #[error(
         "the inbox requires a `JMSMessageID` or a `corriereMessageKey` property, but the message has neither"
     )]

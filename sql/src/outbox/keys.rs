@@ -10,7 +10,7 @@ pub const MESSAGE_KEY: &str = "corriereMessageKey";
 
 const MAX_KEY_BYTES: usize = 255;
 
-/// Returns the key under which the inbox records `message`, or `None` if the message has no identity.
+/// Returns the deduplication key of `message`: its `MESSAGE_KEY` property, or else its original id.
 pub(super) fn inbox_key(message: &Message) -> Option<String> {
     property(message, MESSAGE_KEY).or_else(|| message.original_id()).map(|key| scoped(message, &key))
 }
@@ -33,7 +33,7 @@ pub(super) fn bounded(text: String) -> String {
     format!("{:02x?}", &Sha256::digest(text)[..]).replace(", ", "")
 }
 
-/// Prefixes the destination, because one listener can receive copies of a message from several destinations.
+/// Prefixes `key` with the destination, so that copies from different destinations get distinct keys.
 fn scoped(message: &Message, key: &str) -> String {
     bounded(format!("{} {key}", destination(message)))
 }

@@ -19,7 +19,7 @@ use tokio::time::{Instant, timeout};
 use super::keys;
 use super::tables::{BatchResult, OutboxRow};
 
-/// Publishes `rows`, and returns within 60% of `lease`.
+/// Publishes `rows`. Takes at most 60% of the `lease` duration, so that the lease does not expire meanwhile.
 pub(super) async fn publish(session: &Session, rows: Vec<OutboxRow>, lease: Duration) -> BatchResult {
     let (mut groups, mut positions) = (Vec::<Vec<OutboxRow>>::new(), HashMap::new());
     for row in rows {

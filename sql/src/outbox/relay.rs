@@ -15,7 +15,7 @@ use super::tables::{OutboxStatus, Tables};
 use crate::data_source::DataSource;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// The number of rejected sends in one batch that suspends a destination for the duration of the lease. The rows
+/// If a destination rejects this many sends in one batch, the relay skips it for one lease duration. The rows
 /// for a full destination would otherwise fill every batch and starve the other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);

@@ -56,7 +56,7 @@ pub(super) struct OutboxRow {
     pub(super) message: Vec<u8>,
 }
 
-/// The result of publishing a batch. A row in neither list was not attempted.
+/// The result of publishing a batch. A row that is in neither `published` nor `failed` was not attempted.
 #[derive(Default)]
 pub(super) struct BatchResult {
     pub(super) published: Vec<i64>,
@@ -82,8 +82,8 @@ impl Tables {
         Ok(sqlx::query(select).fetch_optional(&self.pool).await?.is_some())
     }
 
-    /// Takes the lease and returns the next batch in insertion order, without the `skipped` destinations. Returns
-    /// `None` if another relay holds the lease.
+    /// Acquires the relay lease and returns the next batch in insertion order, omitting rows for the
+    /// `skipped` destinations. Returns `None` if another relay holds the lease.
     pub(super) async fn claim(
         &self,
         lease: Duration,
@@ -200,8 +200,8 @@ impl Tables {
     }
 }
 
-/// Returns the number of rows to select for a batch. The server sends every selected row, even after the batch is
-/// full, so a fixed limit would transfer a backlog of large messages many times.
+/// Returns the `LIMIT` for selecting a batch, given the average message size. With a fixed limit, the
+/// database would repeatedly send large rows that do not fit in the batch and are discarded.
 fn row_limit(average_size: usize) -> usize {
     // Rounding keeps the number of distinct prepared statements small.
     (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)

@@ -62,8 +62,8 @@ impl Changes {
         }
     }
 
-    /// Returns whether `id` is a part of a newly inserted body that a message still refers to. All copies of a
-    /// message are inserted together with the body and have consecutive ids.
+    /// Returns whether the `Bodies` row `id` is a pending insert that a message still refers to. One lookup
+    /// is enough, because all copies of a message are inserted with the body and have consecutive ids.
     fn is_new_body_in_use(&self, id: u64) -> bool {
         let Some(Change::Insert(part)) = self.of(Table::Bodies).get(&id) else { return false };
         let [body] = part.required();

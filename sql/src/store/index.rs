@@ -20,11 +20,11 @@ use super::tables::{Row, Table};
 
 const MAX_CACHED_ENTRIES: usize = 32_768;
 const MAX_MESSAGE_BYTES: usize = 1 << 30;
-/// The limit for producer ids, selectors and subscription names, which are not split across rows.
+/// The maximum size of a producer id, client id, selector or subscription name. Each must fit in one row.
 const MAX_TEXT_BYTES: usize = 32 << 10;
 const OPERATIONS_PER_PREPARED_ROW: usize = 16;
 
-/// The part of the store's state that is held in memory. Of the messages, only the newest are cached.
+/// The store's in-memory state: the queues, producers and transactions, and a cache of the newest messages.
 #[derive(Debug, Default)]
 pub(super) struct Index {
     pub(super) buffer: ChangeBuffer,
@@ -33,7 +33,7 @@ pub(super) struct Index {
     /// The deleted queues and subscriptions whose messages are still to be deleted.
     pub(super) removed_queues: BTreeSet<u64>,
     pub(super) last_message: u64,
-    /// The last key of a queue or a prepared transaction. Keys are never reused.
+    /// The highest row key assigned to a queue or a prepared transaction. Keys are never reused.
     pub(super) last_row: u64,
     entries: BTreeMap<u64, Entry>,
     queues: BTreeMap<u64, Queue>,
@@ -114,7 +114,7 @@ impl Index {
         Err(error)
     }
 
-    /// Rejects an operation that the database might refuse, because a refusal would stop the whole store.
+    /// Validates an operation up front, because an error from the database would stop the whole store.
     fn check(&self, operation: &StoreOperation) -> Result<(), StoreError> {
         let limit = |subject, bytes, limit| {
             let error = || format!("the {subject} has {bytes} bytes, but the SQL store's limit is {limit}");
@@ -277,7 +277,8 @@ impl Index {
         }
     }
 
-    /// Accounts for a delivery that a crash interrupted. A delivery count of 0 only flags the message.
+    /// Counts a delivery that a crash interrupted as failed. If the delivery count is 0, the message was only
+    /// dispatched, and is flagged as possibly delivered instead.
     pub(super) fn interrupt(&mut self, attempt: Attempt) {
         self.update(attempt.stored.0, |state| {
             state.failed_deliveries = state.failed_deliveries.max(attempt.delivery);
@@ -378,8 +379,8 @@ impl Index {
         self.last_row
     }
 
-    /// Completes the current revision and returns its number. The rows that almost every operation changes are
-    /// encoded here, once per revision.
+    /// Completes the current revision and returns its number. The queue, producer and counter rows change
+    /// with almost every operation, so they are encoded only here, once per revision.
     pub(super) fn end_revision(&mut self) -> u64 {
         for id in take(&mut self.changed_queues) {
             let change = self.queues.get(&id).map_or(Change::Delete, |queue| Change::Replace(queue.to_row()));

@@ -43,7 +43,7 @@ pub(super) struct Journal {
 
 #[derive(Debug)]
 struct Records {
-    /// The last revision and the id of each stored record. The revision is 0 for a recovered record.
+    /// For each record in the journal, its last revision (0 if recovered at startup) and its id.
     stored: VecDeque<(u64, StoredId)>,
     last_id: StoredId,
 }
@@ -134,7 +134,7 @@ impl Journal {
         self.store.write(WriteBatch { operations, is_awaited: true, resumes_appends: true }, completion);
     }
 
-    /// Removes the records up to `revision`. A lost removal is harmless, because replay skips old revisions.
+    /// Removes the records up to `revision`. The removal need not be durable: replay skips old revisions.
     pub(super) fn truncate(&self, revision: u64) {
         let mut records = self.records.lock();
         let count = records.stored.partition_point(|(last, _)| *last <= revision);

@@ -71,8 +71,8 @@ impl Lease {
 
     /// Advances the database to `revision` in one transaction, and renews the lease.
     ///
-    /// After an error the transaction may or may not have committed, and the caller repeats the call. The row
-    /// lock then waits for the earlier transaction to end, and the stored revision reveals its outcome.
+    /// After an error, the transaction may or may not have committed. A retry blocks on the lease row until
+    /// the first transaction ends, and skips the write if `revision` is already stored.
     pub(super) async fn commit(&mut self, changes: &Changes, revision: u64) -> Result<()> {
         let begin = match self.session.source.dialect() {
             Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
@@ -105,7 +105,8 @@ impl Lease {
         Err(error)
     }
 
-    /// Lets another broker take over at once. `is_complete` records that no journal holds newer changes.
+    /// Releases the lease, so that another broker can take over at once. `is_complete` means that the
+    /// database has all changes, so the next broker does not need this broker's journal.
     pub(super) async fn release(&mut self, is_complete: bool) -> Result<()> {
         let update =
             self.update(if is_complete { "lease_expires = 0, journal_id = 0" } else { "lease_expires = 0" });
@@ -136,8 +137,8 @@ async fn check_privileges(session: &mut Session) -> Result<()> {
     session.query(&(probes.concat() + "UPDATE corriere_store SET id = id WHERE 1 = 0")).await.map(drop)
 }
 
-/// Checks that the database and the local journal belong together. `expected` is 0 unless a journaled broker
-/// stopped without a final checkpoint.
+/// Checks that the local journal belongs to this database. `expected` is the journal id that the database has
+/// recorded. It is 0 unless a journaled broker stopped without a final checkpoint.
 fn check_journal(session: &Session, expected: u64, journal: Option<&Journal>) -> Result<()> {
     match journal {
         Some(journal) if journal.id == expected => Ok(()),

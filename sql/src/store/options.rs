@@ -15,13 +15,13 @@ const LEASE_DURATIONS: RangeInclusive<Duration> = Duration::from_secs(1)..=Durat
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct SqlStoreOptions {
-    /// The database.
+    /// The database that holds the store's tables.
     pub source: DataSource,
-    /// The description of this broker that other brokers report while it holds the lease. Default: the process
-    /// id and the host name.
+    /// A description of this broker. It appears in the errors and logs of other brokers that find the lease
+    /// taken. Default: the process id and the host name.
     pub holder: String,
-    /// The time after the last renewal of the lease at which another broker may take over, from 1 s to 1 h. It
-    /// is also the timeout for each statement that writes to PostgreSQL or MySQL. Default: 10 s.
+    /// How long the lease stays valid after each renewal, from 1 s to 1 h. Once it expires, another broker
+    /// may take over. Also the timeout for each statement that writes to PostgreSQL or MySQL. Default: 10 s.
     pub lease_duration: Duration,
     /// Whether other brokers are waiting to take over. If `true`, the store fails when it cannot reach the
     /// database for `lease_duration`, so that clients fail over. If `false` (the default), the store keeps

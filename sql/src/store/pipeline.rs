@@ -1,8 +1,8 @@
-//! The state that the broker's threads share with the store's tasks, and the path of a write through it.
+//! The store's write path, and the state that the broker's threads share with the store's tasks.
 //!
-//! The submitting thread applies a batch to the [`Index`]. The batch completes when its revision is durable, either
-//! in the database or in the local journal. Each of the two has at most one write in flight, and that write carries
-//! all revisions since the previous write (group commit).
+//! The submitting thread applies a batch to the [`Index`]. The batch completes when its revision is durable,
+//! either in the database or in the local journal. The database and the journal each have at most one write
+//! in flight, which contains all revisions since their previous write (group commit).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
@@ -28,7 +28,7 @@ use super::tables::{Row, Table};
 const CHECKPOINT_BYTES: usize = 32 << 20;
 /// The amount of new journal data at which writes wait for the database, which bounds the store's memory.
 const MAX_JOURNALED_BYTES: usize = 2 * CHECKPOINT_BYTES;
-/// The time for which a batch that no client awaits may wait to share the write of another batch.
+/// How long a batch may be delayed for group commit if no client is waiting for it.
 const LINGER: Duration = Duration::from_millis(5);
 
 #[derive(Default)]
@@ -41,7 +41,7 @@ pub(super) struct Pipeline {
     /// Cancelled when the store has failed or closed.
     pub(super) stopped: CancellationToken,
     wake_linger: Notify,
-    /// Signalled after a database commit, and when there is no commit to wait for.
+    /// Wakes `record_deliveries` after a database commit, or when the store goes offline or stops.
     progress: Condvar,
     /// Keeps completions in order when the journal and the database finish writes at the same time.
     completing: Mutex<()>,
@@ -52,13 +52,14 @@ pub(super) struct State {
     pub(super) index: Index,
     /// The changes in the database transaction that is in flight.
     pub(super) committing: Arc<Changes>,
-    /// The batches that wait for the reader, because the first of them affects messages that are not cached.
+    /// The batches that cannot be applied until the reader task has loaded the uncached messages that they
+    /// affect. Later batches queue behind them to preserve the order.
     pub(super) stalled: VecDeque<(WriteBatch, Option<Completion>)>,
     pub(super) loads: VecDeque<(Vec<StoredId>, LoadCallback)>,
     pub(super) scans: VecDeque<(ScanRange, ScanCallback)>,
     /// The error for new requests, once the store is closing or has stopped.
     pub(super) rejection: Option<StoreError>,
-    /// The applied batches, each with the revision that completes it.
+    /// The completions of applied batches that are not yet durable, each with its revision and result.
     waiters: VecDeque<(u64, Completion, Result<(), StoreError>)>,
     /// The callers of [`Pipeline::checkpoint`], each with the revision that it waits for.
     checkpoints: Vec<(u64, oneshot::Sender<()>)>,
@@ -70,8 +71,8 @@ pub(super) struct State {
     is_appending: bool,
     /// The size of the journal records since the start of the last checkpoint.
     journaled_bytes: usize,
-    /// The last revision that did not fit in the journal. Later records would be useless without it, so the
-    /// journal pauses until the database has this revision.
+    /// The last revision that the journal rejected because it was full. Replay cannot skip a revision, so
+    /// journal writes pause until the database has committed this one.
     unjournaled: u64,
 }
 
@@ -100,7 +101,7 @@ impl Pipeline {
         pipeline
     }
 
-    /// Applies a batch. Unless `must_wait` is set, the batch completes without waiting for a write.
+    /// Applies a batch. Calls `completion` when it is durable, or immediately if `must_wait` is `false`.
     pub(super) fn submit(self: &Arc<Self>, batch: WriteBatch, completion: Completion, must_wait: bool) {
         let mut state = self.state.lock();
         if let Some(error) = state.rejection.clone() {
@@ -136,7 +137,7 @@ impl Pipeline {
         self.write_if_due(state);
     }
 
-    /// Starts writes for the batches that no client awaits. Never returns.
+    /// Triggers a write after `LINGER` for the batches that no client is waiting for. Never returns.
     pub(super) async fn run_linger_timer<T>(self: &Arc<Self>) -> T {
         loop {
             self.wake_linger.notified().await;
@@ -193,8 +194,8 @@ impl Pipeline {
         Completion::complete_all(done);
     }
 
-    /// Writes rows of [`Table::Deliveries`] and blocks until they are committed. It does not wait during an
-    /// outage, because the broker can do nothing else meanwhile, not even time out blocked sends.
+    /// Writes rows of [`Table::Deliveries`] and blocks until they are committed. Returns early during a
+    /// database outage, because blocking the broker would also keep it from timing out blocked sends.
     pub(super) fn record_deliveries(&self, rows: impl IntoIterator<Item = (u64, Row)>) {
         let mut state = self.state.lock();
         for (id, row) in rows {

@@ -1,4 +1,4 @@
-//! The last sequence number of each recently active producer, with which the broker detects resent messages.
+//! Tracks the last sequence number of each recently active producer, so that the broker can detect resends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -30,8 +30,8 @@ impl<'a> Reader<'a> {
         Self { pipeline, session: Session::new(source, "read from", timeout) }
     }
 
-    /// Serves requests until the store is closing and no request is left. Reads wait out a database outage,
-    /// because the broker would quarantine a message that failed to load.
+    /// Serves requests until the store is closing and no request is left. During a database outage, reads are
+    /// retried instead of failing, because the broker would quarantine a message that failed to load.
     pub(super) async fn run(mut self) -> Result<()> {
         let mut failures = 0_u64;
         loop {
@@ -67,7 +67,7 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Serves the stalled batches, a load and a scan. A request stays queued until it has been served.
+    /// Serves all stalled write batches, one load and one scan. If a read fails, its request stays queued.
     async fn serve(&mut self) -> Result<()> {
         let state = &self.pipeline.state;
         let (stalled, missing, load, scan) = {

@@ -24,7 +24,7 @@ const KEYS_PER_BODY: u64 = 4_096;
 #[derive(Clone, Debug)]
 pub(super) struct Entry {
     pub(super) queue: u64,
-    /// The id of the first copy of the message.
+    /// The id of the message's first copy. It identifies the rows in `corriere_bodies` that all copies share.
     pub(super) body: u64,
     pub(super) parts: u64,
     pub(super) message: RecoveredMessage,
@@ -158,7 +158,7 @@ impl Staged {
     }
 }
 
-/// The lifetime statistic that the removal of a message increments.
+/// The reason for removing a message, which determines the queue statistic to increment.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Outcome {
@@ -177,7 +177,7 @@ impl From<RemoveReason> for Outcome {
     }
 }
 
-/// Consecutive operations of a prepared transaction.
+/// The contents of one row of a prepared XA transaction: its xid and a chunk of its operations.
 #[derive(Debug, Serialize, Deserialize)]
 pub(super) struct PreparedPart {
     xid: (i32, Bytes, Bytes),
@@ -196,7 +196,7 @@ impl PreparedPart {
     }
 }
 
-/// Returns the key and the row that record a delivery attempt. An empty slot refers to no message.
+/// Returns the key and the row that record a consumer's delivery attempt. `None` clears the row.
 pub(super) fn attempt_row(slot: AttemptSlot, attempt: Option<Attempt>) -> (u64, Row) {
     let values = attempt.map_or([0; 4], |attempt| [attempt.stored.0, attempt.delivery.into(), 1, 0]);
     (2 * u64::from(slot.0), Row::new(&values, &[], Bytes::new()))

@@ -20,7 +20,7 @@ use super::tables::{Row, Table};
 const ALL_ROWS: &str = "1 = 1";
 /// The number of sequence numbers that a [`PageSummary`] covers.
 const PAGE_SPAN: u64 = 1_024;
-/// The condition for a committed message without delivery state, which the broker can page in on demand.
+/// The SQL condition for messages that the broker pages in on demand: committed and without delivery state.
 const IS_PAGED: &str = "seq > 0 AND failures = 0 AND flags = 0 AND delayed_at = 0 AND not_before IS NULL";
 
 /// Recovers the store. The writer must be running, to commit changes and to renew the lease.
@@ -79,7 +79,7 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
     Ok(())
 }
 
-/// Moves the records of deliveries in progress into the delivery state of their messages.
+/// Updates the delivery state of the messages that were being delivered when the previous broker stopped.
 async fn count_interrupted_deliveries(reader: &mut Reader<'_>) -> Result<()> {
     let pipeline = reader.pipeline;
     let slots = reader.session.select(Table::Deliveries, ALL_ROWS).await?;
@@ -105,7 +105,7 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Lists a message individually, and removes it from the page summary that counts it.
+    /// Adds `message` to the individually recovered messages, and subtracts it from its page summary, if any.
     fn list(&mut self, message: RecoveredMessage) {
         if message.state == DeliveryState::default() {
             let pages = self.pages.iter_mut().filter(|page| page.priority == message.priority);

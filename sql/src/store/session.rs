@@ -23,20 +23,20 @@ pub(super) const MAX_ROWS: usize = 1_000;
 /// The maximum number of rows in a prepared statement. Each row count needs its own statement, and the driver
 /// caches 100 statements.
 const MAX_PREPARED_ROWS: usize = 32;
-/// The size at which a statement or script takes no more rows.
+/// The size after which no more rows are added to a statement or script.
 const TARGET_STATEMENT_BYTES: usize = 256 << 10;
 
-/// The statistics of a queue table are always out of date, and would make the planner scan the whole table. The
-/// store also relies on every commit being durable.
+/// The PostgreSQL connection settings. Sequential scans are disabled, because the planner's statistics for
+/// queue tables are always stale. Synchronous commit is enforced, because commits must be durable.
 const POSTGRES_SETUP: &str = "SET enable_seqscan = off; SET jit = off; \
     SELECT set_config('synchronous_commit', 'on', false) WHERE current_setting('synchronous_commit') = 'off'";
 
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) source: DataSource,
-    /// The time after which each side gives up waiting for the other.
+    /// The request timeout. The database server also disconnects a client that stalls for this long.
     timeout: Duration,
-    /// The operation that errors mention.
+    /// The operation as it appears in error messages, such as `read from`.
     operation: &'static str,
     connection: Option<AnyConnection>,
 }

@@ -50,7 +50,7 @@ pub(super) enum Table {
     Producers,
     /// The operations of prepared XA transactions.
     Prepared,
-    /// The dispatches and delivery attempts that recovery must account for.
+    /// The dispatches and delivery attempts in progress, which recovery uses to detect redeliveries.
     Deliveries,
     /// A single row with the highest ids that have been used.
     Counters,

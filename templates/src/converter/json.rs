@@ -17,7 +17,7 @@ pub(super) const APPLICATION_JSON: &str = "application/json";
 const MAX_BUFFER_BYTES: usize = 64 * 1024;
 
 thread_local! {
-    /// The serialization buffer. A new buffer would be reallocated several times for each message.
+    /// A reusable serialization buffer, which avoids growing a new buffer for each message.
     static BUFFER: Cell<Vec<u8>> = const { Cell::new(Vec::new()) };
 }
 

@@ -30,7 +30,7 @@ pub(super) struct SessionPool {
     /// The session that all asynchronous sends share. A single session is used because brokers preserve
     /// message order only within a session.
     async_session: tokio::sync::Mutex<Option<Session>>,
-    /// The lock for opening the connection. It guards the end time and the error of the last failed attempt.
+    /// Serialises connection attempts. Holds the end time and the error of the last failed attempt.
     connect_lock: tokio::sync::Mutex<Option<(Instant, Error)>>,
     state: Mutex<State>,
     logged_other_factory: AtomicBool,
@@ -224,8 +224,8 @@ impl SessionPool {
         Ok(Lease { session, slot: Some(slot) })
     }
 
-    /// Returns the current session if a send on it has the same effect as a send on a pooled session. The broker
-    /// recognizes a handler's sends by their session and does not let them wait for that handler's ack.
+    /// Returns the running handler's session if it can be used for a non-transacted send. The broker
+    /// recognizes a handler's sends by their session and lets them exceed its limits to avoid deadlock.
     fn handler_session(&self) -> Option<Session> {
         Session::current().filter(|session| {
             self.mode == AcknowledgeMode::Auto

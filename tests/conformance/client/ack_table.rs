@@ -28,7 +28,7 @@ struct Case {
     destination: &'static str,
 }
 
-/// The results of one case in the table-driven acknowledgement test.
+/// The results of one case, with one field per result column of the table in `docs/acknowledgement.md`.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 struct Cells {
     automatic_acks: String,

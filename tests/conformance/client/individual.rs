@@ -116,7 +116,7 @@ async fn ack_mode_determines_which_messages_an_acknowledge_call_settles() {
 }
 
 #[tokio::test]
-async fn after_a_consumer_closes_consumer_acknowledge_fails_but_session_acknowledge_succeeds() {
+async fn messages_of_a_closed_consumer_can_be_acknowledged_only_through_the_session() {
     for mode in [Client, Individual] {
         let broker = TestBroker::start();
         let q = queue("q");

@@ -1,4 +1,4 @@
-//! End-to-end handling of unusual destination names.
+//! End-to-end tests of unusual destination names.
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::provider::Cause;

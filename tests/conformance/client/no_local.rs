@@ -1,4 +1,4 @@
-//! The `noLocal` consumer option.
+//! Tests of the `noLocal` consumer option.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{ConsumerOptions, Destination};

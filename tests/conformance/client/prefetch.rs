@@ -14,7 +14,7 @@ fn destination(name: &str) -> Destination {
 }
 
 #[tokio::test]
-async fn url_prefetch_limits_adaptive_prefetch() {
+async fn adaptive_prefetch_never_starts_above_the_prefetch_set_in_the_url() {
     let broker = TestBroker::start();
     let adaptive = ConsumerOptions { adaptive_prefetch: true, ..ConsumerOptions::default() };
     for (limit, initial) in [(0, 0), (1, 1), (50, 2)] {
@@ -127,7 +127,7 @@ async fn prefetch_set_through_admin_api_applies_to_existing_and_new_consumers() 
 }
 
 #[tokio::test]
-async fn browser_works_with_prefetch_of_one() {
+async fn browser_with_a_prefetch_of_one_returns_every_message() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 20).await;

@@ -1,4 +1,4 @@
-//! The consumer's `receive` methods and message stream.
+//! Tests of the consumer's `receive` methods and message stream.
 
 use std::future::poll_fn;
 use std::pin::Pin;

@@ -1,4 +1,4 @@
-//! Transacted sessions.
+//! Tests of transacted sessions.
 
 use std::future::poll_fn;
 use std::task::Poll;

@@ -1,4 +1,4 @@
-//! Acknowledgement modes.
+//! Tests of the acknowledgement modes.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::Error;

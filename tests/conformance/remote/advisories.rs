@@ -1,4 +1,4 @@
-//! Advisories, as the Rust client decodes them.
+//! Tests that the Rust client receives and decodes advisory messages.
 
 use std::time::Duration;
 
@@ -27,7 +27,7 @@ async fn next_advisory(watcher: &Consumer) -> Advisory {
     Advisory::from_message(delivery.message()).unwrap_or_else(|| panic!("{:?}", delivery.message()))
 }
 
-/// Skips the advisories that other tests cause on a shared broker.
+/// Waits for an advisory that matches `is_expected`. Skips the rest, which other tests may have caused.
 async fn wait_for(watcher: &Consumer, is_expected: impl Fn(Advisory) -> bool) {
     or_timeout(async {
         while !Advisory::from_message(next(watcher).await.message()).is_some_and(&is_expected) {}

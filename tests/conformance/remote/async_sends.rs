@@ -104,7 +104,7 @@ async fn full_queue_does_not_block_other_queues_in_a_session_with_many_destinati
 }
 
 #[tokio::test]
-async fn sends_to_additional_destinations_are_synchronous_once_a_session_has_used_256() {
+async fn sends_to_new_destinations_are_synchronous_after_a_session_has_used_256_destinations() {
     let peer = Peer::corriere().await;
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     send_to_topics(&session, 256).await;

@@ -1,4 +1,4 @@
-//! Client behaviour when the broker is killed.
+//! Tests how the client behaves when the broker is killed.
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::provider::ProviderError;

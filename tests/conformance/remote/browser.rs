@@ -1,4 +1,4 @@
-//! Queue browsers.
+//! Tests of queue browsers.
 
 use corriere_core::id::SubscriptionId;
 use corriere_core::provider::{Capability, Command, Event, ProviderError};

@@ -1,4 +1,4 @@
-//! Connection setup, capabilities and connection errors.
+//! Tests of connection setup, capabilities and connection errors.
 
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{ConnectionFactory, Error};

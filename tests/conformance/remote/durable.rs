@@ -1,4 +1,4 @@
-//! Durable subscriptions.
+//! Tests of durable subscriptions.
 
 use corriere_core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere_core::provider::ProviderError;

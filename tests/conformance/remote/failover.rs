@@ -152,7 +152,7 @@ async fn transaction_that_spans_a_reconnect_is_rolled_back() {
 
 #[tokio::test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn reconnect_behaves_the_same_on_activemq() {
+async fn client_recovers_from_a_lost_connection_to_activemq() {
     resources_are_restored(&Peer::activemq()).await;
     stale_deliveries_settle_nothing(&Peer::activemq()).await;
     interrupted_transaction_rolls_back(&Peer::activemq()).await;
@@ -202,7 +202,7 @@ async fn send_that_timed_out_during_an_outage_is_not_sent_later() {
 }
 
 #[tokio::test]
-async fn limits_on_attempts_and_time_end_the_wait_for_a_broker() {
+async fn failover_gives_up_at_the_attempt_limit_or_the_timeout() {
     let peer = Peer::corriere().await;
     let client = Client::connect(&peer, Auto, "maxReconnectAttempts=2").await;
     let consumer = client.session.create_consumer(&peer.queue("limited")).await.unwrap();
@@ -219,7 +219,7 @@ async fn limits_on_attempts_and_time_end_the_wait_for_a_broker() {
 }
 
 #[tokio::test]
-async fn connection_returns_from_the_backup_to_the_priority_broker() {
+async fn connection_switches_back_to_the_primary_broker_when_it_recovers() {
     let (primary, backup) = (Peer::corriere().await, Peer::vm());
     let (proxy, queue) = (FaultProxy::start(primary.url()).await, queue("preferred"));
     send_text(&primary.session(Auto).await, &queue, "primary").await;
@@ -234,7 +234,7 @@ async fn connection_returns_from_the_backup_to_the_priority_broker() {
 }
 
 #[tokio::test]
-async fn application_reports_an_outage_in_its_health_and_can_stop_during_it() {
+async fn application_reports_degraded_health_and_can_stop_during_an_outage() {
     let peer = Peer::corriere().await;
     let proxy = FaultProxy::start(peer.url()).await;
     let app = Application::builder().url(format!("failover:({})?maxReconnectDelay=20", proxy.url()));
@@ -251,7 +251,7 @@ async fn application_reports_an_outage_in_its_health_and_can_stop_during_it() {
 }
 
 #[tokio::test]
-async fn readiness_check_reaches_the_backup_while_the_first_broker_is_silent() {
+async fn readiness_check_uses_the_backup_broker_if_the_primary_does_not_respond() {
     let (silent, backup) = (std::net::TcpListener::bind("127.0.0.1:0").unwrap(), Peer::vm());
     let url = format!("failover:(tcp://{},{})?randomize=false", silent.local_addr().unwrap(), backup.url());
     let app = Application::builder().url(url).listeners(Vec::<ListenerDef>::new()).start().await.unwrap();
@@ -261,7 +261,7 @@ async fn readiness_check_reaches_the_backup_while_the_first_broker_is_silent() {
 }
 
 #[tokio::test]
-async fn concurrent_template_calls_share_one_connection_timeout() {
+async fn concurrent_template_calls_fail_together_when_the_connection_attempt_times_out() {
     let factory = ConnectionFactory::from_url("failover:(vm://never-started)?timeout=20").unwrap();
     let template = JmsTemplate::builder(factory).build().unwrap();
     let mut first = Box::pin(template.convert_and_send_to("orders", "m1"));

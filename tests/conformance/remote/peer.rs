@@ -220,8 +220,8 @@ impl Peer {
         .await;
     }
 
-    /// Compares deliveries that a closed consumer may have prefetched. RabbitMQ counts a prefetch as a delivery,
-    /// so on RabbitMQ an expected first delivery may be flagged as redelivered.
+    /// Asserts that the requeued deliveries in `actual` equal `expected`. RabbitMQ counts a prefetch as a
+    /// delivery, so on RabbitMQ an expected first delivery may be flagged as redelivered.
     #[track_caller]
     pub(crate) fn assert_requeued(&self, mut actual: Vec<DeliverySummary>, expected: &[DeliverySummary]) {
         for (actual, _) in

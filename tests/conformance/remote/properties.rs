@@ -1,4 +1,4 @@
-//! Property names, types and conversions after a round trip through the broker.
+//! Tests property names, types and conversions after a round trip through the broker.
 
 use bytes::Bytes;
 use corriere_core::AcknowledgeMode::Auto;

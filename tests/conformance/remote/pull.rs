@@ -1,4 +1,4 @@
-//! Pull consumers (prefetch 0).
+//! Tests of pull consumers (prefetch 0).
 
 use std::future::poll_fn;
 use std::task::Poll;

@@ -1,4 +1,4 @@
-//! Behaviour that is specific to the RabbitMQ provider.
+//! Tests of behaviour that is specific to the RabbitMQ provider.
 
 use std::process::Command;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use lapin::types::{AMQPValue, FieldTable};
 
 use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text};
 
-/// A URL at which no broker listens. The startup checks must not depend on a connection.
+/// A URL at which no broker listens, to show that startup validation needs no connection.
 const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
 
 fn application(url: &str, listener: ListenerDef) -> ApplicationBuilder {
@@ -54,7 +54,7 @@ async fn startup_fails_and_names_the_listener_that_needs_an_unsupported_feature(
 }
 
 #[tokio::test]
-async fn transacted_listener_logs_that_it_is_at_least_once() {
+async fn transacted_listener_logs_a_warning_about_at_least_once_delivery() {
     for (url, mode, warnings) in [
         (UNREACHABLE, "transacted", 1),
         (&format!("failover:({UNREACHABLE})"), "transacted", 1),
@@ -69,7 +69,7 @@ async fn transacted_listener_logs_that_it_is_at_least_once() {
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ and pika; run `cargo xtask interop`"]
-async fn ordinary_client_exchanges_messages_with_an_application() {
+async fn python_pika_client_exchanges_messages_with_an_application() {
     let peer = Peer::rabbitmq();
     let app = or_timeout(application(peer.url(), double().queue("pika.double")).start()).await.unwrap();
     let template = app.template().unwrap();
@@ -85,7 +85,7 @@ async fn ordinary_client_exchanges_messages_with_an_application() {
     or_timeout(app.stop()).await;
 }
 
-/// A busy worker closes its consumer so that the other workers get its prefetched messages.
+/// Listener containers rely on this: a busy worker closes its consumer to pass on its prefetched messages.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn prefetched_messages_move_between_the_consumers_of_a_connection_without_a_requeue() {
@@ -119,7 +119,7 @@ async fn message_that_keeps_crashing_its_consumers_is_dead_lettered() {
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn commit_does_not_acknowledge_the_input_if_rabbitmq_rejects_a_send() {
+async fn commit_does_not_acknowledge_the_received_message_if_rabbitmq_rejects_a_send() {
     let peer = Peer::rabbitmq();
     let (q, full, out) = (peer.queue("q"), peer.queue("full"), peer.queue("out"));
     let mut arguments = FieldTable::default();
@@ -185,7 +185,7 @@ async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
 /// These checks share one test because they need a dedicated node, which takes several seconds to start.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn provider_handles_tls_permissions_and_resource_alarms() {
+async fn provider_reports_tls_errors_denied_access_and_resource_alarms() {
     let (certificates, port) = (Certificates::generate(), free_port());
     let (ca, valid) = (certificates.path("ca"), certificates.path("valid"));
     let config = format!(

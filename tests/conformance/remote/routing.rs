@@ -1,4 +1,4 @@
-//! Wildcards, composite destinations and shared subscriptions.
+//! Tests of wildcards, composite destinations and shared subscriptions.
 
 #[path = "../../../examples/features/demos/mod.rs"]
 mod demos;
@@ -31,7 +31,7 @@ over_each_peer! {
         except RabbitMq "Unsupported(VirtualTopics)",
 }
 
-/// Covers SA-10 (described in `tests/cases/table.rs`).
+/// Runs each demo in `examples/features` and checks its output.
 async fn features_example_reports_the_expected_messages(peer: &Peer) {
     let expected = [
         r#"browsed 2 messages, then received ["one", "two"]"#,

@@ -61,7 +61,7 @@ pub(crate) struct Scenario {
     pub(crate) id: (&'static str, &'static str),
     /// The title of the scenario's row in the capability table, or an empty string if it has no row.
     pub(crate) capability: &'static str,
-    /// The brokers on which the scenario fails, each with a part of the failure message.
+    /// The brokers on which the scenario must fail, each with a substring of the expected failure message.
     pub(crate) exceptions: &'static [(Kind, &'static str)],
 }
 

@@ -1,4 +1,4 @@
-//! Selectors, exclusive consumers and consumer priority.
+//! Tests of selectors, exclusive consumers and consumer priority.
 
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::{ConsumerOptions, Destination, Error, Message, Priority, Selector, SendOptions, Session};

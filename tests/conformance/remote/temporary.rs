@@ -1,4 +1,4 @@
-//! Temporary destinations: ownership, deletion and events.
+//! Tests the ownership and deletion of temporary destinations, and the related events.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! XA transactions in the Rust client.
+//! Tests of XA transactions in the Rust client.
 
 use corriere_core::xa::{Vote, XaCode};
 use corriere_core::{Error, Message, SendOptions, XaSession, Xid};

@@ -8,7 +8,8 @@ use tempfile::TempDir;
 use crate::expected::{external_orders_dir, invalid_orders, rows, sample_dir, valid_orders};
 use crate::program::Program;
 
-/// A run on the orders in `CORRIERE_ORDERS_DIR`, or on the sample if that variable is not set.
+/// A multi-process run of the pipeline. It reads orders from `CORRIERE_ORDERS_DIR` if set, or else from the
+/// sample.
 pub(crate) struct DistributedRun {
     publisher: Program,
     workers: [Program; 2],
@@ -62,7 +63,8 @@ impl DistributedRun {
         self.publisher.wait_until(|publisher| written() >= count || !publisher.stdout().is_empty());
     }
 
-    /// Waits for the end of the run, and asserts that every valid order has its e-mail.
+    /// Waits for the publisher to exit and stops the workers. Asserts that each valid order produced an
+    /// e-mail.
     pub(crate) fn finish(self) {
         let output = self.publisher.wait();
         let workers = self.workers.map(|worker| {

@@ -1,4 +1,5 @@
-//! Tests networks of brokers over TCP: three `corriere` processes under faults, and a bridge to ActiveMQ.
+//! Tests networks of brokers over TCP: three `corriere` processes with injected faults, and a bridge to
+//! ActiveMQ.
 
 use std::collections::HashSet;
 use std::fmt::Write;
@@ -21,7 +22,7 @@ const NAMES: [&str; 3] = ["rome", "milan", "turin"];
 const ROUNDS: usize = 9;
 const MESSAGES_PER_ROUND: usize = 150;
 
-/// Three brokers with a bridge from each to each.
+/// A full mesh of three brokers: each broker has a bridge to the other two.
 struct Network {
     brokers: [Option<Program>; 3],
     /// The proxies in front of the brokers. `proxies[i][j]` carries the bridge from broker `j` to broker `i`, and
@@ -41,7 +42,7 @@ impl Network {
         network
     }
 
-    /// Kills a broker if it is running, and starts it on its data directory.
+    /// Kills the broker at `index` if it is running, then starts it again with the same data directory.
     fn restart(&mut self, index: usize) {
         self.brokers[index] = None;
         self.proxies[index].iter().for_each(FaultProxy::go_offline);
@@ -92,7 +93,7 @@ impl Received {
 /// In each round, the consumer moves to the next broker and leaves a backlog behind. While messages are in
 /// transit, one bridge to the consumer's broker is cut and one broker is killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn no_confirmed_message_is_lost_or_loops_when_links_are_cut_and_brokers_are_killed() {
+async fn confirmed_messages_are_neither_lost_nor_forwarded_in_a_loop_when_bridges_and_brokers_fail() {
     let (mut network, mut received) = (Network::start().await, Received::default());
     for round in 0..ROUNDS {
         let (consuming, producing, killed) = (round % 3, (round + 1) % 3, round / 3);
@@ -125,7 +126,7 @@ async fn application(config: &str) -> Application {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn message_whose_confirmation_was_lost_is_stored_once() {
+async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation() {
     let target = application("[broker]\nname = 'depot'\nlisten = ['tcp://127.0.0.1:0']").await;
     let proxy = FaultProxy::start(&target.listen_urls()[0]).await;
     let bridge = format!("url = '{}'\ndestinations = []\nstatic_destinations = ['work']", proxy.url());

@@ -1,4 +1,4 @@
-//! Runs the order pipeline on a RabbitMQ cluster.
+//! Tests the order pipeline on a RabbitMQ cluster.
 
 use corriere_tests::rabbitmq::RabbitMq;
 

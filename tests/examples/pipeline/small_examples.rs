@@ -79,7 +79,7 @@ fn check_mode_prints_effective_config_and_fails_on_invalid_values() {
 }
 
 #[test]
-fn main_function_can_install_its_own_subscriber() {
+fn main_function_can_install_its_own_tracing_subscriber() {
     let output = Program::start("own_subscriber", [""; 0]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     assert!(output.stderr.ends_with("installing the subscriber\n"), "{output:?}");

@@ -8,7 +8,6 @@ use corriere::prelude::*;
 
 use crate::program::Program;
 
-/// Covers SA-01.
 #[test]
 fn mailbox_prints_one_email_and_exits() {
     // The second run gives the listener the default converter.
@@ -20,7 +19,6 @@ fn mailbox_prints_one_email_and_exits() {
     }
 }
 
-/// Covers SA-01.
 #[corriere::test]
 async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: TestApp) {
     #[derive(Deserialize)]
@@ -40,7 +38,6 @@ async fn mailbox_example_dead_letters_a_message_with_an_unknown_type_id(app: Tes
     assert_eq!(dead_letter.property::<String>("_type").unwrap().unwrap(), "hello.Unknown");
 }
 
-/// Covers SA-02.
 #[test]
 fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_sender() {
     let mut broker =
@@ -65,7 +62,6 @@ fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_send
     assert_eq!(bob.wait().stdout, "alice: 1\nalice: 2\nalice: 3\nalice: 4\nalice: 5\n");
 }
 
-/// Covers SA-02.
 #[test]
 fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
     for (environment, expected) in [(&[][..], "CHAT_USER"), (&[("CHAT_USER", "O'Neil")], "selector")] {
@@ -74,9 +70,8 @@ fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
     }
 }
 
-/// Covers SA-06.
 #[test]
-fn priority_lanes_example_processes_orders_exactly_once_and_in_sequence() {
+fn priority_lanes_example_processes_each_order_once_and_in_sequence_within_its_lane() {
     let output = Program::start("priority_lanes", [""; 0]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     for (lane, remainders) in [("high", 0..1), ("low", 1..2), ("catch-all", 2..4)] {
@@ -92,7 +87,6 @@ fn priority_lanes_example_processes_orders_exactly_once_and_in_sequence() {
     assert!(output.stdout.lines().skip(150).all(|line| line.starts_with("catch-all")));
 }
 
-/// Covers SA-06.
 #[corriere::test]
 async fn priority_lanes_example_sends_both_status_messages_atomically(app: TestApp) {
     let app = app.listeners([lanes::high_lane::DEF]).start().await;

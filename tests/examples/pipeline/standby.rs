@@ -1,4 +1,4 @@
-//! Runs the order pipeline on master/slave pairs whose master is killed.
+//! Tests that the order pipeline survives when the master of a master/slave broker pair is killed.
 
 use std::path::Path;
 
@@ -34,7 +34,7 @@ fn activemq(data: &Path) -> Program {
 struct Pair {
     master: Program,
     standby: Program,
-    /// The proxy of the master, followed by that of the standby.
+    /// The proxies in front of the brokers, in the order `[master, standby]`.
     proxies: [FaultProxy; 2],
     start_broker: fn(&Path) -> Program,
     data: TempDir,

@@ -158,7 +158,7 @@ fn metrics_include_sent_messages_delivery_outcomes_and_dead_letters() {
 
 #[test]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-fn changing_the_url_moves_the_orders_to_postgres() {
+fn orders_are_stored_in_postgres_if_the_database_url_points_to_it() {
     let database = corriere_tests::databases::Database::postgres();
     let mut shop = Shop::start(tempdir().unwrap(), &[("SHOP_DATABASE_URL", &database.url())]);
     shop.order(1, "ada@example.com", "");

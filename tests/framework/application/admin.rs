@@ -1,4 +1,4 @@
-//! Admin operations on the application's broker.
+//! Tests of admin operations on the application's embedded broker.
 
 use corriere::broker::{OperationCounts, all};
 use corriere::prelude::*;

@@ -1,4 +1,4 @@
-//! Applications with no configuration, or with a single setting.
+//! Tests the defaults of an application that has no configuration or only one setting.
 
 use corriere::application::ConfigNotice;
 use corriere::config::Document;

@@ -1,4 +1,4 @@
-//! User-defined message converters registered as beans.
+//! Tests of user-defined message converters that are registered as beans.
 
 use std::sync::Mutex;
 

@@ -1,4 +1,4 @@
-//! Message persistence in the configured data directory.
+//! Tests message persistence in the configured data directory.
 
 use std::path::Path;
 

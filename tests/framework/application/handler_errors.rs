@@ -1,4 +1,4 @@
-//! Handlers that return the error types of `anyhow` and `eyre`, or boxed errors.
+//! Tests of handlers that return `anyhow`, `eyre` or boxed errors.
 
 use std::error::Error as StdError;
 

@@ -71,7 +71,7 @@ async fn broker_outage_fails_readiness_but_not_liveness() {
 }
 
 #[tokio::test]
-async fn listener_that_is_paused_or_stopped_during_an_outage_passes_liveness() {
+async fn liveness_is_up_during_an_outage_if_the_listener_is_paused_or_stopped() {
     let (_broker, proxy) = remote_broker("health-stop").await;
     proxy.go_offline();
     let app = application("").url(proxy.url()).listeners([idle_listener()]).start().await.unwrap();
@@ -120,7 +120,7 @@ async fn invalid_or_occupied_management_address_fails_startup() {
 }
 
 #[tokio::test]
-async fn failing_service_stops_the_application_and_its_error_is_returned() {
+async fn run_with_stops_the_application_and_returns_the_error_if_the_service_fails() {
     let app = application("[broker]\nname = 'failing-service'").listeners([]).start().await.unwrap();
     let health = app.health();
     let result = or_timeout(app.run_with(|_shutdown| async { Err("port is in use") })).await;

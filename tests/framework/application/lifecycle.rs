@@ -1,4 +1,4 @@
-//! Application startup and shutdown.
+//! Tests of application startup and shutdown.
 
 use std::process::ExitCode;
 

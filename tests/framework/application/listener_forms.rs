@@ -1,4 +1,4 @@
-//! Listeners that are methods, closures or groups of handlers selected by type id.
+//! Tests of listeners that are methods, closures or groups of handlers selected by type id.
 
 #![allow(clippy::unused_async, reason = "a listener without `async` would run on the blocking thread pool")]
 
@@ -91,7 +91,7 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
 }
 
 #[test]
-fn method_listeners_are_discovered_and_require_their_bean() {
+fn discovered_method_listener_fails_validation_if_its_bean_is_missing() {
     let discovered = ListenerDef::all().into_iter().filter(|listener| listener.id == "order_events");
     let discovered = discovered.map(|listener| listener.set("message_converter", "json"));
     let error = Application::builder().listeners(discovered).check().unwrap_err().to_string();

@@ -1,4 +1,4 @@
-//! Application recovery after a simulated crash, power failure or restart.
+//! Tests application recovery after a simulated crash, power failure or restart.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;

@@ -1,4 +1,4 @@
-//! Graceful application shutdown.
+//! Tests of graceful application shutdown.
 
 use std::sync::Arc;
 use std::time::Duration;

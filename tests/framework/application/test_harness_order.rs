@@ -1,4 +1,4 @@
-//! Ordering guarantees of the `TestApp` harness.
+//! Tests the ordering guarantees of the `TestApp` harness.
 
 use corriere::prelude::*;
 

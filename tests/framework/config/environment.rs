@@ -260,7 +260,7 @@ fn variable_with_a_single_underscore_after_the_corriere_prefix_is_ignored() {
 }
 
 #[test]
-fn variable_of_the_command_line_tools_causes_no_warning() {
+fn env_var_meant_for_the_cli_causes_no_warning() {
     let (log, _guard) = LogCapture::capture();
     let _configuration = read(&[("CORRIERE_ADMIN", "http://127.0.0.1:8161")]);
     assert_eq!(log.lines_with("CORRIERE_ADMIN"), 0);

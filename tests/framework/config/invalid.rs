@@ -1,4 +1,4 @@
-//! Configuration errors and edge cases that the snapshot tests do not cover.
+//! Tests of configuration errors and edge cases that the snapshot tests do not cover.
 
 use corriere::config::{ConfigError, Document};
 

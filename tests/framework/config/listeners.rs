@@ -1,4 +1,4 @@
-//! Listener settings: `enabled`, ack modes, prefetch and durable subscriptions.
+//! Tests of listener settings: `enabled`, ack modes, prefetch and durable subscriptions.
 
 use corriere::application::Application;
 use corriere::config::Document;

@@ -1,4 +1,4 @@
-//! Configuration parsing, validation and error messages.
+//! Tests of configuration parsing, validation and error messages.
 
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 

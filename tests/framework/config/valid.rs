@@ -1,4 +1,4 @@
-//! Parsing of valid configurations.
+//! Tests that valid configurations are parsed correctly.
 
 use std::path::Path;
 use std::time::Duration;

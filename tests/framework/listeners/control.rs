@@ -111,7 +111,7 @@ fn connect_gateway() -> Gateway {
 }
 
 #[corriere::test]
-async fn fake_replaces_a_configured_bean_by_name_or_by_type(app: TestApp) {
+async fn fake_bean_replaces_a_configured_bean_by_name_or_by_type(app: TestApp) {
     let app = app.set("beans.primary.type", "gateway").set("beans.backup.type", "gateway");
     let app = app.bean(Gateway("by type")).named_bean("backup", Gateway("by name")).start().await;
     assert_eq!(["primary", "backup"].map(|name| app.bean::<Gateway>(name).0), ["by type", "by name"]);

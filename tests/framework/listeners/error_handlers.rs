@@ -27,7 +27,7 @@ async fn panicking(_number: u32) {
 }
 
 #[corriere::test]
-async fn error_handler_of_the_listener_or_application_decides_the_outcome(app: TestApp) {
+async fn listener_error_handler_overrides_the_application_error_handler(app: TestApp) {
     let app = app.listeners(panicking::DEFS).customize(|app| {
         app.error_handler(Log::default())
             .named_error_handler("strict", |_: &ListenerError, _: &Invocation| Disposition::DeadLetter)

@@ -84,7 +84,7 @@ fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
 }
 
 #[corriere::test]
-async fn blocking_handler_that_timed_out_cannot_join_the_next_transaction(app: TestApp) {
+async fn late_send_from_a_timed_out_blocking_handler_does_not_join_the_next_transaction(app: TestApp) {
     let app = app.listeners([timed_blocking::DEF]).bean(Log::default()).start().await;
     app.send("in", "late").await;
     log(app.idle().await).gate.add_permits(1);
@@ -105,7 +105,7 @@ fn timed_subscriber(text: String, log: Bean<Log>) {
 }
 
 #[corriere::test]
-async fn topic_listener_misses_no_messages_during_an_early_pause_or_a_blocking_timeout(app: TestApp) {
+async fn topic_listener_misses_nothing_if_paused_at_startup_or_if_its_handler_times_out(app: TestApp) {
     let app = app.listeners([timed_subscriber::DEF]).bean(Log::default()).start().await;
     let container = app.application().container("timed_subscriber").unwrap();
     container.restart().await.unwrap();

@@ -300,7 +300,7 @@ async fn transacted_echo(text: String) -> String {
     text
 }
 
-/// Covers C-35 (b).
+/// Covers C-35 (b), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn reply_to_deleted_temporary_queue_is_dropped_without_retry() {
     for listener in [echo::DEF, transacted_echo::DEF] {

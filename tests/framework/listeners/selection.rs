@@ -1,4 +1,4 @@
-//! Selectors and message groups in listeners and templates.
+//! Tests of selectors and message groups in listeners and templates.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -11,7 +11,7 @@ use crate::support::{Fixture, Log, json};
 async fn european(_region: String) {}
 
 #[corriere::test]
-async fn selectors_work_in_listeners_templates_and_the_admin_api(app: TestApp) {
+async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(app: TestApp) {
     let app = app.listeners([european::DEF]).start().await;
     for region in ["uk", "us", "eu", "jp"] {
         let send = app.template().to("orders").property("region", region);

@@ -71,7 +71,7 @@ async fn stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires
 }
 
 #[tokio::test]
-async fn stopping_the_container_immediately_requeues_prefetched_messages() {
+async fn stop_requeues_prefetched_messages_without_waiting_for_the_running_handler() {
     let fixture = Fixture::new().await;
     let container = fixture.start(gated::DEF).await;
     for text in ["one", "two", "three"] {

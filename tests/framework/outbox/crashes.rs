@@ -1,7 +1,7 @@
-//! Kills an application with SIGKILL between each two steps of the outbox and the inbox.
+//! Tests crash recovery by killing an application with SIGKILL after each step of the outbox and the inbox.
 //!
-//! The application places an order (effect 1), a listener processes the order (effect 2), and a second listener
-//! processes the first listener's reply (effect 3).
+//! Three stages each insert a row into the `effects` table: the application places an order (row 1), a
+//! listener processes the order (row 2), and a second listener processes the first listener's reply (row 3).
 
 use std::env;
 use std::os::unix::process::ExitStatusExt;
@@ -19,7 +19,7 @@ use sqlx::Executor;
 use crate::inbox::record;
 use crate::support::{Fixture, add_effect};
 
-/// The steps, and whether the order has been committed at each step.
+/// The steps after which the process is killed, as `(name, order_is_committed)`.
 const STEPS: &[(&str, bool)] = &[
     ("order inserted", false),
     ("outbox row inserted", false),
@@ -40,7 +40,7 @@ fn reach(step: &str) {
     }
 }
 
-/// Reports the steps that happen inside the relay and the container.
+/// An interceptor that adds kill points around the outbox relay's sends and the listener container's acks.
 #[derive(Debug)]
 struct Steps;
 
@@ -90,7 +90,7 @@ async fn start(url: &str, directory: &Path) -> Fixture {
     Fixture::new(app, broker).await
 }
 
-/// Places one order and runs until the process is killed. Returns at once in the parent process.
+/// In the child process, places one order and runs until killed. In the parent process, returns immediately.
 pub(crate) async fn run_if_child_process() {
     let Ok(url) = env::var("KILL_DATABASE") else { return };
     let fixture = start(&url, Path::new(".")).await;
@@ -109,7 +109,7 @@ pub(crate) async fn each_order_has_one_effect_after_a_kill_at_any_step(url: &str
     for &(step, is_committed) in STEPS {
         let mut child = Process::new(env::current_exe().unwrap());
         child
-            .args(["--exact", "sqlite"])
+            .args(["--exact", "outbox_and_inbox_scenarios_pass_on_sqlite"])
             .envs([("KILL_AT", step), ("KILL_DATABASE", url)])
             .current_dir(&directory);
         let output = child.output().unwrap();

@@ -1,4 +1,4 @@
-//! Scenarios for handlers with an `Inbox` argument.
+//! Test scenarios for handlers that take an `Inbox` argument.
 
 use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;

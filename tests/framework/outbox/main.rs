@@ -1,4 +1,4 @@
-//! Tests the outbox and the inbox. The same scenarios run on each database.
+//! Tests the transactional outbox and inbox against each supported database.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
@@ -17,7 +17,7 @@ use corriere_tests::databases::{Database, PASSWORD};
 use sqlx::{MySql, Postgres, Sqlite};
 use support::Fixture;
 
-/// Runs each scenario on an empty database, whose URL `create` returns.
+/// Runs each scenario on its own database. `create` creates an empty database and returns its URL.
 async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
     relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
@@ -31,7 +31,7 @@ async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn sqlite() {
+async fn outbox_and_inbox_scenarios_pass_on_sqlite() {
     #[cfg(unix)]
     crashes::run_if_child_process().await;
     let directory = tempfile::tempdir().unwrap();
@@ -40,7 +40,7 @@ async fn sqlite() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs MariaDB; run `cargo xtask interop`"]
-async fn mariadb() {
+async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
     let mut database = Database::mariadb();
     run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
     relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
@@ -49,7 +49,7 @@ async fn mariadb() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
-async fn postgres() {
+async fn outbox_and_inbox_scenarios_pass_on_postgres() {
     let mut database = Database::postgres();
     run_scenarios::<Postgres>(|name| database.create(&format!("db_{name}"))).await;
     relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
@@ -90,7 +90,7 @@ async fn invalid_data_source_fails_startup() {
 }
 
 #[tokio::test]
-async fn listener_that_could_never_complete_its_inbox_fails_startup() {
+async fn listener_whose_inbox_could_never_commit_fails_startup() {
     let record = || ListenerDef::new("record", inbox::record);
     for (listener, factory, expected) in [
         (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),

@@ -1,4 +1,4 @@
-//! Scenarios for sending in a database transaction.
+//! Test scenarios for the outbox relay, which publishes messages that were sent in a database transaction.
 
 use corriere::prelude::*;
 use corriere::sql::{Driver, MESSAGE_KEY, Outbox};

@@ -1,4 +1,4 @@
-//! An application with a data source and an `effects` table.
+//! Test fixture: an application with a data source. Tests record their side effects in the `effects` table.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -57,7 +57,7 @@ impl Fixture {
         sqlx::query_scalar("SELECT id FROM effects ORDER BY id").fetch_all(&self.pool).await.unwrap()
     }
 
-    /// Waits until `rows`, which is a table name with an optional `WHERE` clause, selects `expected` rows.
+    /// Waits until `SELECT COUNT(*) FROM {rows}` returns `expected`. `rows` may include a `WHERE` clause.
     pub(crate) async fn wait_for_count(&self, rows: &str, expected: i64) {
         println!("waiting for {expected} rows in {rows}");
         let count = || sqlx::query_scalar::<_, i64>(AssertSqlSafe(format!("SELECT COUNT(*) FROM {rows}")));

@@ -1,4 +1,4 @@
-//! Concurrent sends, the session pool limit and reconnection.
+//! Tests of concurrent sends, the session pool limit and reconnection.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

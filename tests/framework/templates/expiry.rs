@@ -1,4 +1,4 @@
-//! Time-to-live edge cases: zero, overflow and per-send overrides (open-liberty#9842).
+//! Tests of time-to-live edge cases: zero, overflow and per-send overrides (open-liberty#9842).
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! Typed destinations, browsing, producer callbacks and configured templates.
+//! Tests of typed destinations, browsing, producer callbacks and configured templates.
 
 use corriere::config::Document;
 use corriere::prelude::*;
@@ -34,7 +34,7 @@ async fn browser_returns_matching_messages_without_consuming_them() {
 }
 
 #[tokio::test]
-async fn producer_callback_uses_the_template_options_and_is_committed() {
+async fn send_in_a_producer_callback_is_committed_with_the_template_send_options() {
     let fixture = Fixture::start();
     let options = SendOptions { priority: Priority::new(8).ok(), ..SendOptions::default() };
     let template = fixture.builder().transacted(true).send_options(options).build().unwrap();

@@ -1,4 +1,4 @@
-//! Batch sends and asynchronous sends.
+//! Tests of batch sends and asynchronous sends.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -52,7 +52,7 @@ async fn failed_batch_rolls_back_if_transacted_and_otherwise_reports_partial_suc
 }
 
 #[tokio::test]
-async fn asynchronous_sends_are_bounded_and_ordered_and_complete_when_stored() {
+async fn asynchronous_sends_block_at_the_in_flight_limit_and_complete_in_order_once_stored() {
     let store = Arc::new(GatedStore::default());
     let fixture = Fixture::with_store(store.clone());
     let template = fixture.template();

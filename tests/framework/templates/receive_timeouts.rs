@@ -1,4 +1,4 @@
-//! Receive timeouts: no wait, a bounded wait and an indefinite wait (spring-framework#1043).
+//! Tests of receive timeouts: no wait, a bounded wait and an indefinite wait (spring-framework#1043).
 
 use std::time::Duration;
 

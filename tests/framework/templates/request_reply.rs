@@ -1,4 +1,4 @@
-//! Request/reply: correlation, timeouts, cancellation, transactions and reconnection.
+//! Tests of request/reply: correlation, timeouts, cancellation, transactions and reconnection.
 
 use std::collections::HashSet;
 use std::sync::Arc;
@@ -88,7 +88,7 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     assert_eq!((fixture.stats("replies").enqueued, temporary_queues(&fixture)), (5_000, 0));
 }
 
-/// Covers C-35 (a).
+/// Covers C-35 (a), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     let fixture = Fixture::start();
@@ -115,7 +115,7 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     wait_until("the dropped template's queue is deleted", || temporary_queues(&fixture) == 0).await;
 }
 
-/// Covers C-35 (a).
+/// Covers C-35 (a), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
     let fixture = Fixture::start();
@@ -201,7 +201,7 @@ async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBu
     (acceptor, proxy, JmsTemplate::builder(factory).session_pool_size(1).reply_timeout(HANG_TIMEOUT))
 }
 
-/// Covers C-35 (b).
+/// Covers C-35 (b), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
     let fixture = Fixture::start();
@@ -223,7 +223,7 @@ async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
 
 /// Regression test for scenario C-35 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn pending_call_fails_if_the_temporary_reply_queue_is_lost_and_the_queue_is_recreated() {
+async fn losing_the_temporary_reply_queue_fails_the_pending_call_but_not_later_calls() {
     let fixture = Fixture::start();
     let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
     let (template, responder) = (builder.build().unwrap(), Responder::new(&fixture));

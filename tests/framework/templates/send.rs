@@ -1,4 +1,4 @@
-//! Send options, message callbacks and destination resolution.
+//! Tests of send options, message callbacks and destination resolution.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -97,7 +97,7 @@ async fn message_creator_is_called_with_the_session_used_for_the_send() {
 }
 
 #[tokio::test]
-async fn missing_destination_causes_an_error() {
+async fn call_without_a_destination_fails_if_the_template_has_no_default() {
     let fixture = Fixture::start();
     let template = JmsTemplate::builder(fixture.factory.clone()).build().unwrap();
     let error = template.convert_and_send("x").await.unwrap_err();

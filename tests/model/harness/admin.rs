@@ -9,7 +9,7 @@ use corriere_tests::model::{CheckResult, id_of};
 use super::Harness;
 
 impl Harness {
-    /// Applies `action` to the messages whose sequence number is a multiple of `every`.
+    /// Applies `action` to the messages in `queue` whose sequence number is a multiple of `every`.
     pub(crate) fn run_admin(&mut self, queue: &Destination, action: AdminAction, every: u64) -> CheckResult {
         let Some(cursor) = self.machine.browse_cursor(&queue.clone().into()) else { return Ok(()) };
         let browsed = self

@@ -102,14 +102,14 @@ impl Peer {
         frame
     }
 
-    /// Reads until the broker closes the connection.
+    /// Reads until the broker closes the connection, and returns the text received.
     pub(crate) async fn rest(&mut self) -> String {
         let mut rest = Vec::new();
         or_timeout(self.stream.read_to_end(&mut rest)).await.unwrap();
         String::from_utf8_lossy(&rest).into_owned()
     }
 
-    /// Sends a STOMP frame that requests a receipt, and returns the next frame that is not a message.
+    /// Sends a STOMP frame that requests a receipt, and returns the next frame other than `MESSAGE`.
     pub(crate) async fn exchange(&mut self, head: &str, body: &str) -> Frame {
         self.write(format!("{head}\nreceipt:r\n\n{body}\0")).await;
         loop {
@@ -131,7 +131,7 @@ impl Peer {
         }
     }
 
-    /// Opens the subscription `s`. `destination` may be followed by further header lines.
+    /// Subscribes with the subscription id `s`. `destination` may be followed by further header lines.
     pub(crate) async fn subscribe(&mut self, destination: &str) {
         self.request(&format!("SUBSCRIBE\nid:s\ndestination:{destination}")).await;
     }
@@ -146,7 +146,7 @@ impl Peer {
         frame
     }
 
-    /// Sends an `ACK` or `NACK` frame that starts with `head`.
+    /// Sends an `ACK` or `NACK` frame for `message`. `head` is the command, plus any extra header lines.
     pub(crate) async fn settle(&mut self, head: &str, message: &Frame) {
         self.request(&format!("{head}\nid:{}", message.header("ack"))).await;
     }

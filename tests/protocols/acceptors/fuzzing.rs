@@ -36,7 +36,7 @@ fn span(random: &mut Random, length: usize, max_span: usize) -> std::ops::Range<
 }
 
 #[test]
-fn decoders_survive_mutated_input() {
+fn decoders_do_not_panic_on_mutated_input() {
     run("openwire", corriere_openwire::fuzz);
     run("stomp", corriere_stomp::fuzz);
     run("websocket", corriere_stomp::fuzz_websocket);

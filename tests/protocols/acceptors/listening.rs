@@ -1,4 +1,4 @@
-//! The features that all acceptors share: `broker.listen`, protocol detection, TLS, users and metrics.
+//! Tests the features that all acceptors share: `broker.listen`, protocol detection, TLS, users and metrics.
 
 use corriere::Application;
 use corriere::config::Document;
@@ -11,7 +11,7 @@ use corriere_tests::certificates::Certificates;
 use crate::clients::{Peer, socket};
 use crate::server::Server;
 
-/// The credentials `ann:secret` and `bob:secret`.
+/// Basic authentication headers for `ann:secret` and `bob:secret`.
 const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==";
 const BOB: &str = "authorization: Basic Ym9iOnNlY3JldA==";
 
@@ -21,7 +21,7 @@ async fn start(name: &str, keys: &str) -> Result<Application, String> {
 }
 
 #[tokio::test]
-async fn auto_serves_every_protocol_on_one_port_and_metrics_name_the_protocols() {
+async fn auto_acceptor_serves_every_protocol_on_one_port_with_per_protocol_metrics() {
     let app = start("auto", "listen = ['auto://127.0.0.1:0?allowedOrigins=*']\nadmin = '127.0.0.1:0'")
         .await
         .unwrap();
@@ -42,7 +42,7 @@ async fn auto_serves_every_protocol_on_one_port_and_metrics_name_the_protocols()
 }
 
 #[tokio::test]
-async fn auto_rejects_disabled_protocols_silent_clients_and_excess_connections() {
+async fn auto_acceptor_rejects_disabled_protocols_silent_clients_and_excess_connections() {
     let server = Server::start("auto", "auto.protocols=http").await;
     let mut peer = Peer::open(server.url()).await;
     peer.write("CONNECT\n\n\0").await;
@@ -80,7 +80,7 @@ async fn invalid_listen_url_fails_startup() {
 }
 
 #[tokio::test]
-async fn every_protocol_works_over_tls() {
+async fn stomp_websocket_and_http_clients_can_connect_over_tls() {
     let files = Certificates::generate();
     let listen = ["stomp+ssl", "wss", "https", "auto+ssl"].map(|scheme| format!("{scheme}://127.0.0.1:0"));
     let app = start("tls", &format!("listen = {listen:?}\ntls.certificate = '{}'", files.path("valid")))
@@ -134,7 +134,7 @@ async fn credentials_and_permissions_apply_to_stomp_and_to_each_http_request() {
 }
 
 #[tokio::test]
-async fn removing_a_user_ends_the_stomp_connections_and_long_polls_of_that_user() {
+async fn removing_a_user_closes_their_stomp_connections_and_long_polls() {
     let (directory, mut users) = (tempfile::tempdir().unwrap(), Users::default());
     let path = directory.path().join("users.toml");
     users.insert("ann", User::new("secret", vec!["admins".to_owned()]).unwrap()).unwrap();

@@ -1,4 +1,4 @@
-//! The REST API.
+//! Tests of the REST messaging API.
 
 use std::time::Duration;
 
@@ -33,7 +33,7 @@ impl Server {
 }
 
 #[tokio::test]
-async fn activemq_form_post_sets_the_body_the_headers_and_the_properties() {
+async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
     let server = Server::start("http", "").await;
     let form = "body=a+%C3%BC&JMSCorrelationID=c&JMSReplyTo=r&JMSPriority=7&JMSTimeToLive=5&JMSType=t\
                 &cityName=K%C3%B6ln%0A&Set-Cookie=x&Refresh=0&id=forged";
@@ -69,7 +69,7 @@ async fn media_type_selects_the_body_type() {
 }
 
 #[tokio::test]
-async fn long_poll_waits_for_a_matching_message_and_an_abandoned_poll_takes_none() {
+async fn matching_message_goes_to_a_waiting_long_poll_and_not_to_an_abandoned_one() {
     let server = Server::start("http", "").await;
     let poll = "GET /api/message/q?type=queue&readTimeout=600000 HTTP/1.1\r\nselector: n > 1\r\n\r\n";
     let (mut abandoned, mut waiting) = (Peer::open(server.url()).await, Peer::open(server.url()).await);
@@ -107,7 +107,7 @@ async fn leased_message_is_redelivered_until_it_is_acknowledged() {
 }
 
 #[tokio::test]
-async fn extended_lease_outlasts_its_original_duration_and_leases_are_limited() {
+async fn lease_can_be_extended_and_counts_towards_the_consumer_limit() {
     let server = Server::start("http", "maximumConsumers=2").await;
     server.http(SEND, &[], "1").await;
     server.http(SEND, &[], "2").await;
@@ -138,7 +138,7 @@ async fn topic_subscription_lasts_until_it_is_closed_or_idle() {
 }
 
 #[tokio::test]
-async fn stopping_the_listener_requeues_leased_messages() {
+async fn stopping_the_acceptor_requeues_leased_messages() {
     let server = Server::start("http", "").await;
     server.http(SEND, &[], "order").await;
     server.call(LEASE).await.expect("200", "order");
@@ -169,7 +169,7 @@ async fn rejected_request_neither_sends_nor_consumes() {
 }
 
 #[tokio::test]
-async fn send_to_a_full_queue_fails_immediately_if_blocked_sends_have_used_their_budget() {
+async fn send_to_a_full_queue_fails_immediately_if_too_many_sends_are_already_blocked() {
     let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
     let server =
         Server::start_with("http", "wireFormat.maxFrameSize=65536", config, Network::default()).await;

@@ -1,4 +1,4 @@
-//! A broker with a manual clock and one listener.
+//! Test fixture: a broker with a manual clock and one listen address.
 
 use std::sync::Arc;
 

@@ -1,4 +1,4 @@
-//! STOMP over WebSocket, with tungstenite as the client.
+//! Tests of STOMP over WebSocket, with tungstenite as the client.
 
 use corriere_tests::client_helpers::or_timeout;
 use futures_util::{SinkExt, StreamExt};
@@ -11,7 +11,7 @@ use crate::clients::{Peer, socket};
 use crate::server::Server;
 
 #[tokio::test]
-async fn client_may_split_frames_freely_and_receives_one_message_per_frame() {
+async fn broker_reassembles_split_stomp_frames_and_sends_each_frame_as_one_websocket_message() {
     let server = Server::start("ws", "").await;
     let (client, _) = client_async(server.url(), socket(server.url()).await).await.unwrap();
     let (mut output, mut input) = client.split();

@@ -102,7 +102,7 @@ async fn ack_of_type_redelivered_increments_the_delivery_count_without_requeuing
 }
 
 #[tokio::test]
-async fn ack_type_unmatched_removes_a_live_message_whereas_ack_type_expired_requeues_it() {
+async fn unexpired_message_is_removed_by_an_unmatched_ack_but_requeued_by_an_expired_ack() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_three_messages(&server).await;
     peer.request(Peer::ack(AckType::Unmatched, &dispatches[0], &dispatches[0], None)).await;

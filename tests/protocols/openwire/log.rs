@@ -11,7 +11,8 @@ use tracing::Level;
 static LOG: Mutex<Vec<u8>> = Mutex::new(Vec::new());
 
 thread_local! {
-    /// The log output of the current test, whose runtime has only one thread.
+    /// The log output of the current test. A thread-local is enough, because the test's runtime has one
+    /// thread.
     static TEST_LOG: RefCell<String> = const { RefCell::new(String::new()) };
 }
 
@@ -46,7 +47,7 @@ pub(crate) fn logged() -> String {
     String::from_utf8(LOG.lock().unwrap().clone()).unwrap()
 }
 
-/// Returns the current test's log lines for one client address. Other tests may have used the same port.
+/// Returns the current test's log lines for a client address. Ignores other tests, which may reuse the port.
 pub(crate) fn logged_for(peer: SocketAddr) -> Vec<String> {
     let log = TEST_LOG.with_borrow(String::clone);
     let peer_field = format!("peer={peer} ");

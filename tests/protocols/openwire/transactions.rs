@@ -1,4 +1,4 @@
-//! Local transactions.
+//! Tests of local transactions and of invalid XA requests.
 
 use corriere_openwire::Structure;
 use corriere_openwire::structures::{

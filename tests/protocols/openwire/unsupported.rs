@@ -8,7 +8,7 @@ use crate::peer::{queue, topic};
 use crate::server::Server;
 
 #[tokio::test]
-async fn broker_rejects_a_network_connector_of_activemq() {
+async fn broker_rejects_an_activemq_network_connector() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     peer.send_oneway(BrokerInfo { network_connection: true, ..BrokerInfo::default() }).await;

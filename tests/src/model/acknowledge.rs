@@ -115,7 +115,7 @@ impl Model {
     }
 
     /// Handles an `Undeliverable` ack by dead-lettering the messages in its range, with their delivery counts
-    /// unchanged. The subscription gets back the credit that those messages used.
+    /// unchanged. The subscription regains the credit that those messages used.
     ///
     /// A message that is already in a DLQ is requeued instead, with a delay of at least 60 s.
     fn reject_undeliverable(&mut self, key: &SubscriptionKey, ack: &Ack, cause: &Cause) {

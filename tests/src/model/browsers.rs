@@ -60,7 +60,7 @@ impl Model {
     /// Returns three coverage counters:
     /// - messages browsed
     /// - messages browsed while unavailable to consumers
-    /// - browses completed
+    /// - browsers that reached the end of their queue
     #[must_use]
     pub fn browse_coverage(&self) -> [u64; 3] {
         self.browse_coverage

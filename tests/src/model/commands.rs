@@ -356,9 +356,8 @@ impl Model {
         }
     }
 
-    /// Requeues the subscription's prefetched messages without incrementing their delivery counts. A message
-    /// that had been reserved for redelivery to this subscription is reserved again, unless the subscription
-    /// is closed.
+    /// Requeues the subscription's prefetched messages without incrementing their delivery counts. Unless the
+    /// subscription is closed, a message that was reserved for redelivery to it stays reserved.
     pub(super) fn recall(&mut self, key: &SubscriptionKey) {
         let Some(subscription) = self.subscription(key) else { return };
         let (snapshot, policy) = (subscription.clone(), subscription.policy.clone());
@@ -458,8 +457,8 @@ impl Model {
 }
 
 impl Subscription {
-    /// Records that the application has received all deliveries up to `number`. `number` is clamped to the
-    /// last dispatched delivery.
+    /// Records that the application has received all deliveries up to `number`, which is clamped to the last
+    /// dispatched delivery.
     pub(super) fn mark_delivered(&mut self, number: u64) {
         self.last_delivered = self.last_delivered.max(number.min(self.last_dispatched));
     }

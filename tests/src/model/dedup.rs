@@ -1,4 +1,4 @@
-//! Duplicate detection: a resent persistent message is stored only once.
+//! Models duplicate detection, which ensures that a resent persistent message is stored only once.
 
 use std::sync::Arc;
 

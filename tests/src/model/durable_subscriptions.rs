@@ -1,4 +1,4 @@
-//! Creation, activation, replacement and removal of durable subscriptions.
+//! Models how durable subscriptions are created, activated, replaced and removed.
 
 use std::sync::Arc;
 
@@ -12,7 +12,7 @@ use super::dedup::is_stored;
 use super::entry::{QueueKey, SubscriptionKey};
 use super::{CheckResult, ExpectedResponse, Model, violation};
 
-/// A durable subscription.
+/// The model's state for a durable subscription.
 #[derive(Clone, Debug)]
 pub struct DurableSub {
     /// The client id and subscription name.

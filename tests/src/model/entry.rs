@@ -26,7 +26,7 @@ pub fn transaction_key(connection: ConnectionKey, id: &TransactionId) -> Transac
 /// Identifies a queue in the model: either a JMS queue or the internal queue of a topic subscription.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum QueueKey {
-    /// A queue.
+    /// A JMS queue.
     Queue(Destination),
     /// The private queue of a non-durable topic subscription.
     Private {

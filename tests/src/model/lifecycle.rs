@@ -1,4 +1,4 @@
-//! The message lifecycle: enqueue, requeue, settlement, expiry and dead-lettering.
+//! Models how messages are enqueued, requeued, acknowledged, expired and dead-lettered.
 
 use std::sync::Arc;
 

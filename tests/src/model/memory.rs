@@ -1,4 +1,4 @@
-//! Memory accounting and producer flow control.
+//! Models memory accounting and producer flow control.
 
 use corriere_broker::machine::{ConnectionKey, Effects, RequestId};
 use corriere_broker::store::{EnqueueReason, StoreOperation};
@@ -119,8 +119,10 @@ impl Model {
         }
     }
 
-    /// Returns whether a send may use the reserve for handlers or the one for idle consumers. The generated limits
-    /// are too small to have a reserve for small destinations.
+    /// Returns whether `send` may exceed the memory limit. This is allowed, up to a higher limit, if the send
+    /// comes from a handler or goes to an empty destination with an idle consumer. The broker's exception for
+    /// destinations with low memory usage is not modelled, because it does not apply at the tests' small
+    /// limits.
     fn may_overdraw(&self, send: &PendingSend) -> bool {
         let (used, limit) = (self.memory_used(), self.config.memory_limit);
         let to = send.message.headers().destination.as_ref();
@@ -223,8 +225,8 @@ impl Model {
         }
     }
 
-    /// Tries to admit one blocked send and returns whether it made progress. Sends that were blocked on the
-    /// store keep their turn, and may then block on memory.
+    /// Tries to admit one blocked send and returns whether it made progress. A send that was waiting for
+    /// store space keeps its position in `blocked_sends`, and may then have to wait for memory.
     pub(super) fn admit_first(&mut self) -> bool {
         let from_store = (0..self.blocked_sends.len()).find(|index| {
             self.blocked_sends[*index].is_blocked_on_store && !self.must_wait_for_store(*index)
@@ -247,8 +249,8 @@ impl Model {
         true
     }
 
-    /// Returns the next send to admit. A regular send that does not fit blocks later regular sends to its
-    /// destination, and limits all other later sends to the reserves.
+    /// Returns the index of the next blocked send to admit. If an `is_regular` send does not fit in memory,
+    /// later `is_regular` sends to the same destination must wait. Any other later send needs `may_overdraw`.
     fn next_admitted(&self) -> Option<usize> {
         let mut full = Vec::new();
         for (index, pending) in self.blocked_sends.iter().enumerate() {

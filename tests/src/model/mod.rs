@@ -263,15 +263,14 @@ impl Model {
         self.batches.iter().map(|batch| (batch.id, &*batch.operations))
     }
 
-    /// Returns how many transacted sends were allowed to exceed the memory limit. The broker allows this when
-    /// committing the transaction could free memory.
+    /// Returns how many sends were immediately accepted although they exceeded the memory limit.
     #[must_use]
     pub fn overdrafts(&self) -> u64 {
         self.overdrafts
     }
 
-    /// Returns how many sends were accepted ahead of a blocked message that is larger than the entire memory
-    /// limit.
+    /// Returns how many sends fitted in memory and overtook a blocked send, such as one whose message is
+    /// larger than the entire memory limit.
     #[must_use]
     pub fn oversized_overtakes(&self) -> u64 {
         self.oversized_overtakes

@@ -1,4 +1,4 @@
-//! Destination policies. The most specific matching policy applies, with the broker configuration as
+//! Models destination policies. The most specific matching policy applies, with the broker configuration as
 //! fallback.
 
 use corriere_broker::{DeadLetterStrategy, DestinationPolicy};

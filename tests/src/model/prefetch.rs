@@ -1,4 +1,4 @@
-//! Prefetch changes and slow consumer detection.
+//! Models prefetch changes and slow consumer detection.
 
 use corriere_broker::machine::{ConnectionKey, Effects, RequestId};
 use corriere_core::provider::{Credit, Event};

@@ -25,7 +25,7 @@ pub struct Connection {
     pub is_open: bool,
 }
 
-/// A session.
+/// Identifies a session across all connections.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Session {
     /// The owning connection.
@@ -34,7 +34,7 @@ pub struct Session {
     pub id: SessionId,
 }
 
-/// A producer.
+/// A producer and the session that owns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Producer {
     /// The owning session.
@@ -65,7 +65,7 @@ pub struct Subscription {
     pub is_reported_slow: bool,
     /// The number of messages that may still be dispatched with the credit that the consumer has granted.
     pub granted: u64,
-    /// The amount of credit, out of `granted`, that is revoked when the pending drain request completes.
+    /// The portion of `granted` that the broker revokes when the pending drain request completes.
     pub draining: u64,
     /// The effective redelivery policy.
     pub policy: RedeliveryPolicy,
@@ -73,13 +73,13 @@ pub struct Subscription {
     pub epoch: u32,
     /// The delivery number of the latest dispatch.
     pub last_dispatched: u64,
-    /// The application is known to have received every delivery up to and including this number.
+    /// The delivery number up to which the application is known to have received every delivery (inclusive).
     pub last_delivered: u64,
     /// Delivery numbers that an individual ack has marked as received by the application.
     pub individually_delivered: BTreeSet<u64>,
 }
 
-/// A transaction.
+/// The model's state for a local or XA transaction.
 #[derive(Clone, Debug)]
 pub struct Transaction {
     /// The transaction key.
@@ -154,7 +154,8 @@ pub struct PendingSend {
     pub is_blocked_on_store: bool,
     /// Whether the message must be written to the store.
     pub needs_store: bool,
-    /// Whether the sending session held deliveries when the send began to wait.
+    /// Whether the sending session had unacknowledged deliveries when the send arrived. The broker then
+    /// assumes that a message handler is sending.
     pub is_from_handler: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Ownership and deletion of temporary destinations.
+//! Models the ownership and deletion of temporary destinations.
 
 use corriere_broker::machine::{ConnectionKey, Effects};
 use corriere_core::provider::Event;
@@ -6,7 +6,7 @@ use corriere_core::{Destination, Message};
 
 use super::{CheckResult, ExpectedResponse, Model, PendingSend, violation};
 
-/// A temporary destination.
+/// A temporary destination and the connection that owns it.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Temporary {
     /// The destination.

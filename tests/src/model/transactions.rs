@@ -1,4 +1,4 @@
-//! Local and XA transactions.
+//! Models local and XA transactions.
 
 use std::sync::Arc;
 

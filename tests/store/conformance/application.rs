@@ -1,4 +1,4 @@
-//! The SQL store as an application configures it.
+//! Tests the SQL store end to end, through an application's configuration.
 
 use corriere::config::Document;
 use corriere::prelude::*;
@@ -10,7 +10,8 @@ use corriere_tests::databases::{Database, PASSWORD};
 use crate::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
 use crate::operations::{orders, xid};
 
-/// Starts an application whose `[broker]` table has the additional lines `settings`.
+/// Starts an application whose broker uses the database at `url`. `settings` is appended to the `[broker]`
+/// table.
 fn start(name: &str, url: &str, settings: &str) -> Result<Application, Error> {
     let config = format!("[broker]\nname = '{name}'\nstore.url = '{url}'\n{settings}");
     let document = Document::from_text("config.toml", &config).unwrap();
@@ -27,7 +28,8 @@ fn journaled(backend: &Backend) -> String {
     format!("data_directory = '{directory}'\nstore.journaled = true\nstore.max_file_length = '1MiB'")
 }
 
-/// Calls `step` on a new store and again after a restart, both with and without a local journal.
+/// Calls `step(app, is_restarted)` on a new SQLite store and again after a restart. Runs both with and
+/// without a local journal.
 fn before_and_after_a_restart(name: &str, step: impl Fn(&Application, bool)) {
     for is_journaled in [false, true] {
         let backend = Backend::sqlite();
@@ -41,7 +43,7 @@ fn before_and_after_a_restart(name: &str, step: impl Fn(&Application, bool)) {
 }
 
 #[test]
-fn backlog_that_exceeds_memory_survives_restarts_and_a_change_of_mode() {
+fn backlog_larger_than_memory_survives_a_restart_that_enables_the_local_journal() {
     let backend = Backend::sqlite();
     let (url, texts) =
         (backend.url.as_ref().unwrap(), Vec::from_iter((0..1_200).map(|it| format!("{it:2000}"))));
@@ -90,7 +92,7 @@ fn schedules_and_duplicate_ids_survive_a_restart() {
 }
 
 #[test]
-fn prepared_composite_send_and_shared_subscription_survive_a_restart() {
+fn prepared_xa_send_to_a_composite_destination_can_be_committed_after_a_restart() {
     let (branch, events) = (xid(1), Destination::topic("events").unwrap());
     before_and_after_a_restart("prepared", |app, is_restarted| {
         RUNTIME.block_on(async {

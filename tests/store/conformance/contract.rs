@@ -1,4 +1,4 @@
-//! The behaviour that every persistent `MessageStore` must have.
+//! Test scenarios that every persistent `MessageStore` must pass.
 
 use std::sync::Arc;
 

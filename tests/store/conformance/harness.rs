@@ -151,7 +151,8 @@ impl Store {
         self.inner.close().unwrap();
     }
 
-    /// Returns the recovered state, after checking each page summary and replacing it with its messages.
+    /// Returns the recovered state with every message listed. The store may report a range of messages as a
+    /// `PageSummary`, so each such range is scanned and checked against its summary.
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = self.opened.recovered.clone();
         for it in &mut recovered.queues {

@@ -1,4 +1,5 @@
-//! Applies the same random operations and crashes to a store and to the journal, and compares the results.
+//! Applies the same random operations and crashes to the store under test and to a reference journal store,
+//! and compares the results.
 
 use corriere_broker::store::{
     DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
@@ -59,13 +60,14 @@ fn dead_letters() -> Destination {
 struct History {
     random: Random,
     last_id: u64,
-    /// The messages that were visible at the start of the round.
+    /// The store ids of the messages in all queues and subscriptions before the current round of batches.
     visible: Vec<u64>,
     prepared: Vec<u64>,
 }
 
 impl History {
-    /// Reserves enough ids for a topic message and returns the first.
+    /// Returns an unused store id. The next two ids are also unused, because a topic message needs one id per
+    /// subscription.
     fn next_id(&mut self) -> u64 {
         self.last_id += 4;
         self.last_id + self.random.below(2)

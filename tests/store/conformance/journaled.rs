@@ -1,4 +1,4 @@
-//! The interaction between the local journal and the database.
+//! Tests the SQL store with a local journal in front of the database.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -35,7 +35,7 @@ fn checkpoint_writes_only_unconsumed_messages() {
 }
 
 #[test]
-fn journal_and_database_cannot_be_separated_after_a_crash() {
+fn store_fails_to_open_after_a_crash_if_the_journal_and_database_do_not_match() {
     let mut backend = without_periodic_checkpoints();
     let store = backend.open();
     store.write([send(1)]);
@@ -53,7 +53,7 @@ fn journal_and_database_cannot_be_separated_after_a_crash() {
 }
 
 #[test]
-fn database_confirms_the_writes_that_do_not_fit_in_the_journal() {
+fn message_too_large_for_the_journal_is_confirmed_only_once_it_is_in_the_database() {
     let mut backend = without_periodic_checkpoints();
     backend.journal.as_mut().unwrap().store_limit = Some(4 << 20);
     let store = backend.open();

@@ -56,7 +56,7 @@ macro_rules! server_tests {
 
             #[test]
             #[ignore = "needs a database server; run `cargo xtask interop`"]
-            fn handles_outages_and_startup_errors() {
+            fn recovers_from_outages_and_reports_startup_errors() {
                 let mut server = Database::$server();
                 outages::interrupted_commit_takes_effect_exactly_once(&server);
                 outages::standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_the_lock(&server);

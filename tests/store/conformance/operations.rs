@@ -13,7 +13,8 @@ pub(crate) fn orders() -> Destination {
     Destination::queue("orders").unwrap()
 }
 
-/// Returns the name of a subscription. The names differ only in ways that some SQL collations ignore.
+/// Returns one of three subscription names. They differ only in case or trailing space, which some SQL
+/// collations ignore.
 pub(crate) fn subscription(number: usize) -> SubscriptionName {
     SubscriptionName {
         client_id: "o'brien? \0 {now} 📦".into(),
@@ -58,7 +59,7 @@ pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
     }
 }
 
-/// Publishes a message to all three subscriptions.
+/// Builds an operation that publishes a message to the three subscriptions named by `subscription`.
 pub(crate) fn publish(id: u64) -> StoreOperation {
     StoreOperation::Publish {
         stored: StoredId(id),

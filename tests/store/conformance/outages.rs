@@ -1,4 +1,4 @@
-//! Fencing, rejected writes, and connections that fail in the middle of a commit.
+//! Tests how the SQL store handles fencing, rejected writes, and connections that fail during a commit.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -86,7 +86,8 @@ pub(crate) fn standby_takes_over_from_a_master_that_is_cut_off_while_it_holds_th
 enum Fault {
     LoseRequest,
     LoseResponse,
-    /// Forwards nothing more, keeps the server's connection open and refuses new connections.
+    /// A network partition. The proxy stops forwarding and refuses new connections, but keeps its connection
+    /// to the database open.
     Partition,
 }
 

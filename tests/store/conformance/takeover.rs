@@ -1,4 +1,5 @@
-//! Runs a master and a standby as separate processes, and injects faults while clients send and receive.
+//! Failover test. Runs a master and a standby broker as separate processes, and injects faults while clients
+//! send and receive.
 
 use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader};
@@ -46,14 +47,14 @@ pub(crate) fn run(server: &mut Database) {
     assert_eq!(cluster.oracle.lock().unwrap().resurrected, [0; 0]);
 }
 
-/// The clients' record of the numbered messages.
+/// Records which messages the clients have sent, received and acknowledged, by message number.
 #[derive(Default)]
 struct Oracle {
     last_sent: i64,
     confirmed: BTreeSet<i64>,
     received: BTreeSet<i64>,
     acknowledged: BTreeSet<i64>,
-    /// The messages that a broker delivered although they were acknowledged before the broker became master.
+    /// Messages that were acknowledged before a failover but that the new master delivered again.
     resurrected: Vec<i64>,
     is_draining: bool,
 }
@@ -85,7 +86,7 @@ impl Cluster {
         self.nodes.iter().position(|node| node.url.get().is_some())
     }
 
-    /// Waits until the master is under load, and removes it from supervision.
+    /// Waits until the master has confirmed more sends, then removes it from `nodes` and returns it.
     #[track_caller]
     fn take_master(&mut self) -> Node {
         self.wait_for_progress();
@@ -93,7 +94,7 @@ impl Cluster {
     }
 }
 
-/// A broker process, which is killed on drop. Its clients start when it becomes the master.
+/// A broker process that is killed on drop. Test clients connect to it once it becomes the master.
 struct Node {
     process: Child,
     url: Arc<OnceLock<String>>,
@@ -145,7 +146,8 @@ async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::R
     Ok(())
 }
 
-/// Receives until the broker stops. The consumer is slower than the producers, so each fault meets a backlog.
+/// Receives until the broker stops. The consumer is slower than the producers, so that the queue has a
+/// backlog whenever a fault is injected.
 async fn consume(url: String, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
     let acknowledged = oracle.lock().unwrap().acknowledged.clone();
     let connection = ConnectionFactory::from_url(&url)?.create_connection().await?;

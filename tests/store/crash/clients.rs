@@ -210,7 +210,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Checks that no other consumer of the queue holds a message of the dispatched message's group.
+    /// Checks message group exclusivity: no other consumer of the queue may hold a message from the same
+    /// group as `dispatch`.
     fn check_group(&mut self, from: &Origin, dispatch: &Dispatch) -> CheckResult {
         let Some(group) = dispatch.message.group_id().filter(|_| !from.destination.is_topic()) else {
             return Ok(());

@@ -22,7 +22,7 @@ pub(crate) struct Coverage {
     pub(crate) scans: u64,
     /// The number of dispatches to consumers that have a selector.
     pub(crate) selected: u64,
-    /// The number of times that a message of a group was dispatched while another consumer competed for it.
+    /// The number of times a grouped message was dispatched from a queue that had another consumer.
     pub(crate) contested_groups: u64,
     pub(crate) attempts: u64,
     /// The number of messages that the application was processing when a crash occurred.

@@ -77,7 +77,7 @@ impl JournalDisk {
         Self { files: SimFileSystem::new(), options }
     }
 
-    /// Pages the index in pages of two messages, and compacts after every write, if `seed` is odd.
+    /// If `seed` is odd, makes the journal page out its index aggressively and compact on every write.
     pub(crate) fn with_maintenance(mut self, seed: u64) -> Self {
         if seed % 2 == 1 {
             self.options.resident_messages = 0;

@@ -30,7 +30,7 @@ pub(crate) enum StoreBug {
     Reorders,
     /// Increments a delivery count although no delivery took place.
     OvercountsDeliveries,
-    /// Simulates a store bug: recovery does not flag previously dispatched messages as redelivered.
+    /// Does not flag previously dispatched messages as redelivered during recovery.
     ForgetsDispatches,
     /// Commits open transactions during recovery.
     CommitsOpenTransactions,

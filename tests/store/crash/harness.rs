@@ -73,8 +73,8 @@ pub(crate) struct Harness {
     submitted: Vec<SubmittedBatch>,
     /// The delivery attempt records written to the store since the last restart.
     attempt_writes: Vec<AttemptWrite>,
-    /// Ids of all messages that were ever marked as dispatched. An id stays in this set after the store
-    /// erases the mark, because a power failure can undo the erasure.
+    /// The ids of all messages that the broker ever marked as dispatched in the store. An id stays in this
+    /// set after the store clears the mark, because the mark can reappear after a power failure.
     marked: BTreeSet<StoredId>,
     /// The number of messages that are being loaded from the store.
     loading: usize,

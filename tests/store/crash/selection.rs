@@ -1,4 +1,4 @@
-//! The selectors and message groups of the random histories.
+//! Generates selectors and message group properties for the random crash tests.
 
 use std::sync::Arc;
 
@@ -7,14 +7,15 @@ use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
 use corriere_tests::random::Random;
 
 const COLORS: [&str; 3] = ["red", "green", "blue"];
-/// Each selector excludes the color with the same index, so the selectors overlap.
+/// Overlapping selectors. `SELECTORS[i]` matches every color except `COLORS[i]`.
 const SELECTORS: [&str; 2] = ["color <> 'red'", "color IN ('red', 'blue')"];
 
 pub(crate) fn random_selector(random: &mut Random) -> Option<&'static str> {
     random.one_in(3).then(|| *random.pick(&SELECTORS))
 }
 
-/// Gives a message a color. Half of the messages also join a group, and some of those close their group.
+/// Sets a random `color` property. Also assigns half of the messages to a message group, and makes some of
+/// those close the group.
 pub(crate) fn set_properties(message: &mut Message, random: &mut Random) {
     message.set_property("color", *random.pick(&COLORS)).unwrap();
     if random.one_in(2) {

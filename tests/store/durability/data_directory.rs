@@ -1,4 +1,4 @@
-//! Locking, copying and moving the data directory.
+//! Tests locking, copying and moving the data directory.
 
 use std::fs;
 use std::path::Path;

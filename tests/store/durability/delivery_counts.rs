@@ -1,4 +1,4 @@
-//! Delivery counts across restarts.
+//! Tests that delivery counts and the redelivered flag are correct after a restart or crash.
 
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::Consumer;

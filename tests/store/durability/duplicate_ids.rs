@@ -47,7 +47,7 @@ async fn resending_after_a_crash_at_any_file_operation_stores_each_message_once(
 }
 
 #[tokio::test]
-async fn ids_outlive_their_messages_until_the_cache_is_full_or_the_window_ends() {
+async fn duplicate_ids_are_remembered_until_they_expire_or_are_evicted_from_the_cache() {
     let mut env = TestEnv::simulated();
     env.config.duplicate_id_cache_size = 2_500;
     let broker = env.start();
@@ -80,7 +80,7 @@ async fn ids_outlive_their_messages_until_the_cache_is_full_or_the_window_ends()
 }
 
 #[tokio::test]
-async fn id_of_a_prepared_transaction_stays_in_doubt_across_a_restart() {
+async fn reusing_a_duplicate_id_from_a_recovered_prepared_transaction_fails_as_in_doubt() {
     let xid = || TransactionId::Xa(Xid { format: 1, global: vec![1].into(), branch: vec![1].into() });
     for (outcome, survivor) in [
         (Command::Commit { transaction: xid(), one_phase: false }, "prepared"),

@@ -1,4 +1,5 @@
-//! Tests that a send with several recipients is atomic, and that bindings survive a crash.
+//! Tests that a send with several recipients is atomic, and that virtual topic queues and wildcard
+//! subscriptions still receive messages after a crash.
 
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Destination, Error, Message, SendOptions, Session};
@@ -7,7 +8,8 @@ use crate::support::{Shutdown, TestEnv, or_timeout, queue};
 
 const BILLING: &str = "Consumer.billing.VirtualTopic.t";
 const SHIPPING: &str = "Consumer.shipping.VirtualTopic.t";
-/// The copies of the second message exceed a segment, and each copy of the third message gets its own file.
+/// The body sizes to test. The copies of the second message together exceed a journal segment. Each copy of
+/// the third is stored in a separate file.
 const BODY_BYTES: [usize; 3] = [10, 60_000, 100_000];
 
 async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), Error> {

@@ -41,7 +41,7 @@ async fn last_value_queue_replaces_paged_out_and_recovered_messages() {
 }
 
 #[tokio::test]
-async fn superseded_message_is_dropped_when_its_consumer_returns_it() {
+async fn superseded_last_value_message_is_discarded_instead_of_redelivered() {
     let mut env = TestEnv::simulated();
     env.config.policies = [DestinationPattern::queue("d"), DestinationPattern::topic("d")]
         .map(|it| last_value(it.unwrap()))
@@ -68,7 +68,7 @@ fn dead_letter_to(pattern: &str, name: &str) -> DestinationPolicy {
 }
 
 #[tokio::test]
-async fn dead_letters_follow_the_configured_names_until_they_expire() {
+async fn dead_letter_queue_names_and_expiration_follow_the_configuration() {
     let mut env = TestEnv::simulated();
     env.config.dead_letter_queue = Some("{name}.failed".to_owned());
     env.config.dead_letter_expiration = MINUTE;

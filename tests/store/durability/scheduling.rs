@@ -23,13 +23,14 @@ async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Sc
     or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
 }
 
-/// Asserts that `destination` reaches `count` messages, and that no further firing is in flight.
+/// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
+/// `count` pending messages.
 async fn expect_pending(broker: &RunningBroker, destination: &Destination, count: u64) {
     wait_until("the due messages have fired", || !broker.broker.fire_scheduled(destination)).await;
     assert_eq!(broker.counts(destination).pending, count, "{destination}");
 }
 
-/// Covers C-49. The small memory limit and index cache page out most of the messages.
+/// Covers C-49. The memory limit and index cache are small, so most of the messages are paged out.
 #[tokio::test]
 async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
@@ -62,7 +63,7 @@ async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
 
 /// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation() {
+async fn each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_operation() {
     for step in 1..=500 {
         let (mut env, q) = (TestEnv::simulated(), queue("q"));
         env.options.cleanup_interval = Duration::from_millis(2);
@@ -103,7 +104,7 @@ async fn each_slot_fires_exactly_once_despite_a_crash_at_any_file_operation() {
 
 /// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn schedule_takes_effect_on_commit_and_counts_from_the_send() {
+async fn transacted_schedule_takes_effect_on_commit_with_its_delay_measured_from_the_send() {
     let (env, q) = (TestEnv::simulated(), queue("q"));
     let broker = env.start();
     let session = broker.session(Transacted).await;
@@ -123,7 +124,7 @@ async fn schedule_takes_effect_on_commit_and_counts_from_the_send() {
 
 /// Covers C-50 and C-51 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn recurring_schedules_neither_catch_up_nor_repeat_a_slot_when_the_clock_jumps() {
+async fn recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps() {
     let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
     let start = Timestamp(1_800_000_000_000);
     env.clock = Clock::manual(start);
@@ -173,7 +174,9 @@ async fn invalid_schedule_fails_the_send() {
     assert_eq!(broker.broker.schedules(), []);
 }
 
-/// Covers C-49 and C-50 (described in `tests/cases/table.rs`).
+/// A JMS delivery delay selects the subscribers and starts the time to live at the send. ActiveMQ's
+/// `AMQ_SCHEDULED_DELAY` does both when the message is due. Covers C-49 and C-50 (described in
+/// `tests/cases/table.rs`).
 #[tokio::test]
 async fn delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq() {
     let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
@@ -272,7 +275,7 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
 }
 
 #[tokio::test]
-async fn internal_queues_cannot_be_reached_by_name() {
+async fn internal_scheduler_queues_cannot_be_accessed_by_name() {
     let broker = TestEnv::simulated().start();
     let (session, jobs) = (broker.session(Auto).await, queue("$corriere.scheduled.queue.q"));
     schedule(&session, &queue("q"), "secret", &Schedule::after(MINUTE)).await;
@@ -286,7 +289,7 @@ async fn internal_queues_cannot_be_reached_by_name() {
 }
 
 #[tokio::test]
-async fn scheduled_message_is_routed_when_it_is_due_and_hidden_from_wildcards_until_then() {
+async fn scheduled_message_is_not_routed_or_visible_to_wildcard_consumers_until_it_is_due() {
     let (env, composite) = (TestEnv::simulated(), queue("a,topic://VirtualTopic.t"));
     let broker = env.start();
     let early = broker.consumer(Auto, &queue(">")).await;

@@ -6,8 +6,8 @@ use corriere_core::{Destination, DestinationKind};
 
 use crate::error::{Condition, Result};
 
-/// The terminus capability of each kind of destination. The index of an entry is the kind's code in the
-/// `x-opt-jms-dest` and `x-opt-jms-reply-to` annotations.
+/// The terminus capability that selects each kind of destination. An entry's index is also the value that
+/// identifies the kind in the `x-opt-jms-dest` and `x-opt-jms-reply-to` annotations.
 pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
     (DestinationKind::Queue, "queue"),
     (DestinationKind::Topic, "topic"),

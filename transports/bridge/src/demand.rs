@@ -1,11 +1,11 @@
-//! Derives the subscriptions of a bridge from the consumers of its two brokers. This module does no I/O.
+//! Derives a bridge's subscriptions from the consumers on its two brokers. This module does no I/O.
 //!
-//! The subscription of a bridge is itself a consumer, so demand spreads through a network as in distance-vector
-//! routing. The consumer priority carries the distance, which also makes a broker prefer nearer consumers.
+//! A bridge's subscription is itself a consumer, so demand spreads through a network as in distance-vector
+//! routing. Its consumer priority encodes the distance in hops, so brokers prefer nearer consumers.
 //!
-//! A queue message may leave its first broker towards any consumer, which balances the load. From then on it
-//! moves only towards the nearest consumer. It therefore cannot circle, but it does return to an earlier broker
-//! when the consumers move there.
+//! On its first hop, a queue message may move towards any consumer, which balances the load. After that it
+//! moves only towards the nearest consumer. It therefore cannot loop, but it can return to an earlier broker
+//! if the consumers move there.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -17,10 +17,10 @@ use corriere_core::advisory::{Advisory, ConsumerDetails};
 use crate::options::Settings;
 use crate::provenance;
 
-/// A subscription's priority is this value minus its distance. ActiveMQ's bridges also start at -5.
+/// A subscription's priority is this value minus its distance. One hop gives -5, as with ActiveMQ's bridges.
 const BASE_PRIORITY: i8 = -4;
-/// How long a broker keeps its forwarded messages after their consumer has closed. Templates and listener
-/// containers reopen their consumers often, and a backlog must not move each time.
+/// How long messages that arrived over a bridge stay on a broker after their consumer has closed. Templates
+/// and listener containers reopen their consumers often, and the backlog must not be forwarded each time.
 const REPLAY_DELAY: Duration = Duration::from_secs(1);
 
 /// A subscription from which the bridge forwards messages.
@@ -77,12 +77,12 @@ impl Consumers {
         }
     }
 
-    /// Forgets the consumers whose [`REPLAY_DELAY`] has passed. Returns whether there were any.
+    /// Removes the consumers that closed at least [`REPLAY_DELAY`] ago. Returns whether any were removed.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         self.recently_closed.extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY).count() > 0
     }
 
-    /// Returns each interest with the distances of its consumers. Ignores the bridges to the broker `excluded`.
+    /// Groups consumer distances by destination and selector. Ignores bridges to the broker `excluded`.
     fn interests(&self, excluded: &str) -> HashMap<Interest<'_>, Vec<u8>> {
         let mut interests = HashMap::<_, Vec<_>>::new();
         for consumer in self.open.values() {
@@ -159,7 +159,7 @@ mod tests {
     use crate::options::{BridgeOptions, Peer};
 
     #[test]
-    fn closed_consumer_keeps_its_forwarded_messages_for_the_replay_delay() {
+    fn forwarded_messages_move_on_only_after_the_replay_delay() {
         let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings { source: peer("a"), target: peer("b"), options: BridgeOptions::default() };
         let opened = Advisory::ConsumerOpened(ConsumerDetails {

@@ -115,7 +115,7 @@ impl Endpoint {
         self.connection.submit_oneway(Command::Acknowledge(ack));
     }
 
-    /// Opens an anonymous producer. If that fails, so do its sends.
+    /// Opens an anonymous producer without waiting for the broker. A failure surfaces on the first send.
     pub(crate) fn open_producer(&self, id: ProducerId) -> Producer {
         let identity: Arc<str> = format!("{}:{SESSION}:{id}", self.id).into();
         let last_message = MessageId { producer: Arc::clone(&identity), sequence: 0 };
@@ -140,7 +140,7 @@ impl Endpoint {
         }))
     }
 
-    /// Creates a temporary queue. If that fails, so does a subscription to the queue.
+    /// Creates a temporary queue without waiting for the broker. A failure surfaces on subscribing.
     pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<Destination, Error> {
         let queue =
             Destination::temporary(DestinationKind::TemporaryQueue, &format!("{}:{number}", self.id))?;

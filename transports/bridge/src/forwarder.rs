@@ -20,7 +20,7 @@ use crate::provenance;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// The number of temporary reply destinations that can be reached through one bridge.
 const MAX_REPLY_ROUTES: usize = 1_024;
-/// The number of topic messages that are remembered in case another route delivers them too.
+/// The number of recent topic messages to remember, in order to detect duplicates from overlapping routes.
 const RECENT_TOPIC_MESSAGES: usize = 16_384;
 
 pub(crate) struct Forwarder<'a> {
@@ -29,10 +29,10 @@ pub(crate) struct Forwarder<'a> {
     target: &'a Endpoint,
     routes: HashMap<SubscriptionId, OpenRoute<'a>>,
     last_route: u64,
-    /// The queue on the target that represents each temporary destination of the source, least recently used
-    /// first.
+    /// Maps each temporary reply destination on the source to its proxy queue on the target and that queue's
+    /// route. The least recently used entry comes first.
     reply_queues: LinkedHashMap<Destination, (Destination, SubscriptionId)>,
-    /// The route that forwarded each recent topic message. Wildcard subscriptions can overlap.
+    /// The first route to forward each recent topic message. Overlapping wildcard routes skip it.
     recent: LruCache<(Destination, Option<MessageId>), SubscriptionId>,
     operations: FuturesUnordered<BoxFuture<'a, Completion<'a>>>,
 }
@@ -137,12 +137,12 @@ impl<'a> Forwarder<'a> {
         drop(open.to.submit(Command::CloseProducer { producer: open.producer.id }));
     }
 
-    /// Returns the problem of one failing route, or `None` if all routes work.
+    /// Returns the error text of one of the failing routes, or `None` if no route is failing.
     pub(crate) fn problem(&self) -> Option<String> {
         self.routes.values().filter_map(|open| open.problem.as_ref()).min().cloned()
     }
 
-    /// Opens and closes dynamic routes until they are equal to `wanted`.
+    /// Opens and closes dynamic routes to match `wanted`.
     pub(crate) fn set_dynamic_routes(&mut self, mut wanted: HashSet<Route>) {
         let dynamic = self.routes.iter().filter(|(_, open)| open.route.kind == RouteKind::Dynamic);
         let obsolete: Vec<_> =
@@ -153,7 +153,7 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Sends a delivered message to the other broker, unless it is a topic message that must be skipped.
+    /// Sends a delivered message to the other broker. Skips excluded, looping and duplicate topic messages.
     pub(crate) fn forward(&mut self, dispatch: Dispatch) -> Result<(), Error> {
         let (id, headers) = (dispatch.subscription, dispatch.message.headers());
         // The broker has requeued the remaining deliveries of a closed route.
@@ -265,7 +265,7 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Replaces a route whose subscription was rejected. Its problem is reported until a subscription succeeds.
+    /// Reopens a route whose subscription was rejected. Its error stays set until a retry succeeds.
     fn resubscribe(&mut self, id: SubscriptionId) {
         let Some(failed) = self.routes.remove(&id) else { return };
         drop(failed.to.submit(Command::CloseProducer { producer: failed.producer.id }));

@@ -21,9 +21,9 @@ const ADVISORY_TOPIC: &str = "ActiveMQ.Advisory.Consumer.>";
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
 /// The maximum number of inputs that are handled before the routes are updated.
 const MAX_INPUT_BATCH: usize = 256;
-/// How often the bridge reports its state and checks whether the messages of a closed consumer may be forwarded.
+/// How often the bridge reports its status and checks for closed consumers whose replay delay has elapsed.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
-/// How long a stopping bridge waits for the confirmations of the target.
+/// How long a stopping bridge waits for the target to confirm the sends in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) struct Link<'a> {

@@ -10,7 +10,7 @@ pub struct Peer {
     pub(crate) factory: ConnectionFactory,
 }
 
-/// The error for a broker name that cannot be recorded in a message's path.
+/// The error returned for a broker name that is empty or contains unsupported characters.
 #[derive(Clone, Debug, thiserror::Error)]
 #[error("invalid broker name `{0}`: expected letters, digits, `.`, `_` and `-`")]
 pub struct InvalidName(String);
@@ -36,12 +36,12 @@ pub struct BridgeOptions {
     /// The destinations that are forwarded while the target has a consumer for them. Default: all queues and
     /// topics.
     pub destinations: Vec<Destination>,
-    /// The exceptions from `destinations`. Default: none.
+    /// The destinations that are not forwarded even though they match `destinations`. Default: none.
     pub excluded_destinations: Vec<Destination>,
     /// The destinations that are always forwarded. The bridge creates a durable subscription on the source for
     /// each topic in this list. Default: none.
     pub static_destinations: Vec<Destination>,
-    /// The maximum number of bridges between a message and a consumer that can receive it. Default: 1.
+    /// The maximum distance, in bridges, over which a consumer attracts messages. Default: 1.
     pub max_hops: u8,
     /// The maximum number of unconfirmed messages per destination. Default: 100.
     pub prefetch: u32,
@@ -74,8 +74,8 @@ impl BridgeOptions {
         is_allowed && !is_advisory_topic(destination) && !self.is_static(destination)
     }
 
-    /// Returns whether a static route carries the messages of `destination`. The route of a virtual topic also
-    /// fills that topic's consumer queues on the target.
+    /// Returns whether a static route carries the messages of `destination`. A static route for a virtual
+    /// topic also covers its consumer queues, because the target copies forwarded messages to them.
     fn is_static(&self, destination: &Destination) -> bool {
         let topic = destination.virtual_topic().filter(|_| destination.name().starts_with("Consumer."));
         patterns(&self.static_destinations).any(|pattern| {
@@ -99,7 +99,7 @@ fn patterns(destinations: &[Destination]) -> impl Iterator<Item = DestinationPat
     })
 }
 
-/// The complete description of a bridge.
+/// A bridge's two brokers and its options.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) source: Peer,

@@ -1,7 +1,7 @@
-//! Records where a forwarded message has been, and builds the selectors that keep it from looping.
+//! Records the brokers that a forwarded message has visited, and builds the selectors that prevent loops.
 //!
-//! A forwarded message gets a new id. Brokers detect resends by the producer's sequence numbers, so they would
-//! discard a message that returns under its old id, or that arrives after a later message of its producer.
+//! A forwarded message gets a new id, because brokers detect resends by the producer sequence number in the
+//! id. With its old id, a message would be discarded if it returned to a broker or arrived out of order.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -13,15 +13,15 @@ use corriere_core::{ConnectionId, Message, Value};
 
 /// The property with the number of bridges that the message has crossed.
 const HOPS: &str = "bridgeHops";
-/// The property with the brokers that the message has left, in the form `,rome,milan,`.
+/// The property that lists the brokers from which the message was forwarded, in the form `,rome,milan,`.
 const PATH: &str = "bridgePath";
 
-/// The number of bridges after which a queue message no longer follows its consumers. This limit ends the loops
+/// The number of hops after which a queue message is no longer forwarded on demand. This limit ends the loops
 /// that inconsistent broker names or overlapping selectors can cause.
 const MAX_TOTAL_HOPS: u8 = 64;
 
-/// Returns an id for a connection of a bridge to the broker `target`. Other bridges find that name in the
-/// consumer advisories.
+/// Returns a connection id that embeds the name of the bridge's `target` broker. Other bridges read the name
+/// from consumer advisories.
 pub(crate) fn connection_id(target: &str) -> ConnectionId {
     ConnectionId::from_peer(&format!("{}{BRIDGE_MARKER}{target}", ConnectionId::unique()))
 }
@@ -31,8 +31,8 @@ pub(crate) fn next_broker(connection_id: &str) -> Option<&str> {
     connection_id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
 }
 
-/// Reads a property that a bridge has set. A message that an application sent has no such properties, even if
-/// the application copied them from a forwarded message.
+/// Reads a property that a bridge has set. Returns `None` if an application sent the message, because the
+/// application may have copied the property from a forwarded message.
 fn property(message: &Message, name: &str) -> Option<Arc<str>> {
     message.is_bridged().then(|| message.property(name).ok().flatten())?
 }
@@ -41,8 +41,8 @@ fn hops(path: &str) -> usize {
     path.split(',').filter(|name| !name.is_empty()).count()
 }
 
-/// Identifies a message within its queue. The copies of a topic or composite message share their id, and several
-/// of them can reach one dead-letter queue, so the id of a dead letter includes a hash of its failure.
+/// Returns the id for detecting that a queue message was forwarded twice. For a dead letter, the id includes
+/// a hash of the failure, because copies with the same message id can reach the same dead-letter queue.
 fn transfer_id(message: &Message) -> Option<Arc<str>> {
     let id = message.headers().message_id.as_ref()?;
     let failure = ["dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
@@ -55,7 +55,7 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
     Some(format!("{id}/{:x}", hasher.finish()).into())
 }
 
-/// Returns the copy of `message` that leaves the broker `source`. The caller assigns its id.
+/// Returns the copy of `message` to forward from the broker `source`. The caller assigns the new message id.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Message {
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
@@ -100,7 +100,7 @@ pub(crate) fn local_selector() -> String {
     format!("JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%'")
 }
 
-/// Returns the selector for the messages that may follow their consumers to any broker.
+/// Returns the selector for local messages and for forwarded messages that are below `MAX_TOTAL_HOPS`.
 pub(crate) fn replay_selector() -> String {
     format!("({} OR {HOPS} < {MAX_TOTAL_HOPS})", local_selector())
 }
@@ -125,7 +125,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dead_letters_of_different_copies_are_not_duplicates() {
+    fn dead_letters_from_different_queues_get_different_duplicate_ids() {
         let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
             let mut letter = Message::text("order");
             letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });

@@ -66,8 +66,8 @@ impl Node {
         self.broker.counts(&destination(name)).unwrap_or_default().pending
     }
 
-    /// Waits until the bridges from this broker know all current consumers of `other`. Advisories are ordered,
-    /// so it is enough that a message reaches a new consumer.
+    /// Waits until this broker's bridges have seen all current consumers of `other`. Advisories are ordered,
+    /// so this holds once a test message reaches a newly opened consumer on `other`.
     async fn sync_with(&self, other: &Self) {
         let name = format!("sync.{}", corriere_core::ConnectionId::unique().as_str().replace(':', "-"));
         let consumer = other.consumer(&name).await;
@@ -151,7 +151,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn message_stays_with_a_busy_consumer_and_returns_when_the_consumer_closes() {
+async fn forwarded_message_returns_to_the_source_when_its_consumer_closes() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let _bridges = connect(&[(&a, &b)], 1);
     a.send("work", &Message::text("job")).await;
@@ -166,7 +166,7 @@ async fn message_stays_with_a_busy_consumer_and_returns_when_the_consumer_closes
 }
 
 #[tokio::test]
-async fn demand_and_its_selector_travel_up_to_the_hop_limit() {
+async fn consumer_demand_propagates_with_its_selector_up_to_the_hop_limit() {
     let (a, b, c, d) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"), Node::start("d"));
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &d)], 2);
     for region in ["us", "eu"] {

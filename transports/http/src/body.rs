@@ -10,10 +10,10 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::{Error, Result};
 
-/// The time within which a client must send a small body. The frame budget limits large bodies.
+/// The time limit for sending a small body. `FrameReservation` sets the deadline for a large body.
 const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Returns the body together with its share of `budget`.
+/// Reads the whole body. Returns it with the memory reservation that a large body takes from `budget`.
 pub(crate) async fn read(
     body: Body,
     max_bytes: usize,
@@ -46,7 +46,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn trickled_body_times_out() {
+    async fn slowly_sent_body_times_out() {
         let chunks = futures_util::stream::iter(0..20).then(|_| async {
             tokio::time::sleep(Duration::from_secs(7)).await;
             std::io::Result::Ok("x")

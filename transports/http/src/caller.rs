@@ -42,7 +42,8 @@ impl Context {
 #[derive(Debug)]
 pub(crate) struct Peer {
     client: Arc<Client>,
-    /// The provider connection of the previous send. A proxy may use one socket for several users.
+    /// The provider connection of the previous send, cached with its user because a proxy may send several
+    /// users' requests over one socket.
     producer: Mutex<Option<(User, Upstream)>>,
 }
 

@@ -27,7 +27,8 @@ pub(crate) struct Consumer {
     pub(crate) selector: Option<Selector>,
     /// The broker's deliveries. The lock makes concurrent requests take turns.
     inbound: tokio::sync::Mutex<UnboundedReceiver<Inbound>>,
-    /// The lock orders the release of a message with the acceptance of another message.
+    /// The dispatched messages that no request has taken yet. The lock keeps `release` from recalling a
+    /// message while `accept_next` is taking it.
     buffer: Mutex<Buffer>,
     is_revoked: AtomicBool,
 }

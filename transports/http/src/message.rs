@@ -14,10 +14,10 @@ use crate::parameters::Parameters;
 
 /// The characters that are percent-encoded in the values of message headers, in addition to non-ASCII text.
 const ESCAPED: &AsciiSet = &CONTROLS.add(b'%');
-/// The number of properties that get their own header. Many HTTP clients accept at most 100 headers.
+/// The maximum number of properties sent as individual headers. Many HTTP clients accept at most 100 headers.
 const MAX_PROPERTY_HEADERS: usize = 64;
-/// The response headers without a hyphen that affect HTTP clients or proxies, and that a producer must
-/// therefore not be able to set through a property.
+/// Header names that affect HTTP clients or proxies. A property never becomes a response header if its name
+/// is listed here or contains a hyphen.
 const HTTP_HEADERS: &[&str] = &[
     "age",
     "allow",
@@ -91,7 +91,8 @@ pub(crate) fn decode(
     Ok(message)
 }
 
-/// Applies a parameter, which may have ActiveMQ's name for a JMS header or the name that responses use.
+/// Sets a JMS header or property from a request parameter. Accepts both ActiveMQ's header names, such as
+/// `JMSType`, and the names used in responses, such as `type`.
 fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp) -> Result {
     let (name, value) = match name {
         "JMSCorrelationID" => ("correlation-id", value),
@@ -118,7 +119,7 @@ fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp)
     Ok(mapping::set_header(message, name, value)?)
 }
 
-/// Builds the response for a received message. `text_type` is the media type of text that declares none.
+/// Builds the response for a received message. `text_type` is the default media type for a text body.
 pub(crate) fn encode(message: &Message, delivery_count: u32, text_type: &'static str) -> Response {
     let (jms, mut headers) = (message.headers(), HeaderMap::new());
     let (body_type, body) = mapping::encode_body(message.body());

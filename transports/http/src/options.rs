@@ -8,7 +8,7 @@ use corriere_net::{ListenOptions, parse_max_frame_size};
 #[derive(Clone, Debug)]
 pub struct HttpOptions {
     pub(crate) max_body_bytes: usize,
-    /// The maximum number of waiting receives, leases and topic subscriptions together.
+    /// The limit on the combined number of waiting receives, leases and topic subscriptions.
     pub(crate) max_consumers: u16,
     pub(crate) allowed_origins: AllowedOrigins,
 }

@@ -10,7 +10,7 @@ use percent_encoding::percent_decode;
 
 use crate::error::{Error, Result};
 
-/// The longest lease and the longest wait for a message.
+/// The upper limit for a lease duration and for a receive timeout.
 const MAX_MILLISECONDS: u64 = 12 * 60 * 60 * 1_000;
 
 /// The parameters that the handler has not used yet.

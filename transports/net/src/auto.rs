@@ -17,13 +17,13 @@ use crate::stream::Stream;
 /// The bytes that follow the length prefix of OpenWire's first frame.
 const OPENWIRE_MAGIC: &[u8] = b"\x01ActiveMQ";
 const OPENWIRE_PREFIX_BYTES: usize = 4 + OPENWIRE_MAGIC.len();
-/// The number of bytes of an HTTP request that are searched for a WebSocket upgrade.
+/// Maximum number of bytes of an HTTP request to search for a WebSocket `Upgrade` header.
 const MAX_PREFIX_BYTES: usize = 16 * 1024;
 const REJECTION_TIMEOUT: Duration = Duration::from_secs(2);
 
 type Task = Pin<Box<dyn Future<Output = ()> + Send>>;
 
-/// The part of [`Protocol`] that can be used as a trait object.
+/// The dyn-compatible subset of [`Protocol`].
 pub(crate) trait Handler: Send + Sync {
     fn name(&self) -> &'static str;
     fn serve_boxed(self: Arc<Self>, stream: Stream, client: Arc<Client>) -> Task;
@@ -63,8 +63,8 @@ pub(crate) struct Auto {
 }
 
 impl Auto {
-    /// Reads until the protocol is known, and returns the bytes to the stream. Returns `None` if the client
-    /// disconnects first, as health checks do.
+    /// Detects the client's protocol and returns its handler. The bytes read are pushed back onto `stream`.
+    /// Returns `None` if the client disconnects first, as health checks do.
     async fn select(&self, stream: &mut Stream) -> Result<Option<Arc<dyn Handler>>, String> {
         let mut prefix = Vec::with_capacity(512);
         let name = loop {
@@ -137,7 +137,7 @@ impl Protocol for Auto {
     }
 }
 
-/// Returns the name of the protocol that starts with `prefix`, or `None` if more bytes are needed.
+/// Identifies the protocol from a client's first bytes. Returns `None` if more bytes are needed.
 fn identify(prefix: &[u8]) -> Option<&'static str> {
     if prefix.get(4..OPENWIRE_PREFIX_BYTES) == Some(OPENWIRE_MAGIC) {
         return Some("OpenWire");
@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn protocol_is_identified_correctly_wherever_the_first_read_ends() {
+    fn partial_prefix_is_never_identified_as_the_wrong_protocol() {
         for (bytes, expected) in [
             (&b"\0\0\x01\x0a\x01ActiveMQ\0"[..], "OpenWire"),
             (b"\nCONNECT\n\n\0", "STOMP"),

@@ -71,8 +71,8 @@ impl Client {
         RemotePeer { protocol, ..self.peer.clone() }
     }
 
-    /// Returns a client for the same peer that has its own eviction signal. Use it for a provider connection
-    /// whose lifetime differs from that of the socket.
+    /// Returns a copy of this client with a separate eviction signal. Use it for a provider connection whose
+    /// lifetime is independent of the socket.
     #[must_use]
     pub fn fork(&self) -> Self {
         Self::new(self.network.clone(), self.peer(), self.stopping())

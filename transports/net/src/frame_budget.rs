@@ -111,8 +111,8 @@ impl FrameReservation {
         Self { budget, allocation: None, waiting: None }
     }
 
-    /// Reserves memory for the next part of a frame, waiting if necessary. Returns whether the reservation
-    /// grew.
+    /// Reserves memory for the next chunk of a frame of `size` bytes, waiting if necessary. Returns whether
+    /// the reservation grew.
     ///
     /// This method is cancel safe. A cancelled call keeps its reservation and its place in the queue.
     pub async fn reserve(&mut self, size: usize, received: usize) -> bool {

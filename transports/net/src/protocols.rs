@@ -101,7 +101,8 @@ impl Protocols {
         Err(BindError::Scheme { url, scheme: scheme.to_owned(), nearest: nearest(scheme, known) })
     }
 
-    /// Passes each URL option to every protocol that supports it. The listener gets the remaining options.
+    /// Configures the protocols of an `auto://` listener. Each URL option goes to every protocol that
+    /// supports it, and any other option goes to the listener itself.
     fn select_auto(&self, address: &str, query: &str) -> Result<Selection<'_>, BindError> {
         let own = filter_query(query, |name| !self.factories.iter().any(|factory| factory.has_option(name)));
         let mut enabled: Vec<_> = self.factories.iter().collect();
@@ -140,7 +141,7 @@ enum Selection<'a> {
 /// Creates a configured protocol from the broker and the bound URL.
 type Constructor = Box<dyn FnOnce(BrokerContext, &str) -> Arc<dyn Handler> + Send>;
 
-/// Erases the type of a protocol and of its options.
+/// A type-erased factory for one protocol.
 #[async_trait]
 trait Factory: Send + Sync {
     fn name(&self) -> &'static str;

@@ -20,7 +20,7 @@ pub type WriteHalf = Box<dyn AsyncWrite + Send + Sync + Unpin>;
 #[derive(Debug)]
 pub struct Stream {
     transport: Transport,
-    /// The bytes that protocol detection has consumed, which are read again before the socket is read.
+    /// Bytes that were consumed during protocol detection. Reads return these bytes first.
     unread: Vec<u8>,
 }
 

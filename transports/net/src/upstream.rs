@@ -125,7 +125,7 @@ impl Upstream {
         self.connection.submit_oneway(command);
     }
 
-    /// Allocates a message id, for a caller that reports the id to the client.
+    /// Allocates a message id, for protocols that return the id to the sending client.
     #[must_use]
     pub fn next_message_id(&self) -> MessageId {
         let sequence = self.next_message.fetch_add(1, Ordering::Relaxed);
@@ -166,11 +166,11 @@ impl Upstream {
     }
 }
 
-/// Closes a subscription of a client that does not report which messages its application has seen.
+/// Closes a subscription whose client does not report which messages reached the application.
 ///
-/// `unacked` holds the numbers of the first and the last unacknowledged delivery that were written to the
-/// client. The broker flags all of these messages as redelivered. It counts a failed attempt for the oldest
-/// message, so that a message that crashes its consumer eventually reaches the dead-letter queue.
+/// `unacked` is the inclusive range of unacknowledged delivery numbers that were written to the client. The
+/// broker flags all of these messages as redelivered. It counts a failed attempt for the oldest message, so
+/// that a message that crashes its consumer eventually reaches the dead-letter queue.
 pub fn abandon_subscription(
     connection: &dyn ProviderConnection,
     subscription: SubscriptionId,

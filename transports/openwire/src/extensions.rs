@@ -7,7 +7,7 @@
 //! | On the wire | Meaning |
 //! | --- | --- |
 //! | `MessageAck` REDELIVERED | [`AckKind::Redelivered`]: releases the range and starts a new epoch, even if the range is unknown. `poison_cause` holds a [`RedeliveryRequest`]. |
-//! | `MessageAck` POISON | Standard meaning. The cause has the same encoding, without a delay. |
+//! | `MessageAck` POISON | Dead-letters the range, as in standard OpenWire. `poison_cause` holds a `RedeliveryRequest` without a delay. |
 //! | `MessageAck` POISON with `corriere.Undeliverable` | [`AckKind::Undeliverable`]: the consumer cannot decode the message. The delivery count is unchanged. |
 //! | `MessageDispatch.command_id` | The delivery's [`epoch`](corriere_core::provider::Dispatch::epoch). The field is otherwise unused, because dispatches have no response. |
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
@@ -15,7 +15,7 @@
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
 //! | `RemoveSubscriptionInfo` with the client id `@shared` | Deletes a shared durable subscription. |
 //! | `ConsumerControl` with a prefetch | The broker has changed the consumer's prefetch. |
-//! | `ConsumerControl` with `stop` | The consumer is stalled. `prefetch` holds the number of unacknowledged messages ([`slow_consumer_notice`]). |
+//! | `ConsumerControl` with `stop` | The broker reports a slow consumer. `prefetch` holds the number of unacknowledged messages ([`slow_consumer_notice`]). |
 //!
 //! Everything else is standard OpenWire. A DELIVERED ack reports that the application received a message. A
 //! browser with zero prefetch pulls its messages, and an empty dispatch ends the browse.
@@ -169,14 +169,14 @@ pub(crate) fn truncate(text: &str) -> &str {
 /// Corriere consumer settings that have no field in `ConsumerInfo`.
 ///
 /// The settings are encoded as a query string, such as `extension=5&maximumRedeliveries=-1`, and sent in a
-/// `JournalTrace`. The keys are `extension`, `defaultPrefetch`, `maximumRedeliveries`,
-/// `initialRedeliveryDelay`, `redeliveryDelay`, `maximumRedeliveryDelay`, `backOffMultiplier`,
-/// `collisionAvoidancePercent` and `nonBlockingRedelivery`.
+/// `JournalTrace`. The keys are `extension`, `shared`, `nonDurable`, `defaultPrefetch`,
+/// `maximumRedeliveries`, `initialRedeliveryDelay`, `redeliveryDelay`, `maximumRedeliveryDelay`,
+/// `backOffMultiplier`, `collisionAvoidancePercent` and `nonBlockingRedelivery`.
 ///
 /// - Delays are in milliseconds.
 /// - The value -1 disables `maximumRedeliveries`, `maximumRedeliveryDelay` or `backOffMultiplier`.
 /// - If `extension` is omitted, the prefetch extension is unlimited.
-/// - If any other key is omitted, the broker's setting applies.
+/// - If a redelivery key is omitted, the broker's setting applies.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct ConsumerExtensions {
     /// The prefetch extension: the maximum number of messages that the broker may dispatch beyond the
@@ -189,7 +189,7 @@ pub struct ConsumerExtensions {
     pub redelivery: RedeliveryOverrides,
     /// Whether `ConsumerInfo.subscription_name` names a shared subscription.
     pub is_shared: bool,
-    /// Whether the shared subscription ends with its last consumer.
+    /// Whether the shared subscription is deleted when its last consumer closes.
     pub is_non_durable: bool,
 }
 

@@ -7,11 +7,11 @@ use crate::codec::{FrameDecoder, Structure, Version, WireFormat};
 
 const LIMITS: ConversionLimits = ConversionLimits { memory: 1 << 20 };
 
-/// Splits the input into frames, then decodes, converts and re-encodes each frame. The first input byte selects
-/// the wire format.
+/// Splits the input into frames, then decodes, converts and re-encodes each frame. The first input byte
+/// selects the wire format.
 ///
 /// # Panics
-/// Panics if a frame does not survive encoding and decoding.
+/// Panics if a decoded structure does not round-trip through the codec.
 pub fn fuzz(bytes: &[u8]) {
     let Some((choice, sent)) = bytes.split_first() else { return };
     let version = Version::negotiate(9 + i32::from(choice % 4)).expect("versions 9 to 12 are supported");

@@ -20,8 +20,8 @@ pub(crate) fn reply(error: &lapin::Error) -> Option<(u16, &str)> {
     }
 }
 
-/// Converts `error`. Every failure that a new connection might not have, such as an unavailable cluster node,
-/// becomes [`ProviderError::ConnectionLost`].
+/// Converts `error`. A failure that reconnecting might fix, such as an unavailable cluster node, becomes
+/// [`ProviderError::ConnectionLost`].
 pub(crate) fn convert(error: &lapin::Error) -> ProviderError {
     match reply(error) {
         Some((ACCESS_REFUSED | NOT_ALLOWED, text)) => ProviderError::Security { reason: text.to_owned() },

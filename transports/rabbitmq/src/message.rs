@@ -143,7 +143,8 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     message
 }
 
-/// Returns how often RabbitMQ has requeued a redelivered message. Only quorum queues count beyond 1.
+/// Returns how often RabbitMQ has requeued a redelivered message. Only quorum queues report this, so the
+/// result is 1 for other queue types.
 pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
     number(properties, DELIVERY_COUNT).and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
 }
@@ -219,7 +220,7 @@ fn encode_body(body: &Body) -> Result<(&'static str, Vec<u8>), ProviderError> {
     })
 }
 
-/// Returns `None` if `bytes` is a bytes body or is not valid for `body_type`.
+/// Decodes a body of type `body_type`. Returns `None` for a bytes body or for malformed content.
 fn decode_body(body_type: &str, bytes: &[u8]) -> Option<Body> {
     Some(match body_type {
         "empty" if bytes.is_empty() => Body::Empty,
@@ -278,7 +279,7 @@ fn decode_body_value(value: &AMQPValue) -> Option<Value> {
     }
 }
 
-/// Returns `None` if JMS has no equivalent type.
+/// Converts an AMQP field value. Returns `None` if JMS has no equivalent type.
 fn decode_value(value: &AMQPValue) -> Option<Value> {
     Some(match value {
         AMQPValue::Void => Value::Null,

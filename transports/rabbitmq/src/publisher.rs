@@ -23,14 +23,14 @@ use crate::topology::Topology;
 
 /// The default for `jms.sendTimeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The shortest wait for a confirm. A send timeout limits flow control, so it must not fail a healthy send.
+/// The minimum timeout for a confirm. A short send timeout should fail only blocked sends, not healthy ones.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest wait for a confirm. The limit keeps deadlines representable.
+/// The maximum timeout for a confirm, which keeps the deadline from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The delays in milliseconds before the retries of a queue's first message. They span a leader election.
+/// The retry delays for `publish_first`. In total, they are long enough for a quorum queue to elect a leader.
 const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
-/// The number of remembered queues. Reply addresses could otherwise grow the set without limit.
+/// The maximum size of `used_queues`. Without a limit, every new reply address would grow the set.
 const MAX_USED_QUEUES: usize = 10_000;
 /// The prefix of direct reply-to addresses. RabbitMQ 3 reports these replies as unroutable although it delivers them.
 const DIRECT_REPLY_PREFIX: &str = "amq.rabbitmq.reply-to";
@@ -48,7 +48,7 @@ pub(crate) struct Publisher(mpsc::UnboundedSender<(Batch, Instant, Callback)>);
 pub(crate) struct Batch {
     pub(crate) messages: Vec<Outgoing>,
     pub(crate) timeout: Option<Duration>,
-    /// Whether the batch is a transaction, which succeeds even if a temporary queue no longer exists.
+    /// Whether the batch is a transaction. If so, sends to deleted temporary queues do not fail it.
     pub(crate) is_transaction: bool,
 }
 
@@ -88,8 +88,8 @@ struct Task {
     in_flight: FuturesOrdered<BoxFuture<'static, Outcome>>,
     /// The queues that the task has published to.
     used_queues: HashSet<Destination>,
-    /// The queue and id of each unroutable message whose own confirm has not been processed. `lapin` attaches a
-    /// returned message to the next confirm, which can belong to an earlier message.
+    /// The queue and id of each message that RabbitMQ returned as unroutable, kept until its confirm is
+    /// processed. `lapin` reports a return with the next confirm, which can belong to an earlier message.
     returned: HashSet<(ShortString, Option<ShortString>)>,
     /// The first error in the batch whose confirms are being processed.
     failure: Option<ProviderError>,
@@ -153,8 +153,8 @@ impl Task {
         !destination.is_topic() && !destination.is_temporary() && self.used_queues.insert(destination.clone())
     }
 
-    /// Publishes the first message for a queue, with retries. RabbitMQ 3 rejects that message while the queue is
-    /// electing a leader, which is likely just after a failover. Later messages wait for an election instead.
+    /// Publishes this task's first message to a queue, with retries. During a leader election, which is
+    /// likely after a failover, RabbitMQ 3 rejects a first message but holds later messages.
     async fn publish_first(
         &mut self,
         channel: &mut Arc<Channel>,

@@ -16,15 +16,15 @@ use crate::names::{TOPIC_EXCHANGE, binding_key};
 
 /// The time after which RabbitMQ deletes a shared, non-durable subscription that has no consumers.
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
-/// The number of remembered declarations. Reply addresses could otherwise grow the set without limit.
+/// The maximum size of the `declared` cache. Without a limit, every new reply address would grow it.
 const MAX_DECLARED_QUEUES: usize = 10_000;
-/// The longest wait for another connection's declaration, which a resource alarm can block.
+/// The timeout for `lock_declaration`. A resource alarm can block the connection that holds the lock.
 const DECLARATION_WAIT: Duration = Duration::from_secs(10);
-/// How often and at which interval a queue is checked before its consumers are assumed to be active.
+/// How many times `delete_if_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The queue argument that records a subscription's topic. AMQP cannot list bindings, but RabbitMQ rejects a
-/// declaration in which this argument differs, which reveals a change of topic.
+/// The queue argument that records a subscription's topic, because AMQP cannot list bindings. If the topic
+/// changes, RabbitMQ rejects the declaration because this argument differs.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
 
 /// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.

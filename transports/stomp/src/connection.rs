@@ -21,8 +21,8 @@ use crate::session::Session;
 
 /// Reading pauses while unconfirmed frames or unwritten responses exceed this size. TCP then slows the client.
 const MAX_BACKLOG_BYTES: usize = 2 * 1024 * 1024;
-/// The time that blocked sends may wait without progress if they prevent the broker from reading the client's
-/// acknowledgements, or if they delay an `ERROR` frame.
+/// How long sends may stay blocked by flow control before the connection is closed. Applies only if they keep
+/// the broker from reading the client's acknowledgements, or delay an `ERROR` frame.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn serve(

@@ -47,7 +47,7 @@ pub(crate) fn check_transformation(frame: &Frame<'_>) -> Result {
     }
 }
 
-/// Converts a `SEND` frame.
+/// Converts a `SEND` frame to a message.
 pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
     check_transformation(frame)?;
     let body_type = match frame.get(BodyType::HEADER) {
@@ -64,7 +64,7 @@ pub(crate) fn decode(frame: &Frame<'_>) -> Result<Message> {
     Ok(message)
 }
 
-/// Completes a `MESSAGE` frame.
+/// Writes the headers and the body of `message` to a `MESSAGE` frame, and finishes the frame.
 pub(crate) fn encode(frame: FrameBuilder<'_>, message: &Message, delivery_count: u32) {
     let (headers, is_redelivered) = (message.headers(), delivery_count > 1);
     let (body_type, body) = mapping::encode_body(message.body());

@@ -46,8 +46,8 @@ impl Receipts {
         self.queue.is_empty()
     }
 
-    /// Waits for the oldest frame to complete, and returns the id of the `RECEIPT` to send for it. No receipts
-    /// follow a failure. Never completes if there are no frames. This method is cancel safe.
+    /// Waits for the oldest frame to complete, and returns the id of the `RECEIPT` to send for it. After a
+    /// failure, later frames get no receipt. Stays pending if there are no frames. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<String>> {
         let Some(oldest) = self.queue.front_mut() else { return std::future::pending().await };
         let error = match &mut oldest.outcome {

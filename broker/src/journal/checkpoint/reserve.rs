@@ -32,7 +32,7 @@ pub(crate) struct CheckpointReserve {
 
 #[derive(Debug)]
 struct State {
-    /// Upper bound on the size of the checkpoint's message reference table, in bytes.
+    /// Upper bound on the size of the checkpoint's `references` table (one row per index entry), in bytes.
     page_bytes: u64,
     /// Whether `page_bytes` was measured rather than estimated.
     is_measured: bool,
@@ -103,8 +103,9 @@ impl CheckpointReserve {
         Ok(())
     }
 
-    /// Grows the file so that the index can grow by `added` without using more than half of the headroom.
-    /// The other half remains available to transacted acknowledgements, which drain a full store.
+    /// Grows the checkpoint file to fit index entries of size `added` that are about to be loaded back into
+    /// memory. Keeps half of the `headroom` free for transacted acks, so that consumers can drain a full
+    /// store.
     pub(crate) fn prepare_page_ins(&self, added: SizeEstimate) -> io::Result<()> {
         let needed = self.required_bytes(self.index_size()) + max_growth(added);
         self.grow(needed + headroom(needed) / 2, false)
@@ -230,8 +231,8 @@ fn max_growth(size: SizeEstimate) -> u64 {
     3 * size.references + 6 * size.others
 }
 
-/// Returns how many bytes of the checkpoint file are set aside for writes other than sends, such as
-/// dead-lettering.
+/// Returns the headroom: the number of bytes in the checkpoint file that only writes other than sends, such
+/// as dead-lettering, may use.
 fn headroom(needed: u64) -> u64 {
     MIN_GROWTH_BYTES + needed / 8
 }

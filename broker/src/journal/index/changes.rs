@@ -164,7 +164,7 @@ impl Index {
 }
 
 impl Changes {
-    /// Returns `true` if no checkpoint row changed.
+    /// Returns `true` if there are no changes to write to the checkpoint.
     pub(crate) fn is_empty(&self) -> bool {
         self.references.is_empty()
             && self.pages.is_empty()

@@ -91,7 +91,7 @@ pub(crate) struct Counters {
     pub(crate) queues: u64,
 }
 
-/// The location and metadata of a live message.
+/// A message's index entry: the location and metadata of a live message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Reference {
     pub(crate) lsn: Lsn,

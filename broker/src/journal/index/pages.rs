@@ -29,7 +29,7 @@ use crate::store::{DeliveryState, PageSummary, StoreError, StoredId};
 /// and `MAX_CACHED_PAGES`.
 const MIN_CACHED_PAGES: usize = 64;
 const MAX_CACHED_PAGES: usize = 512;
-/// The number of rows that all pages share in `Pages::excerpts`. These rows use about 4 MiB.
+/// Maximum total number of rows in `Pages::excerpts`, split evenly among all pages. They use about 4 MiB.
 const EXCERPT_ROWS: usize = 65_536;
 const MAX_PAGES_PER_WRITE: usize = 64;
 
@@ -45,8 +45,8 @@ pub(crate) struct Page {
     pub(crate) min_id: StoredId,
     pub(crate) max_id: StoredId,
     pub(crate) earliest_expiration: Option<Timestamp>,
-    /// A bitmap of the page's valid rows, indexed by slot. A row's bit is cleared when its message is paged
-    /// back in.
+    /// A bitmap of the page's valid rows, indexed by `PageRow::slot`. A row's bit is cleared when its index
+    /// entry is loaded back into memory.
     pub(crate) slots: [u64; MAX_SPAN as usize / 64],
     /// Number of messages still paged out in this page, indexed by message priority.
     pub(crate) counts: [u32; 10],
@@ -65,8 +65,9 @@ pub(super) struct Pages {
     pub(super) changed: BTreeSet<PageKey>,
     /// Cached index pages, most recently used first.
     cache: VecDeque<IndexPage>,
-    /// The rows that expire first in each page that has left the cache. Scheduled and expiring messages are
-    /// removed in order of time rather than page by page, so each of them would otherwise need a page read.
+    /// The earliest-expiring rows of each page that was evicted from `cache`. Scheduled and expiring messages
+    /// are removed in time order, not page order, so without these rows each removal would read a page from
+    /// disk.
     excerpts: BTreeMap<PageKey, IndexPage>,
     /// Number of messages whose index entries are paged out to disk.
     pub(super) messages: u64,
@@ -136,7 +137,8 @@ impl Pages {
         self.cache.remove(self.cache.iter().position(predicate)?)
     }
 
-    /// Keeps the rows of `page` that expire first, up to the page's share of [`EXCERPT_ROWS`].
+    /// Saves the earliest-expiring rows of `page` in `excerpts`. Each page gets an equal share of
+    /// [`EXCERPT_ROWS`].
     fn keep_excerpt(&mut self, page: &IndexPage) {
         let Some(summary) = self.summaries.get(&page.key()).filter(|it| it.earliest_expiration.is_some())
         else {

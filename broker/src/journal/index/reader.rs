@@ -84,8 +84,8 @@ impl Span {
     }
 }
 
-/// Makes `headers` share its destination and producer id with `previous` if they are equal. This saves two
-/// allocations per message that another thread would have to free.
+/// Makes `headers` reuse the destination and producer id allocations of `previous`, where the values are
+/// equal. Otherwise, the thread that later drops the message would have to free two more allocations.
 fn share_names(headers: &mut Headers, previous: &Headers) {
     if headers.destination == previous.destination {
         headers.destination.clone_from(&previous.destination);

@@ -9,11 +9,11 @@ use crate::journal::format::lsn::Lsn;
 use crate::journal::segments::Segment;
 use crate::store::StoreError;
 
-/// Bounds on the size of a segment's live records. The exact size is unknown, because page summaries do not
-/// show which records the subscriptions of a topic share.
+/// Lower and upper bounds on the total size of a segment's live records. Several subscriptions can share a
+/// record, and the in-memory page metadata does not show which records are shared.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveBytes {
-    /// The size of the index page records.
+    /// Total size of the live index pages stored in the segment, in bytes.
     pub(crate) pages: u64,
     resident: u64,
     min_paged: u64,

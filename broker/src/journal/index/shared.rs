@@ -106,8 +106,9 @@ impl SharedIndex {
         }
     }
 
-    /// Locks the index and applies all queued records. If a record needs an index page while too many files are
-    /// open, it stays queued with all later records, and [`Index::check`] fails until they are applied.
+    /// Locks the index and applies all queued records. Stops early if an index page cannot be read for lack
+    /// of file descriptors. The remaining records then stay queued, and [`Index::check`] fails until they are
+    /// applied.
     pub(crate) fn lock_current(&self) -> MutexGuard<'_, IndexState> {
         let mut state = self.index.lock();
         let (written, end, added) = {
@@ -237,7 +238,8 @@ impl SharedIndex {
         }
     }
 
-    /// Waits and returns `true` if a read failed because too many files were open. The index must be unlocked.
+    /// If `may_wait` is set and `result` failed for lack of file descriptors, sleeps and returns `true`
+    /// unless the store is stopping. The caller must not hold the index lock.
     fn should_retry<T>(&self, result: &Result<T, StoreError>, may_wait: bool) -> bool {
         may_wait && matches!(result, Err(StoreError::Full { .. })) && self.pause()
     }

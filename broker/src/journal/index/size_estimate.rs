@@ -6,10 +6,10 @@ use super::{Operation, Owner, Page, Reference};
 use crate::journal::format::change::{AppendMeta, Change, Recipients};
 use crate::store::{StoreTransaction, SubscriptionName};
 
-/// Estimated size of checkpoint rows, in bytes.
+/// The estimated size, in bytes, of index data when stored as rows in the checkpoint database.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct SizeEstimate {
-    /// Size of the message references.
+    /// Size of the messages' index entries (`Reference`).
     pub(crate) references: u64,
     /// The size of the message references that have not been checkpointed yet. These references also count
     /// towards `references`.
@@ -40,12 +40,12 @@ pub(super) fn of_page(page: &Page) -> u64 {
     PAGE_BYTES + PAGE_SEGMENT_BYTES * page.segments.len() as u64
 }
 
-/// The checkpoint space for an index entry that a delivery state update pages back in. The row counts twice,
-/// because insertions into the middle of a table leave redb's pages half full.
+/// Checkpoint space needed when a delivery state update loads a paged-out index entry back into memory. The
+/// row size is doubled, because insertions into the middle of a table leave redb's pages half full.
 pub(super) const PAGE_IN_BYTES: u64 = 2 * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 12);
 
-/// Returns the checkpoint space to set aside for the index entries that recovery pages back in to flag their
-/// messages as redelivered.
+/// Returns the checkpoint space to reserve for crash recovery. To flag a message as redelivered, recovery
+/// loads its paged-out index entry into memory, which adds a row to the checkpoint.
 pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }

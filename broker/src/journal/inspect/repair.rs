@@ -193,7 +193,8 @@ impl Salvage {
     }
 }
 
-/// Returns the changes that make every paged message resident. Corrupt pages are rebuilt from the journal.
+/// Loads all paged-out index entries into memory and returns the resulting index changes. Corrupt index pages
+/// are rebuilt from the journal.
 fn expand_pages(
     view: &DirectoryView,
     snapshot: Snapshot,

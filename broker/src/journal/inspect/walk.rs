@@ -153,8 +153,8 @@ impl<'a> Walk<'a> {
         batch.epoch < self.epoch || gaps.any(|(_, _, epoch)| batch.epoch < *epoch)
     }
 
-    /// Decodes the records of `batch` into `submission`. If a record cannot be decoded, reports the batch to
-    /// `visit` as a corrupt range instead.
+    /// Decodes the records of `batch` and appends them to `submission`, which collects the records of one
+    /// atomic write. If a record cannot be decoded, reports the batch to `visit` as a corrupt range instead.
     fn read(
         &self,
         buffer: &mut ReadBuffer,

@@ -41,8 +41,8 @@ use crate::store::{
 
 /// Number of segments to preallocate under heavy write load, in addition to the reserved segments.
 const EXTRA_SPARES: usize = 2;
-/// An early checkpoint must reclaim at least `checkpoint_size / EARLY_CHECKPOINT_DIVISOR` bytes. With the
-/// default options, that is one segment.
+/// A checkpoint is written ahead of schedule only if it reclaims at least `checkpoint_size` divided by this
+/// value. With the default options, that is one segment.
 const EARLY_CHECKPOINT_DIVISOR: u64 = 8;
 
 /// A message store backed by an append-only journal.
@@ -380,10 +380,11 @@ impl Core {
         }
     }
 
-    /// Returns whether the store needs a spare segment and can get it by writing a checkpoint now.
+    /// Returns whether to write a checkpoint ahead of schedule, so that obsolete segments can be reused as
+    /// spares.
     ///
-    /// A new segment must be filled with zeros, which doubles the number of bytes written to the disk. An
-    /// obsolete segment is only renamed.
+    /// Reusing a segment takes only a rename. A new segment must first be filled with zeros, which doubles
+    /// the number of bytes written to disk.
     fn should_checkpoint_early(&self) -> bool {
         let needs_spare = self.housekeeper.is_write_heavy.load(Ordering::Relaxed)
             && self.segments.spares() < Segments::RESERVED_SPARES + EXTRA_SPARES;

@@ -286,11 +286,11 @@ impl Committer {
         }
     }
 
-    /// Discards the delivery state updates of paged messages if the disk has no space for their checkpoint
-    /// rows. Returns whether it discarded any.
+    /// Discards delivery state updates for messages whose index entries are paged out, if the disk is too
+    /// full to add those entries to the checkpoint. Returns `true` if any update was discarded.
     ///
-    /// Writing such updates would make checkpoints fail, and deferring them would block the acks behind them.
-    /// In both cases, consumers could no longer free disk space.
+    /// Writing these updates would make checkpoints fail, and deferring them would block later acks. Either
+    /// way, consumers could no longer free disk space.
     fn discard_excess_page_ins(&mut self, parts: &mut [Submission]) -> bool {
         let mut added = SizeEstimate::default();
         parts.iter().for_each(|part| added += part.size_estimate());

@@ -10,12 +10,12 @@ use crate::store::{Completion, Durability, StoreError, StoreTransaction};
 /// result.
 pub(crate) const LINGER: Duration = Duration::from_millis(100);
 
-/// Maximum time that an acknowledgement waits to share the write of a group commit, if no caller is waiting for
-/// the result.
+/// Maximum time that an ack stays queued so that it can be written together with the next group commit.
+/// Applies only if no caller is waiting for the ack.
 const ACK_LINGER: Duration = Duration::from_millis(1);
 
-/// Maximum time that the writer thread polls for the next submission before it sleeps. A producer that sends in a
-/// loop submits its next message sooner than a sleeping thread could wake up.
+/// Maximum time that the writer thread spins while waiting for a submission, before it sleeps. A producer
+/// that sends in a loop submits its next message faster than a sleeping thread can wake up.
 const MAX_POLL: Duration = Duration::from_micros(100);
 
 /// The records of open transactions are buffered in memory. Once this many bytes are buffered, they are
@@ -51,7 +51,8 @@ struct State {
     unsynced_since: Option<Instant>,
     /// Whether the writer thread is in an fsync.
     is_syncing: bool,
-    /// Whether the previous write became due so quickly that polling for the next write is likely to succeed.
+    /// Whether the writer thread should spin before sleeping. Set if its last wait was shorter than
+    /// `MAX_POLL`.
     should_poll: bool,
     shutdown: Option<ShutdownMode>,
 }

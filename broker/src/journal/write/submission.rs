@@ -26,7 +26,8 @@ pub(crate) struct Submission {
 struct RecordSpan {
     start: usize,
     length: u32,
-    /// Whether the record is a delivery state update that is known to need no new checkpoint row.
+    /// Whether this is a delivery state update whose index entry was found in memory, and so adds no
+    /// checkpoint row.
     has_row: bool,
     change: Change,
 }
@@ -143,8 +144,9 @@ impl Submission {
         self.size_estimate
     }
 
-    /// Removes the delivery state updates of messages that are not resident from the submission. Returns
-    /// whether it removed any. The remaining updates no longer count towards the size estimate.
+    /// Removes each delivery state update whose message has no index entry in memory, according to
+    /// `is_resident`. Returns `true` if any was removed. Also subtracts all delivery state updates from the
+    /// size estimate.
     pub(crate) fn discard_page_ins(&mut self, is_resident: impl Fn(StoredId) -> bool) -> bool {
         let count = self.records.len();
         self.records.retain_mut(|record| match record.change {

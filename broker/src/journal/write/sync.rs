@@ -1,4 +1,4 @@
-//! The primitives that the write queue uses. `tests/loom` replaces this module with instrumented versions.
+//! The write queue's locks and clock. `tests/loom` replaces this module with instrumented versions.
 
 pub(super) use std::time::Instant;
 

@@ -132,7 +132,7 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Writes `parts` without syncing. If the error is [`WriteError::Full`], nothing was written.
+    /// Appends the submissions in `parts` without an fsync. On [`WriteError::Full`], nothing was written.
     pub(crate) fn write(
         &mut self,
         parts: &[Submission],
@@ -246,7 +246,7 @@ impl Writer {
         self.durable = self.durable.max(up_to);
     }
 
-    /// Returns `true` if `parts` fit in the active segment as one batch.
+    /// Returns `true` if the submissions in `parts` fit in the active segment as one batch.
     pub(crate) fn fits_active_segment(&self, parts: &[Submission]) -> bool {
         let bytes = parts.iter().map(|part| part.bytes(0..part.records())).sum();
         padded_size(bytes) <= self.remaining().min(Self::MAX_BATCH_BYTES)
@@ -374,9 +374,9 @@ impl SyncRange {
     }
 }
 
-/// Plans how to pack `parts` into on-disk batches. A submission is split across batches only if it is larger
-/// than a segment. `remaining` is the free space in the active segment, and `capacity` is the size of a new
-/// segment.
+/// Plans how to pack the submissions in `parts` into on-disk batches. A submission is split only if it is
+/// larger than a segment. `remaining` is the free space in the active segment, and `capacity` is the size of
+/// a new segment.
 fn plan(parts: &[Submission], remaining: u64, capacity: u64) -> Vec<PlannedBatch> {
     let mut plan = Plan { batches: Vec::new(), remaining, capacity };
     for (index, part) in parts.iter().enumerate().filter(|(_, part)| part.records() > 0) {

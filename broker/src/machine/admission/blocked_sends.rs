@@ -8,7 +8,7 @@ use corriere_core::{Destination, ProducerId, Timestamp};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, ProducerKey, RequestId, TransactionKey, transaction_key};
 
-/// Identifies who issued a pending send and when the send arrived.
+/// The origin, arrival time and deadline of a send that has not been answered yet.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct SendRequest {
     /// A broker-wide sequence number, assigned when the send arrives. A retried send keeps its number, so

@@ -57,7 +57,7 @@ impl DuplicateDetector {
         }
     }
 
-    /// Looks for an earlier send of the same message.
+    /// Returns the state of the original send if a message with this id was already sent.
     pub(crate) fn find(&self, id: &MessageId) -> Option<Original> {
         let history = self.producers.get(&id.producer);
         if history.is_some_and(|it| id.sequence <= it.sequence && !it.gaps.contains(id.sequence)) {

@@ -36,8 +36,8 @@ impl DuplicateKey {
         Ok(destination.map(|destination| Self { destination, id: id.into() }))
     }
 
-    /// Returns the operation that appends the key's record. The key is encoded as the record's message id, because
-    /// a store reports the ids of prepared messages but not their bodies.
+    /// Returns the store operation that persists this key as an empty message (its *record*). The key is
+    /// encoded in the message id, because recovery returns only the ids of messages in prepared transactions.
     pub(crate) fn to_record(
         &self,
         stored: StoredId,
@@ -60,14 +60,14 @@ impl DuplicateKey {
     }
 }
 
-/// The send that first used a duplicate id, while its outcome is unknown.
+/// The store write or transaction that first used a duplicate id and has not completed yet.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) enum Claim {
     Write(MessageId),
     Transaction(TransactionKey),
 }
 
-/// The arrival time and the record of each id of one destination, oldest first.
+/// The duplicate ids of one destination, oldest first. Each maps to its arrival time and store id.
 type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
 
 #[derive(Debug, Default)]
@@ -97,7 +97,7 @@ impl DuplicateIds {
         self.claims.insert(key, (claim, record));
     }
 
-    /// Removes the claim on `key` and returns its record.
+    /// Removes the claim on `key`. Returns the store id under which the key was written, if any.
     pub(crate) fn release(&mut self, key: &DuplicateKey) -> Option<StoredId> {
         self.claims.remove(key)?.1
     }
@@ -106,7 +106,8 @@ impl DuplicateIds {
         self.by_transaction.remove(transaction).unwrap_or_default()
     }
 
-    /// Remembers an id, keeping at most `capacity` ids for its destination. Returns the record that it displaces.
+    /// Remembers a duplicate id, keeping at most `capacity` ids for its destination. If this evicts or
+    /// replaces a persisted id, returns the store id that the caller must remove.
     pub(crate) fn accept(
         &mut self,
         key: DuplicateKey,
@@ -120,7 +121,7 @@ impl DuplicateIds {
         displaced
     }
 
-    /// Forgets up to `limit` expired ids and returns their records.
+    /// Forgets up to `limit` expired duplicate ids. Returns the store id of each, if it was stored.
     pub(crate) fn expire(
         &mut self,
         is_expired: impl Fn(Timestamp) -> bool,

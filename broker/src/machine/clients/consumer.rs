@@ -33,7 +33,7 @@ pub(crate) struct Consumer {
     /// The request that opened the consumer.
     subscribe: Box<Subscribe>,
     sources: BTreeMap<QueueKey, Source>,
-    /// The queue of the latest delivery. The other queues take precedence when the consumer regains credit.
+    /// The queue of the latest delivery. Round-robin over the consumer's queues resumes after it.
     last_queue: QueueKey,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.
@@ -66,7 +66,7 @@ pub(crate) struct Consumer {
     written_through: u64,
 }
 
-/// The state that a consumer has for each of its queues.
+/// A consumer's state for one of the queues that it receives from.
 #[derive(Debug)]
 struct Source {
     policy: Arc<RedeliveryPolicy>,

@@ -21,7 +21,7 @@ pub(super) enum Binding {
     /// Copies a virtual topic's messages to the queue of the named consumer group, and creates the queue if
     /// necessary. A consumer of `Consumer.<group>.VirtualTopic.>` owns this binding.
     Group(Arc<str>, ConsumerKey),
-    /// Attaches a wildcard consumer to each new queue.
+    /// Attaches a wildcard consumer to each matching queue when the queue is created.
     Consumer(ConsumerKey),
 }
 
@@ -78,7 +78,7 @@ impl Node {
         }
     }
 
-    /// Removes a binding and the nodes that only this binding needed.
+    /// Removes a binding and prunes any trie nodes that become empty.
     fn remove(&mut self, mut segments: Split<'_, char>, binding: &Binding) {
         let Some(segment) = segments.next() else {
             self.bindings.remove(binding);
@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lookup_agrees_with_a_linear_search_and_removal_frees_every_node(
+        fn lookup_matches_a_linear_search_and_removal_leaks_no_nodes(
             patterns in prop::collection::btree_set(r"([ab*]\.){0,3}[ab*>](,[ab]\.[ab*>])?", 0..20),
             name in r"([ab]\.){0,3}[ab]",
         ) {

@@ -36,10 +36,10 @@ pub(crate) struct Destinations {
     pub(super) bindings: Bindings,
     /// The queues of shared non-durable subscriptions, keyed by subscription name.
     shared: HashMap<Arc<str>, QueueKey, DefaultHashBuilder>,
-    /// The queues to which wildcard consumers have not been attached yet.
+    /// Newly created queues that have yet to be matched against wildcard consumers.
     new_queues: Vec<QueueKey>,
     last_key: u64,
-    /// The destinations that were created (`true`) or deleted (`false`) and have no advisory yet.
+    /// The destinations whose creation (`true`) or deletion (`false`) has yet to be published as an advisory.
     changes: VecDeque<(Destination, bool)>,
 }
 
@@ -60,7 +60,7 @@ impl Destinations {
         self.queues.values()
     }
 
-    /// Returns a key that no existing queue exceeds and that every later queue exceeds.
+    /// Returns the most recently assigned key. Every queue created later gets a greater key.
     pub(crate) fn last_key(&self) -> QueueKey {
         QueueKey(self.last_key)
     }
@@ -323,8 +323,8 @@ impl Destinations {
         operations
     }
 
-    /// Builds the store operation for the first recipient of `routed`, or returns `None` if that recipient
-    /// does not persist the message.
+    /// Builds the store operation that persists `routed` without its forwarded copies. Returns `None` if the
+    /// message does not need to be stored for its destination.
     pub(crate) fn append_operation(
         &self,
         routed: &RoutedMessage,
@@ -469,7 +469,7 @@ impl Destinations {
     }
 }
 
-/// Returns the topics whose messages the binding table copies to `destination`, if any.
+/// Returns the topic or topic pattern whose messages are forwarded to `destination`, if any.
 fn forwarded_from(destination: &Destination) -> Option<Destination> {
     if destination.is_physical() { destination.virtual_topic() } else { Some(destination.clone()) }
 }

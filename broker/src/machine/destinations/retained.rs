@@ -26,7 +26,7 @@ pub(crate) struct RetainedMessages {
 struct History {
     /// The latest message whose publisher set the [`RETAIN`] property.
     flagged: Option<u64>,
-    /// The latest other messages, oldest first.
+    /// The most recent messages that were published without the `RETAIN` property, oldest first.
     recent: VecDeque<u64>,
 }
 
@@ -71,7 +71,7 @@ impl RetainedMessages {
         fits
     }
 
-    /// Returns the messages of the topics that `destination` includes, in the order of publication.
+    /// Returns the retained messages of all topics that match `destination`, in publication order.
     pub(crate) fn matching(&self, destination: &Destination) -> Vec<Arc<Message>> {
         let numbers = self.numbers(destination);
         numbers.iter().filter_map(|number| self.messages.get(number)).map(|(_, it)| Arc::clone(it)).collect()

@@ -1,8 +1,8 @@
-//! Maintains the binding table and resolves sends and consumers through it.
+//! Routing for wildcard, composite and virtual destinations, based on the table in `bindings`.
 //!
-//! The subscriptions of a wildcard or composite topic belong to a topic entry that has the pattern as its
-//! name. The entry exists only while it has subscriptions. It receives a copy of each matching message, as
-//! the consumer queue of a virtual topic does, so it has its own statistics and limits.
+//! A wildcard or composite topic is registered as a topic of its own, named after the pattern, for as long as
+//! it has subscriptions. This topic receives a copy of each matching message and has its own statistics and
+//! limits.
 
 use std::collections::BTreeSet;
 
@@ -33,7 +33,7 @@ impl Destinations {
         forwards
     }
 
-    /// Returns every destination that receives a message sent to `destination`. They need not exist yet.
+    /// Returns every destination that receives a message sent to `destination`, even if not yet created.
     pub(crate) fn recipients(&self, destination: &Destination) -> impl Iterator<Item = Destination> {
         destination.members().flat_map(|member| {
             let forwards = self.forwards(&member);
@@ -41,15 +41,15 @@ impl Destinations {
         })
     }
 
-    /// Returns the existing queues or the topic entry that a consumer of `destination` receives from.
+    /// Returns the existing queues or the topic that a consumer of `destination` receives from.
     pub(crate) fn find_all(&self, destination: &Destination) -> impl Iterator<Item = Target> {
         let spans_queues = !destination.is_physical() && !destination.is_topic();
         let queues = spans_queues.then(|| self.matching_queues(destination)).into_iter().flatten();
         queues.map(Target::Queue).chain(self.find(destination))
     }
 
-    /// Returns the queues from which a new queue consumer receives, and creates those that it names
-    /// explicitly. A wildcard consumer is also bound to the matching queues that are created later.
+    /// Returns the queues that a new queue consumer receives from, creating any that are named without
+    /// wildcards. Also registers a wildcard consumer, so that it is attached to future matching queues.
     pub(crate) fn bind_consumer(
         &mut self,
         key: ConsumerKey,

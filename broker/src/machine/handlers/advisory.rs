@@ -23,7 +23,7 @@ const MAX_PENDING_ADVISORIES: u64 = 10_000;
 const SLOW_CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 impl Machine {
-    /// Reports a connection that has just opened or is about to close.
+    /// Publishes an advisory for a connection that has just opened or is about to close.
     pub(super) fn advise_connection(&mut self, key: ConnectionKey, is_open: bool) {
         self.advisories.publish(|| connection_notice(self.clients.connection_status(key)?, is_open));
     }
@@ -39,7 +39,8 @@ impl Machine {
         }
     }
 
-    /// Reports a new consumer. If it consumes advisories, subscribes it and reports the current state to it.
+    /// Publishes an advisory for a new consumer. If the consumer subscribes to advisory topics, also sends it
+    /// the advisories for existing connections, destinations, consumers and producers.
     pub(super) fn advise_consumer(&mut self, connection: ConnectionKey, subscribe: &Subscribe) {
         let key = (connection, subscribe.subscription);
         let Ok(id) = self.clients.connection_id(connection) else { return };
@@ -69,7 +70,7 @@ impl Machine {
         self.schedule_slow_consumer_check();
     }
 
-    /// Reports that the message at `at` has expired, or else that it is being dead-lettered.
+    /// Publishes an expiry advisory for the message if `is_expired` is set, or else a dead-letter advisory.
     pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
         self.advisories.publish(|| {
             let entry = self.destinations.entry(at)?;
@@ -95,8 +96,8 @@ impl Machine {
         self.advisories.publish(|| Notice::new(AdvisoryTopic::Full, destination, advisory()));
     }
 
-    /// Looks for consumers whose prefetch window is full while messages wait for them. Sampling keeps this work
-    /// out of the dispatch path, and ignores short bursts.
+    /// Finds consumers whose prefetch window is full while messages are waiting. The check runs on a timer,
+    /// so it adds no cost to dispatch and ignores short bursts.
     pub(super) fn check_slow_consumers(&mut self) {
         let full = self.clients.all_open_consumers().filter(|it| it.is_window_full());
         self.advisories.report_lagging(full.filter_map(|consumer| {

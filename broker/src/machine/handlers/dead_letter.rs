@@ -18,16 +18,16 @@ use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 use crate::store::{EnqueueReason, RemoveReason};
 
 impl Machine {
-    /// Moves a failed message to its dead-letter queue. A message that is already in a dead-letter queue is
-    /// parked instead: it stays there but is no longer delivered.
+    /// Moves a failed message to its dead-letter queue. If the message is already in the last dead-letter
+    /// queue of a chain, it is parked instead: it stays there but is no longer delivered.
     pub(super) fn dead_letter(&mut self, at: EntryKey, cause: &Cause) {
         let Some(entry) = self.dlq_entry(at) else { return self.move_to_dlq(at, Some(cause)) };
         entry.park();
         self.requeue_changed(at, None);
     }
 
-    /// Dead-letters an undeliverable message. A message that is already in a dead-letter queue is requeued
-    /// with a delay instead.
+    /// Dead-letters an undeliverable message. If the message is already in the last dead-letter queue of a
+    /// chain, it is requeued with a delay instead.
     pub(super) fn handle_undeliverable(&mut self, at: EntryKey, cause: &Cause, policy: &RedeliveryPolicy) {
         let now = self.context.now();
         let Some(entry) = self.dlq_entry(at) else { return self.move_to_dlq(at, Some(cause)) };
@@ -35,7 +35,7 @@ impl Machine {
         self.requeue_changed(at, None);
     }
 
-    /// Returns the given queue entry if it belongs to a dead-letter queue, or `None` otherwise.
+    /// Returns the entry at `at` if it is in a dead-letter queue that has no dead-letter queue of its own.
     fn dlq_entry(&mut self, at: EntryKey) -> Option<&mut Entry> {
         self.destinations.queue(at.queue).filter(|queue| queue.policy().is_final_dlq())?;
         self.destinations.entry_mut(at)

@@ -140,11 +140,11 @@ impl Machine {
         self.sync_dispatcher(key);
     }
 
-    /// Clears the dispatch mark of a message that never reached the application, so that crash recovery does
-    /// not flag the message as redelivered.
+    /// Clears the stored "dispatched" bit of a message that never reached the application, so that crash
+    /// recovery does not flag the message as redelivered.
     ///
     /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
-    /// recovery may need the mark to restore it.
+    /// recovery may need the bit to restore it.
     pub(super) fn unmark(&mut self, at: EntryKey) {
         let entry = self.destinations.queue(at.queue).and_then(|queue| queue.stored_entry(at.position));
         if let Some(entry) = entry.filter(|entry| entry.delivery_count() == 1) {
@@ -152,8 +152,8 @@ impl Machine {
         }
     }
 
-    /// Frees the store slots of dispatch marks that no longer cover any unacknowledged message. Call this
-    /// only after submitting all store batches of the current state machine step.
+    /// Frees the stored dispatch bitmaps (see `dispatch_marks`) that no longer cover any unacknowledged
+    /// message. Call this only after submitting all store batches of the current state machine step.
     pub(super) fn sweep_marks(&mut self) {
         let consumers = self.clients.all_consumers();
         if self.marks.is_sweep_due(consumers.len()) {

@@ -1,7 +1,7 @@
-//! Drops the messages whose application-supplied duplicate id their destination has already received.
+//! Drops a message if its destination has already received the same application-supplied duplicate id.
 //!
-//! A send first *claims* its id. The broker accepts the id when the send is stored or committed, and otherwise
-//! releases the claim, so that the application can retry a failed send.
+//! A send *claims* its id until its outcome is known. Once the send is stored or committed, the broker
+//! remembers the id. If the send fails, the broker releases the claim, so that the application can retry.
 
 use std::time::Duration;
 
@@ -16,11 +16,11 @@ use crate::machine::timers::Timer;
 use crate::store::{RemoveReason, StoreOperation, StoredId};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
-/// The maximum number of expired ids that one step forgets.
+/// The maximum number of expired duplicate ids that are removed in one state machine step.
 const MAX_SWEPT_IDS: usize = 256;
 
 impl Machine {
-    /// Responds to `send` and returns `true` if an earlier send had the same duplicate id.
+    /// Checks whether an earlier send used the same duplicate id. If so, handles `send` and returns `true`.
     pub(super) fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
         let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return false };
         let own =
@@ -81,7 +81,7 @@ impl Machine {
         }
     }
 
-    /// Restores a duplicate id from its stored record. Pass the records in queue order, before the first step.
+    /// Restores a duplicate id from the message that persists it. Call in queue order, before the first step.
     pub(crate) fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
         if let Some(key) = record.headers().message_id.as_ref().and_then(DuplicateKey::from_record) {
             self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));

@@ -29,10 +29,10 @@ use crate::policy::FullPolicy;
 use crate::store::RemoveReason;
 
 impl Machine {
-    /// Returns the demand that a send makes on the recipient that decides whether the send is admitted.
+    /// Chooses the one destination whose limits decide whether a send is admitted, and returns its `Demand`.
     ///
-    /// A send with several recipients is atomic, so the full recipient with the strictest policy decides. If
-    /// no recipient is full, the recipient that uses the most memory decides.
+    /// A send to several destinations is admitted or blocked as a whole. The choice is the full destination
+    /// with the strictest `FullPolicy` or, if none is full, the one using the most memory.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let deciding = self.split_demand(demand).into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
@@ -49,7 +49,7 @@ impl Machine {
         deciding.unwrap_or_else(|| demand.clone())
     }
 
-    /// Returns the demand on each recipient of a send, or an empty list if the send has only one recipient.
+    /// Returns one `Demand` per destination of a send, or an empty list if the send has only one destination.
     fn split_demand(&self, demand: &Demand) -> Vec<Demand> {
         let to = &demand.destination;
         if to.is_physical() && self.destinations.forwards(to).is_empty() {
@@ -158,7 +158,7 @@ impl Machine {
         (!is_transient).then_some(policy)
     }
 
-    /// Drops messages to free memory for a send, if the policy allows it. Returns whether it did.
+    /// Drops messages to free memory for a send, if the policy allows it. Returns `true` on success.
     ///
     /// The caller must then admit the send at once, so that other blocked sends do not take that memory.
     pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> bool {
@@ -189,9 +189,9 @@ impl Machine {
         true
     }
 
-    /// Returns the oldest messages that a send can replace, or `None` if dropping them all would not be enough.
+    /// Chooses the oldest messages to drop for a send. Returns `None` if too few can be dropped.
     ///
-    /// A send never has to free more than its own size, because it then adds nothing to the memory in use.
+    /// Freeing the size of the new message is always enough, because memory usage then does not grow.
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
         let own_limit = self.destinations.limits(&demand.destination, Some(target)).memory_limit;

@@ -96,8 +96,10 @@ impl Machine {
         }
     }
 
-    /// Returns scanned messages to their page without building their entries. The page's other messages must be
-    /// restored first, because restoring a message subtracts it from any page that covers its position.
+    /// Puts messages that were read from the store back into their index page, without creating queue
+    /// entries.
+    ///
+    /// Restore the page's other messages first, because restoring a message decrements its page's count.
     fn leave_unloaded(&mut self, page: EntryKey, messages: &[(u64, RecoveredMessage)]) {
         let Some(backlog) = self.destinations.backlog_mut(page.queue) else { return };
         let (pages, span) = (backlog.pages_mut(), self.pager.page_span());

@@ -1,4 +1,4 @@
-//! Fan-out of sends, binding of new queues, and retained messages.
+//! Fans out sends to their recipients, attaches wildcard consumers to new queues, and retains topic messages.
 //!
 //! All copies of a send are written in one store batch, so a crash keeps either all of them or none.
 
@@ -16,13 +16,13 @@ use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
 
-/// The total size that the additional stored copies of one send may always have. A larger memory limit raises it.
+/// The limit on the total size of a send's extra stored copies. A larger memory limit overrides it.
 const FAN_OUT_BYTES: u64 = 256 * 1024 * 1024;
-/// Smaller messages need too many recipients to reach [`FAN_OUT_BYTES`], so their recipients are not counted.
+/// Smaller messages skip the fan-out check, because they are unlikely to reach [`FAN_OUT_BYTES`].
 const MIN_CHECKED_BYTES: u64 = 16 * 1024;
 
 impl Machine {
-    /// Returns whether `recipient` writes its own copy of `message` to the store.
+    /// Returns whether a separate copy of `message` must be stored for `recipient`.
     pub(super) fn stores_copy(
         &self,
         sender: ConnectionKey,
@@ -38,8 +38,8 @@ impl Machine {
         self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
     }
 
-    /// Rejects a send whose copies could exhaust the memory of the process. The store encodes all copies at
-    /// once, so flow control cannot spread them out.
+    /// Rejects a send if storing a copy for each recipient could exhaust memory. Flow control cannot prevent
+    /// this, because the store encodes all copies in one batch.
     pub(super) fn check_fan_out(
         &self,
         sender: ConnectionKey,
@@ -103,11 +103,11 @@ impl Machine {
         Some(routed)
     }
 
-    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the
-    /// new consumer queues of virtual topics. Returns `true` if it recorded a store operation.
+    /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
+    /// consumer queues of virtual topics. Returns `true` if it recorded a store operation.
     ///
-    /// A store learns of a queue only with its first message. A consumer queue must collect messages after a
-    /// restart even if it was always empty, so its binding is stored as a subscription without messages.
+    /// The store normally records a queue only when the queue gets its first message. An empty consumer queue
+    /// must also survive a restart, so it is stored as a durable subscription that never holds messages.
     pub(super) fn bind_new_queues(&mut self) -> bool {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
@@ -186,7 +186,7 @@ pub(super) fn check_sendable(destination: &Destination) -> Result<(), ProviderEr
     Ok(())
 }
 
-/// Fails unless `destination` names exactly one queue or topic. `action` is a past participle.
+/// Fails unless `destination` names exactly one queue or topic. The error reads "cannot be `action`".
 pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<(), ProviderError> {
     if destination.is_physical() {
         return Ok(());

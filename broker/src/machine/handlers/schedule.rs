@@ -1,12 +1,12 @@
 //! Delayed and repeated delivery.
 //!
-//! A scheduled send becomes an ordinary send of a *job* to the internal job queue of its destination.
-//! Transactions, flow control, paging and recovery therefore apply to jobs unchanged. The job's expiration is
-//! its delivery time, so the expiry index also finds due jobs whose entries are not in memory.
+//! A scheduled message is wrapped as a *job* and sent to an internal job queue, one per destination.
+//! Transactions, flow control, paging and recovery therefore treat jobs like any other message. A job's
+//! expiration is set to its delivery time, so the expiry index finds due jobs even if they are not in memory.
 //!
-//! A due job *fires* in one store batch. The batch appends the message to its destination, and either removes
-//! the job or records its next delivery time. A crash can therefore neither repeat nor lose a firing. A
-//! recurring job keeps its queue position, so listing and cancellation cannot miss it while it fires.
+//! When a job is due, it *fires*: one store batch appends the message to its destination, and either removes
+//! the job or records its next delivery time. A crash can therefore neither repeat nor lose a delivery. A
+//! recurring job stays in its job queue while it fires, so it can always be listed and cancelled.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -25,21 +25,21 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation};
 
-/// The maximum number of jobs that one queue loads or fires at a time.
+/// The maximum number of due jobs that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
 /// The interval at which a job queue checks whether its full destination has space again.
 const FULL_POLL_MILLIS: u64 = 50;
-/// The delay before a firing that the store rejected is tried again.
+/// The delay before retrying a scheduled delivery whose store write failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// How long before its delivery time a job's entry may stay in memory. Without this lookahead, jobs with
-/// unordered delivery times would need one page scan each.
+/// Jobs that are due within this time keep their queue entries in memory. Otherwise, jobs that were not sent
+/// in delivery order could each need a separate store read.
 const LOOKAHEAD: Duration = Duration::from_secs(60);
-/// The approximate backlog that scheduled fan-out may build up in each recipient while the store is full. Without
-/// this allowance, a store that is full of jobs could never drain.
+/// The approximate backlog, per destination, up to which scheduled messages with several destinations are
+/// still delivered while the store is full. Otherwise, a store full of such jobs could never drain.
 const FULL_STORE_ALLOWANCE_BYTES: u64 = 1024 * 1024;
 
 impl Machine {
-    /// Returns each destination that has scheduled messages, with their number, sorted by kind and name.
+    /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
     #[must_use]
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
         let count = |queue: &Queue| Some((queue.policy().job_target.clone()?, queue.backlog().len()));
@@ -49,13 +49,13 @@ impl Machine {
         all
     }
 
-    /// Returns whether a due job of `target` is waiting for a store read or write.
+    /// Returns whether a scheduled delivery to `target` is waiting for a store read or write.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
         let queue = internal::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
         queue.is_some_and(|queue| queue.usage().consumers() > 0 || queue.backlog().is_reading())
     }
 
-    /// Turns `message` into a job if it has a schedule.
+    /// If `message` is scheduled for later delivery, turns it into a job addressed to the internal job queue.
     pub(super) fn divert_if_scheduled(&self, message: &mut Arc<Message>) -> Result<(), ProviderError> {
         let now = self.context.now();
         if let Some(schedule) = Schedule::of(message)?.filter(|schedule| !schedule.has_elapsed(now))
@@ -69,7 +69,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Marks a job as due if its entry is in the state `waiting`. Returns `false` if the entry is not a job.
+    /// Marks a job as due if its current state equals `waiting`. Returns `false` if the entry is not a job.
     pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
         let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
         let Some(queue) = queue else { return false };
@@ -82,7 +82,7 @@ impl Machine {
         true
     }
 
-    /// Returns the latest delivery time that counts as "due soon", or `None` if the queue is not a job queue.
+    /// Returns the current time plus `LOOKAHEAD`, or `None` if the queue is not a job queue.
     pub(super) fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
         let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
         is_job_queue.then(|| self.context.now().saturating_add(LOOKAHEAD))
@@ -102,8 +102,8 @@ impl Machine {
         (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
     }
 
-    /// Fires the due jobs of a job queue in the order of their delivery times. The queue is scheduled again
-    /// whenever a firing, a scan or a load completes.
+    /// Delivers a job queue's due messages in order of delivery time. Runs again whenever a store read or
+    /// write for the queue completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         let now = self.context.now();
         while let Some(queue) = self.destinations.queue(key)
@@ -138,7 +138,8 @@ impl Machine {
         self.load_bodies(key, wanted);
     }
 
-    /// Submits the store batch of one firing. Returns `false` if the destination is full.
+    /// Starts delivering a due job by recording the store batch that appends its message to `target`. Returns
+    /// `false` if the delivery must wait for space.
     fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
         let Some(entry) = self.destinations.entry(at).expected() else { return false };
         let (stored, due, firings, now) =
@@ -183,8 +184,8 @@ impl Machine {
         true
     }
 
-    /// Returns whether a firing stores several copies, and one of its recipients has used up
-    /// [`FULL_STORE_ALLOWANCE_BYTES`].
+    /// Returns whether a scheduled delivery must wait while the store is full. This is the case if it stores
+    /// several copies and the backlog of one recipient has reached [`FULL_STORE_ALLOWANCE_BYTES`].
     fn fan_out_needs_store_space(&self, message: &Message, target: &Destination) -> bool {
         let (mut copies, mut longest) = (0_u64, 0_u64);
         for recipient in
@@ -198,7 +199,7 @@ impl Machine {
         copies > 1 && longest.saturating_mul(message.size() as u64) >= FULL_STORE_ALLOWANCE_BYTES
     }
 
-    /// Applies the limits of a send to a firing. Returns `false` if the firing must wait.
+    /// Applies flow control to a scheduled delivery, as for a normal send. Returns `false` if it must wait.
     fn make_space_for_firing(&mut self, message: &Message, target: &Destination, is_last: bool) -> bool {
         let demand = Demand {
             destination: target.clone(),
@@ -240,7 +241,8 @@ impl Machine {
         }
     }
 
-    /// Sets the next delivery time of a job, unless the job was cancelled while it fired.
+    /// Sets a job's next delivery time and adds `new_firings` to its delivery count. Does nothing if the job
+    /// has been cancelled.
     fn postpone_job(&mut self, at: EntryKey, until: Timestamp, new_firings: u32) {
         if let Some(backlog) = self.destinations.backlog_mut(at.queue)
             && let Some(firings) =

@@ -74,7 +74,7 @@ impl Machine {
         })
     }
 
-    /// Looks for an earlier send of a message. Only stored messages are deduplicated.
+    /// If `message` is a resend, returns the original's state. Only stored messages are deduplicated.
     pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
         self.dedup.find(message.headers().message_id.as_ref().filter(|_| self.needs_store(sender, message))?)
     }

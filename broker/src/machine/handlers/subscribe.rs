@@ -58,7 +58,7 @@ impl Machine {
         Ok(())
     }
 
-    /// Lets the consumer `key` receive from `queue`.
+    /// Attaches the consumer `key` to `queue`, and schedules dispatch if necessary.
     pub(super) fn attach(&mut self, key: ConsumerKey, queue: QueueKey) {
         if let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some(queue) = self.destinations.queue_mut(queue).expected()

@@ -145,7 +145,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Cancels the blocked sends of a closing connection, and rolls back the transactions that it abandons.
+    /// Cancels the blocked sends of a closing connection, and rolls back its unfinished transactions. An XA
+    /// branch that another connection has joined is at most marked rollback-only.
     pub(super) fn abandon_work(&mut self, connection: ConnectionKey, cause: &Cause) {
         let blocked = self.admission.blocked_from(connection).into_iter();
         let incomplete: Vec<_> = blocked

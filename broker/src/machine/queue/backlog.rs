@@ -55,7 +55,7 @@ impl BrowseCursor {
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
     is_prioritized: bool,
-    /// Whether message groups are enabled. They are disabled for a topic subscription, because all of its
+    /// Whether message groups are enabled. They are disabled for an unshared subscription, because all of its
     /// messages go to the same consumer anyway.
     has_groups: bool,
     pub(super) groups: Groups,
@@ -65,7 +65,7 @@ pub(crate) struct Backlog {
     ready: BTreeSet<Position>,
     /// Ready messages whose bodies are in memory. Only a queue that drops its oldest messages has this index.
     evictable: Option<BTreeSet<Position>>,
-    /// Messages that have become ready again since the last dispatch. Cursors may have passed them.
+    /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved past them.
     requeued: Vec<Position>,
     reserved: BTreeMap<Position, ConsumerKey>,
     /// Messages awaiting redelivery, either after a delay or to a specific consumer. Ordered by the time at
@@ -115,7 +115,7 @@ impl Backlog {
         &self.due_jobs
     }
 
-    /// Sets the state, the delivery time and the number of firings of a scheduled job.
+    /// Sets a scheduled job's state, next delivery time and number of deliveries so far.
     pub(crate) fn update_job(
         &mut self,
         position: Position,
@@ -220,8 +220,8 @@ impl Backlog {
         !self.groups.rewinds.is_empty() || !self.requeued.is_empty()
     }
 
-    /// Returns and clears the pending rescan work for the dispatcher's cursors. The result holds the skipped
-    /// ranges to rewind to and the positions of requeued messages to revisit.
+    /// Takes the messages that the dispatcher must examine again. Returns the skipped ranges of message
+    /// groups that may now be deliverable, and the positions of requeued messages.
     pub(super) fn take_rescan(&mut self) -> (Vec<Skipped>, Vec<Position>) {
         (take(&mut self.groups.rewinds), take(&mut self.requeued))
     }

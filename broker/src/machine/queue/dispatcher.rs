@@ -52,7 +52,8 @@ struct Member {
 struct Lane {
     selector: Option<Selector>,
     cursor: Cursor,
-    /// The bit that identifies the lane to message groups. A private lane inherits the bit with the cursor.
+    /// The bit with which a message group records that this lane skipped its messages. A private lane uses
+    /// the same bit as the lane that it was forked from.
     mask: LaneMask,
     /// The consumer that has exclusive use of this dispatch lane, or `None` if the lane is shared.
     private_to: Option<ConsumerKey>,

@@ -28,7 +28,7 @@ pub(crate) enum EntryState {
     Reserved,
     /// Dispatched and unacknowledged, or acknowledged in an uncommitted transaction.
     InFlight,
-    /// A scheduled job whose delivery time has come. It fires once its destination has space.
+    /// A scheduled job that is due. Its message is delivered once the destination has space.
     Due,
     /// To be dead-lettered once its body is paged in and the store has space.
     AwaitingDeadLetter,
@@ -70,7 +70,7 @@ pub(crate) struct Entry {
     /// Whether the current delivery has been written to the network, so that its body is no longer needed.
     pub(super) is_written: bool,
     /// The number of deliveries that reached the application and were not acknowledged. For a scheduled job,
-    /// this is the number of firings.
+    /// this is the number of times that the job has been delivered.
     pub(super) failed_deliveries: u32,
     /// Whether a listener has already failed to convert the message. The first conversion failure does not
     /// increment `failed_deliveries`.
@@ -202,7 +202,7 @@ impl Entry {
         self.failed_deliveries
     }
 
-    /// Returns how often a scheduled job has fired.
+    /// Returns how many times a scheduled job has been delivered.
     pub(crate) fn firings(&self) -> u32 {
         self.failed_deliveries
     }

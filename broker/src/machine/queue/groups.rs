@@ -36,7 +36,8 @@ pub(super) enum Hold {
     Delayed,
 }
 
-/// A set of dispatch lanes. Several lanes can map to one bit, which at worst causes an unnecessary rescan.
+/// A bit set of the dispatcher's lanes (consumers that share a selector and a cursor). Several lanes can map
+/// to one bit, which at worst causes an unnecessary rescan.
 pub(super) type LaneMask = u64;
 
 /// The range of a group's messages that the dispatcher has skipped.

@@ -131,10 +131,10 @@ impl Queue {
         &self.kind
     }
 
-    /// Returns the physical destination from which the message of `entry` came.
+    /// Returns the physical destination that the message in `entry` came from.
     ///
-    /// For a wildcard or composite subscription, only the message knows its topic. If the message is paged
-    /// out or was imported without a topic, the result is a substitute name.
+    /// For a wildcard or composite subscription, the topic is read from the message's headers. If the message
+    /// is paged out or has no topic, returns the pattern with `*`, `>` and `,` replaced by `_`.
     pub(crate) fn source_of(&self, entry: &Entry) -> Destination {
         if self.destination.is_physical() {
             return self.destination.clone();
@@ -170,7 +170,7 @@ impl Queue {
             .or(length.filter(is_exceeded).map(Overflow::Length))
     }
 
-    /// Records that a limit caused the last discard: decrements `discarded` and increments `evicted`.
+    /// Reclassifies the last discarded message in the statistics as evicted by a limit.
     pub(crate) fn count_eviction(&mut self) {
         self.stats.discarded -= 1;
         self.stats.evicted += 1;
@@ -256,15 +256,15 @@ impl Queue {
         self.last_store_sequence = None;
     }
 
-    /// Marks a page as being scanned and returns the range to read from the store. Returns `None` if a scan
-    /// of the page is already running.
+    /// Marks an index page as being read from the store, and returns the range to read. Returns `None` if the
+    /// page is already being read.
     pub(crate) fn begin_scan(&mut self, page: Position) -> Option<ScanRange> {
         let subscription = self.durable_name().cloned().map(Recipient::Subscription);
         self.backlog.begin_scan(page, subscription.unwrap_or_else(|| self.destination.clone().into()))
     }
 
-    /// Recreates the entry of an unloaded message. If the message's page still exists, removes the message
-    /// from the page.
+    /// Recreates a queue entry that was evicted from memory, and removes the message from its index page if
+    /// that page still exists.
     pub(crate) fn restore_unloaded(
         &mut self,
         position: Position,

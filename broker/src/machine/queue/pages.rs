@@ -84,8 +84,11 @@ impl Page {
             .collect();
         let checksum = found.iter().fold(0, |checksum, (_, message)| checksum ^ message.stored.0);
         if found.len() as u64 != self.count || self.checksum.is_some_and(|expected| expected != checksum) {
-            let reason =
-                format!("the {} messages found differ from the {} expected", found.len(), self.count);
+            let reason = format!(
+                "page does not match its summary (expected {} messages, found {})",
+                self.count,
+                found.len()
+            );
             return Err(StoreError::Corrupt { location: "message index".to_owned(), reason });
         }
         Ok(found)

@@ -24,7 +24,7 @@ pub(crate) struct Policy {
     /// Whether the queue is a dead-letter queue.
     pub(crate) is_dlq: bool,
     pub(crate) limits: DestinationLimits,
-    /// The destination to which a job queue delivers. `None` for any other queue.
+    /// For an internal queue of scheduled messages, their destination. `None` for any other queue.
     pub(crate) job_target: Option<Destination>,
     pub(crate) last_value_key: Option<String>,
     /// The time to live of the queue's dead letters, or `None` if they never expire.
@@ -110,7 +110,7 @@ fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
     }
 }
 
-/// Returns whether any configured strategy or name makes `name` a dead-letter queue.
+/// Returns whether `name` matches a dead-letter queue name or strategy anywhere in the configuration.
 fn is_dlq(config: &BrokerConfig, name: &str) -> bool {
     let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
         Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),

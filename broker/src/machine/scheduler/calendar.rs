@@ -8,7 +8,7 @@ use corriere_core::{MessageError, Schedule, Timestamp};
 use croner::parser::{CronParser, Seconds, Year};
 use jiff::tz::TimeZone;
 
-/// The start of the year 5000. A later delivery time most likely has the wrong unit.
+/// The start of the year 5000. Later delivery times are rejected, as their unit is probably wrong.
 const LATEST: Timestamp = Timestamp(95_617_584_000_000);
 const MAX_CRON_BYTES: usize = 512;
 
@@ -50,8 +50,8 @@ impl Calendar {
         Ok(due)
     }
 
-    /// Returns the time of the delivery that follows delivery number `count`, which was due at `due` and happens
-    /// at `now`. Slots that have already passed are skipped, so downtime never causes a burst.
+    /// Returns the next delivery time, or `None` if the schedule has ended. Delivery number `count` was due
+    /// at `due` and takes place at `now`. Missed times are skipped, so downtime never causes a burst.
     pub(crate) fn next(
         &self,
         schedule: &Schedule,
@@ -107,7 +107,7 @@ mod tests {
     }
 
     #[test]
-    fn cron_fires_once_per_slot_across_daylight_saving_changes() {
+    fn cron_fires_once_per_occurrence_across_daylight_saving_changes() {
         let daily = Schedule::cron("30 2 * * *");
         assert_eq!(deliveries(&daily, "2026-03-28T12:00Z", 2), ["29T01:00:00", "30T00:30:00"]);
         assert_eq!(deliveries(&daily, "2026-10-24T12:00Z", 2), ["25T00:30:00", "26T01:30:00"]);
@@ -116,7 +116,7 @@ mod tests {
     }
 
     #[test]
-    fn delay_and_repeats_apply_at_each_cron_slot() {
+    fn delay_and_repeats_apply_to_each_cron_occurrence() {
         let mut schedule = Schedule::cron("0/1 * * * *").repeat(2, Duration::from_secs(5));
         schedule.delay = Some(Duration::from_secs(70));
         assert_eq!(

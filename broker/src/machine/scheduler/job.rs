@@ -13,7 +13,7 @@ const EXPIRATION: &str = "$corriere.expiration";
 const NON_PERSISTENT: &str = "$corriere.nonPersistent";
 const NEWEST_SUBSCRIPTION: &str = "$corriere.newestSubscription";
 
-/// Turns a sent message into a job of `queue`.
+/// Turns a scheduled message into a job that is addressed to the job queue `queue`.
 pub(crate) fn wrap(
     message: &mut Message,
     queue: Destination,
@@ -31,14 +31,14 @@ pub(crate) fn wrap(
     set(message, DELIVERIES, None);
 }
 
-/// Turns a message from a [`listing`] back into a job that continues the schedule.
+/// Turns a message produced by [`listing`] back into a job, which resumes the schedule where it left off.
 pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp) {
     let (due, deliveries) = (get(message, NEXT_TIME).map_or(now, Timestamp), get(message, DELIVERIES));
     wrap(message, queue, due, None);
     set(message, DELIVERIES, deliveries);
 }
 
-/// Returns how often a job has been delivered. A restored job includes the deliveries before its backup.
+/// Returns how many times a job has been delivered, including deliveries before an export and import.
 pub(crate) fn deliveries(job: &Message, firings: u32) -> u64 {
     get(job, DELIVERIES).unwrap_or(0) + u64::from(firings)
 }

@@ -12,7 +12,7 @@ use super::usage::UsageToken;
 use crate::config::BrokerConfig;
 use crate::store::StoredId;
 
-/// One delivery of a job, while its store batch is in flight.
+/// A delivery of a scheduled message that is waiting for its store write to complete.
 #[derive(Debug)]
 pub(crate) struct Firing {
     pub(crate) job: EntryKey,
@@ -22,7 +22,7 @@ pub(crate) struct Firing {
     pub(crate) next: Option<Timestamp>,
     /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
     pub(crate) newest_subscription: Option<QueueKey>,
-    /// Counts the firing as a consumer of the job queue, which has no other consumers.
+    /// Counts this delivery as a consumer of the job queue, which is how deliveries in progress are tracked.
     pub(crate) _usage: UsageToken,
 }
 
@@ -31,7 +31,7 @@ pub(crate) struct Scheduler {
     calendar: Calendar,
     /// The highest message id and the highest queue key at the end of recovery.
     recovered: (StoredId, QueueKey),
-    /// The `newest_subscription` of the firing whose message is being enqueued.
+    /// While a scheduled message is being enqueued, the key of the newest subscription that may receive it.
     subscription_limit: Option<QueueKey>,
 }
 
@@ -49,8 +49,10 @@ impl Scheduler {
         self.recovered = (last_id, last_key);
     }
 
-    /// Returns the newest subscription that existed when a job with a JMS delivery time was sent. Queue keys do
-    /// not survive a restart, so a recovered job reaches every recovered subscription.
+    /// Returns the newest subscription that existed when `job` was sent, or `None` if it has no JMS delivery
+    /// time.
+    ///
+    /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
     pub(crate) fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {
         job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
     }
@@ -59,7 +61,7 @@ impl Scheduler {
         self.subscription_limit = newest;
     }
 
-    /// Returns whether `subscription` is too new to receive the message that is being enqueued.
+    /// Returns whether `subscription` was created too late to receive the scheduled message being enqueued.
     pub(crate) fn excludes(&self, subscription: QueueKey) -> bool {
         self.subscription_limit.is_some_and(|newest| subscription > newest)
     }

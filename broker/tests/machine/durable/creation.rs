@@ -1,4 +1,4 @@
-//! Creating and recreating durable subscriptions.
+//! Tests of creating and recreating durable subscriptions.
 
 use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::StoreError;

@@ -1,4 +1,4 @@
-//! Unsubscribing from durable subscriptions.
+//! Tests of unsubscribing from durable subscriptions.
 
 use corriere_broker::store::StoreOperation;
 use corriere_core::provider::{Command, Confirmation, ProviderError};

@@ -1,4 +1,4 @@
-//! Message retention and delivery for durable subscriptions.
+//! Tests how durable subscriptions retain and deliver messages.
 
 use std::time::Duration;
 

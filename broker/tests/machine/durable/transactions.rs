@@ -1,4 +1,4 @@
-//! Transactions on durable subscriptions, including across restarts.
+//! Tests of transactions on durable subscriptions, including across restarts.
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::Machine;

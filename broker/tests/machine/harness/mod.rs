@@ -27,7 +27,7 @@ pub(crate) const NOW: Timestamp = Timestamp(1_000_000);
 
 pub(crate) type Outcome = Result<Confirmation, ProviderError>;
 
-/// A handle to a subscription.
+/// The ids that identify a consumer or browser in commands.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Consumer {
     pub(crate) connection: ConnectionKey,

@@ -7,7 +7,8 @@ use futures_util::future::join_all;
 use crate::application::plan::factories::check_address;
 use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig};
 
-/// The running bridges, with their names in health reports. Dropping them stops them abruptly.
+/// The running bridges, each paired with its component name in health reports. Dropping this value stops the
+/// bridges abruptly.
 #[derive(Debug, Default)]
 pub(in crate::application) struct Bridges(Vec<(String, Bridge)>);
 
@@ -46,7 +47,7 @@ impl Bridges {
     }
 }
 
-/// Returns the embedded broker and the other broker of a bridge.
+/// Returns the two ends of a bridge: the embedded broker first, then the remote broker.
 fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, Peer), ConfigError> {
     let invalid_name = || ConfigError::Value {
         location: config.location.clone(),

@@ -7,7 +7,8 @@ use corriere_sql::store::{SqlStore, SqlStoreError, SqlStoreOptions};
 use crate::application::standby::Standby;
 use crate::config::EmbeddedBrokerConfig;
 
-/// Returns the validated options of the store at `url`. `journal` configures the broker's plain journal.
+/// Returns the validated options of the SQL store at `url`. The `journal` options are used only if
+/// `broker.store.journaled` is set.
 pub(super) fn options(
     table: &EmbeddedBrokerConfig,
     url: &str,
@@ -24,7 +25,7 @@ pub(super) fn options(
     options.validate().map(|()| options)
 }
 
-/// Opens the store at `url`. A standby broker waits here until it obtains the lease.
+/// Opens the SQL store at `url`. A standby broker waits here until it acquires the database lease.
 pub(super) async fn open(
     table: &EmbeddedBrokerConfig,
     url: &str,

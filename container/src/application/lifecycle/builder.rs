@@ -255,8 +255,11 @@ impl ApplicationBuilder {
     }
 
     /// Like [`ApplicationBuilder::start`], but returns `None` if the process receives Ctrl-C or SIGTERM while
-    /// the broker is a standby (`broker.standby`). Follow this call with [`Application::run_until_shutdown`] or
-    /// [`Application::run_with`], because the signals no longer kill a process that has been a standby.
+    /// the broker is a standby (`broker.standby`).
+    ///
+    /// A standby installs signal handlers, which stay in place after it becomes the master. Call
+    /// [`Application::run_until_shutdown`] or [`Application::run_with`] next, or the process will ignore both
+    /// signals.
     ///
     /// # Errors
     /// Returns [`Error::Signals`] if the signal handlers cannot be installed. See also

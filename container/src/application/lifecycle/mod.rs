@@ -40,7 +40,8 @@ pub struct Application {
     destinations: Destinations,
     broker: Option<EmbeddedBroker>,
     monitor: Monitor,
-    /// The signal handlers of a former standby. They are kept so that a signal during the takeover is not lost.
+    /// The signal handlers that were installed while the broker was a standby, if any. They are kept so that
+    /// a signal is not lost if it arrives while the broker is becoming the master.
     signals: Option<signals::Signals>,
 }
 

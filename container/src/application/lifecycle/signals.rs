@@ -98,7 +98,7 @@ mod tests {
     const ONE_MILLI: Duration = Duration::from_millis(1);
 
     #[test]
-    fn same_signal_repeated_in_quick_succession_is_treated_as_one_shutdown_request() {
+    fn quickly_repeated_signal_counts_as_one_shutdown_request() {
         let (mut requests, start) = (Requests::default(), Instant::now());
         assert!(requests.is_new("SIGTERM", start));
         assert!(!requests.is_new("SIGTERM", start));
@@ -108,7 +108,7 @@ mod tests {
     }
 
     #[test]
-    fn second_signal_of_a_different_kind_is_treated_as_a_new_shutdown_request() {
+    fn different_signal_counts_as_a_new_shutdown_request() {
         let (mut requests, start) = (Requests::default(), Instant::now());
         assert!(requests.is_new("SIGTERM", start));
         assert!(requests.is_new("SIGINT", start + ONE_MILLI));

@@ -1,4 +1,4 @@
-//! Defines the bean of a `[data_sources.NAME]` table.
+//! Defines the bean for a `[data_sources.NAME]` table, which provides connection pools and an outbox.
 
 use corriere_core::ConnectionFactory;
 use corriere_sql::sqlx::pool::PoolOptions;
@@ -8,7 +8,7 @@ use corriere_sql::{DataSource, Dialect, Outbox, OutboxOptions, SqlError};
 use crate::beans::{Bean, BeanBuildError, BeanConstructor, BeanInstance, BeanRequest, CloseKind};
 use crate::config::DataSourceConfig;
 
-/// A pool type that the bean can be injected as.
+/// An `sqlx::Pool` type that a data source bean can be injected as.
 struct PoolType {
     request: BeanRequest,
     add_to: fn(BeanInstance, &DataSource, &DataSourceConfig) -> Result<BeanInstance, SqlError>,
@@ -28,7 +28,8 @@ impl PoolType {
         }
     }
 
-    /// Returns the portable pool and the database's native pool. A pool that is not used opens no connections.
+    /// Returns the `sqlx::Any` pool type and, if its Cargo feature is enabled, the pool type specific to
+    /// `dialect`. An unused pool opens no connections.
     fn all(dialect: Dialect) -> Vec<Self> {
         let types = [
             (dialect, Self::of::<Any>()),
@@ -43,14 +44,15 @@ impl PoolType {
     }
 }
 
-/// Returns the types that a data source can provide. They stand in for an invalid data source, so that its
-/// dependents report no follow-up errors.
+/// Returns every type that a data source can be injected as. An invalid data source is assumed to provide all
+/// of them, so that its dependents report no follow-up errors.
 pub(super) fn possible_types() -> Vec<BeanRequest> {
     let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite].into_iter().flat_map(PoolType::all);
     pools.map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect()
 }
 
-/// Validates the URL, and returns the types of the bean and its constructor.
+/// Validates the database URL. Returns the types that the bean can be injected as, and the bean's
+/// constructor.
 pub(super) fn define(
     table: &DataSourceConfig,
     factory: ConnectionFactory,

@@ -229,7 +229,7 @@ fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     std::iter::once(option).chain(all).find(|name| has_option(name))
 }
 
-/// The URL scheme that the test kit uses. It behaves like `vm:`, but supports fault injection.
+/// The URL scheme that the test harness uses. It behaves like `vm:`, but supports fault injection.
 pub(crate) const TEST_SCHEME: &str = "test";
 
 /// Returns the broker name of a `vm:` URL.

@@ -51,7 +51,8 @@ impl Planner<'_> {
         dependencies
     }
 
-    /// Checks that the outbox would publish the sends of an `Inbox` handler to the listener's own broker.
+    /// Describes the conflict if a listener with an `Inbox` argument and its data source use different
+    /// connection factories. The outbox could then publish the handler's messages to the wrong broker.
     #[cfg(feature = "sql")]
     fn inbox_conflict(
         &self,
@@ -64,7 +65,7 @@ impl Planner<'_> {
         let name = &named.or(only)?.connection_factory.as_ref()?.value;
         let relay = self.factories.iter().find(|factory| factory.name == *name)?;
         (!relay.factory.is_same(&settings.factory)).then_some((
-            "an `Inbox` listener whose data source has another `connection_factory`",
+            "an `Inbox` listener whose data source has a different `connection_factory`",
             "the same connection factory for both",
         ))
     }

@@ -133,7 +133,8 @@ impl Planner<'_> {
         (dependents, listeners)
     }
 
-    /// Rejects a listener whose destinations or selector its provider can never support.
+    /// Reports an error if the provider does not support the listener's destination, selector or `send_to`
+    /// destination.
     fn check_provider(&mut self, planned: &PlannedListener) {
         let ContainerSettings { factory, destination, selector, send_to, .. } = &planned.settings;
         // An invalid URL is reported with its factory, and the embedded broker has not started yet.

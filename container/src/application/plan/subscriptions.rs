@@ -11,7 +11,7 @@ use crate::listener::ListenerDef;
 
 pub(super) struct NamedSubscription {
     pub(super) kind: SubscriptionKind,
-    /// The client id that owns an unshared subscription.
+    /// The client id of an unshared durable subscription. `None` for a shared subscription.
     pub(super) client_id: Option<String>,
 }
 

@@ -23,7 +23,7 @@ pub(crate) struct ValueOrigin<'a> {
     pub(crate) substitutions: Vec<Substitution<'a>>,
 }
 
-/// The source that set a configuration value: code, an environment variable or a file.
+/// The source that set a configuration value: code, a listener definition, an environment variable or a file.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Base<'a> {
     Code,

@@ -66,7 +66,6 @@ fn words(name: &str) -> Vec<String> {
 
 /// Returns the text to show in an error message instead of a secret value, or `None` if the value can be
 /// shown. Tables are never printed, so they need no redaction.
-///
 pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
     if matches!(value.kind, ValueKind::Table(_)) {
         return None;

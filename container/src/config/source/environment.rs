@@ -23,7 +23,8 @@ pub(crate) const CONFIG: &str = "CORRIERE_CONFIG";
 const PREFIX: &str = "CORRIERE__";
 const CHECK: &str = "CORRIERE_CHECK";
 
-/// The variables of the command-line tools. An operator often sets them in the shell that starts the broker.
+/// The environment variables that the command-line tools read. They cause no "ignoring environment variable"
+/// warning, because operators often set them in the shell that starts the broker.
 const CLI_VARIABLES: [&str; 4] = ["CORRIERE_ADMIN", "CORRIERE_CA", "CORRIERE_USER", "CORRIERE_PASSWORD"];
 
 /// Returns the name and value of the profile variable, if it is set and not empty.

@@ -34,7 +34,7 @@ pub(super) const KEYS: &[KeySchema] = &[
     )
     .default("[\">\", \"topic://>\"]")
     .equivalent("`dynamicallyIncludedDestinations`, `staticBridge`"),
-    KeySchema::new("excluded_destinations", DESTINATIONS, "The exceptions from `destinations`.")
+    KeySchema::new("excluded_destinations", DESTINATIONS, "Destinations to omit from `destinations`.")
         .default("[]")
         .equivalent("`excludedDestinations`"),
     KeySchema::new(
@@ -60,27 +60,28 @@ pub(super) const KEYS: &[KeySchema] = &[
     .equivalent("`prefetchSize`"),
 ];
 
-/// `[broker.bridges.NAME]`: a bridge between the embedded broker and the broker `NAME`.
+/// `[broker.bridges.NAME]`: a bridge between the embedded broker and the remote broker called `NAME`.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct BridgeConfig {
-    /// The name of the other broker.
+    /// The name of the remote broker.
     pub name: String,
     /// The location of the table in the configuration.
     pub location: Location,
-    /// The URL of the other broker, including options.
+    /// The URL of the remote broker, including options.
     pub url: Setting<String>,
-    /// Whether messages are forwarded to the other broker.
+    /// Whether messages are forwarded to the remote broker.
     pub is_outbound: bool,
-    /// Whether messages are forwarded from the other broker.
+    /// Whether messages are forwarded from the remote broker.
     pub is_inbound: bool,
-    /// The destinations that are forwarded on demand, or `None` for all of them.
+    /// The destinations whose messages are forwarded while the receiving broker has a consumer for them.
+    /// `None` selects all destinations.
     pub destinations: Option<Vec<Destination>>,
-    /// The exceptions from `destinations`.
+    /// The destinations to exclude from `destinations`.
     pub excluded_destinations: Vec<Destination>,
-    /// The destinations that are forwarded even without a consumer.
+    /// The destinations whose messages are forwarded even if the receiving broker has no consumer for them.
     pub static_destinations: Vec<Destination>,
-    /// The maximum number of bridges between a message and its consumer.
+    /// The maximum number of bridges that a message may cross to reach a consumer.
     pub max_hops: Option<u8>,
     /// The maximum number of unconfirmed messages per destination.
     pub prefetch: Option<u32>,

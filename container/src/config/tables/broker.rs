@@ -120,7 +120,7 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "duplicate_id_window",
             Kind::Duration { may_be_zero: false },
-            "How long the broker remembers a duplicate id.",
+            "How long the broker retains an `_AMQ_DUPL_ID` value to detect duplicates.",
         )
         .default("\"24h\""),
         KeySchema::new(
@@ -250,9 +250,9 @@ pub struct EmbeddedBrokerConfig {
     pub dead_letter_queue: Option<Setting<String>>,
     /// How long a message stays in its dead-letter queue.
     pub dead_letter_expiration: Option<Duration>,
-    /// The number of duplicate ids that the broker remembers for each destination.
+    /// The number of `_AMQ_DUPL_ID` values that the broker retains per destination to detect duplicates.
     pub duplicate_id_cache_size: Option<u32>,
-    /// How long the broker remembers a duplicate id.
+    /// How long the broker retains an `_AMQ_DUPL_ID` value to detect duplicates.
     pub duplicate_id_window: Option<Duration>,
     /// The time zone of cron expressions.
     pub scheduler_time_zone: Option<Setting<String>>,

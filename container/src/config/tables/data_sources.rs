@@ -71,17 +71,18 @@ pub struct DataSourceConfig {
     pub location: Location,
     /// The database URL, which is hidden from `Debug` output because it can contain a password.
     pub url: Setting<Password>,
-    /// The size of the pool. Default: 10.
+    /// Maximum number of connections in the pool. Default: 10.
     pub max_connections: u32,
-    /// How long a caller waits for a connection. Default: 30 s.
+    /// How long a caller waits for a connection from the pool. Default: 30 s.
     pub acquire_timeout: Duration,
-    /// The name of the connection factory through which the outbox is published.
+    /// The name of the connection factory that is used to publish the messages in the outbox.
     pub connection_factory: Option<Setting<String>>,
-    /// How often an idle relay checks for committed rows. Default: 100 ms.
+    /// How often the outbox relay polls the database for new messages while it is idle. Default: 100 ms.
     pub outbox_poll_interval: Duration,
-    /// How long other instances wait for a relay that crashed. Default: 10 s.
+    /// How long other application instances wait before they take over the messages of an outbox relay that
+    /// crashed. Default: 10 s.
     pub outbox_lease: Duration,
-    /// How long the inbox remembers a processed message. Default: 7 days.
+    /// How long the inbox retains the record of a processed message to detect duplicates. Default: 7 days.
     pub inbox_retention: Duration,
 }
 

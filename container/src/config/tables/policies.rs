@@ -64,7 +64,7 @@ pub(super) const KEYS: &[KeySchema] = &[
     KeySchema::new(
         "disconnect_slow_subscribers",
         Kind::Boolean,
-        "Whether a subscriber that exceeds `pending_limit` is closed instead.",
+        "Whether the broker closes a subscriber that exceeds `pending_limit` instead of dropping messages.",
     )
     .equivalent("`abortSlowConsumerStrategy`"),
     broker::DEAD_LETTER_STRATEGY,
@@ -102,7 +102,8 @@ pub struct PolicyConfig {
     pub dead_letter_queue: Option<Setting<String>>,
     /// How long a message stays in its dead-letter queue.
     pub dead_letter_expiration: Option<Duration>,
-    /// The key property of a last-value queue.
+    /// The name of the key property of a last-value queue. For each value of this property, only the newest
+    /// waiting message is kept.
     pub last_value_key: Option<String>,
     /// Overrides of the broker's redelivery policy.
     pub redelivery: RedeliveryOverrides,

@@ -140,7 +140,7 @@ pub(super) const KEYS: &[KeySchema] = &[
 pub struct StoreConfig {
     /// The URL of the database that stores the messages.
     pub url: Option<Setting<String>>,
-    /// Whether a local journal confirms writes before they reach the database.
+    /// Whether writes go to a local journal first and reach the database only at a checkpoint.
     pub journaled: bool,
     lease_duration: Option<Duration>,
     /// The directory in which the broker creates its store directory. If this field and `url` are `None`,
@@ -167,7 +167,7 @@ pub struct StoreConfig {
     pub directory_archive: Option<PathBuf>,
     /// Whether the `[broker.store]` table is present.
     pub is_present: bool,
-    /// The settings that cannot take effect, each with a description of its unmet requirement.
+    /// The settings that cannot take effect, each with a description of the prerequisite that it lacks.
     pub(crate) unmet_requirements: Vec<Setting<&'static str>>,
 }
 

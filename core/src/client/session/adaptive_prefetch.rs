@@ -9,7 +9,7 @@ use std::time::Duration;
 const BUFFERED_WORK: Duration = Duration::from_millis(100);
 /// The largest prefetch size, which is ActiveMQ's default for queues.
 const MAX_MESSAGES: u32 = 1_000;
-/// The largest total size of the prefetched messages. ActiveMQ has no such limit of its own.
+/// The maximum total size of a consumer's prefetched messages. ActiveMQ does not limit prefetch by size.
 const MAX_BYTES: usize = 16 * 1024 * 1024;
 /// The maximum factor by which the prefetch size can grow or shrink in one adjustment. This limits the effect
 /// of an unusually fast or slow message.
@@ -29,7 +29,8 @@ pub(super) struct AdaptivePrefetch {
 }
 
 impl AdaptivePrefetch {
-    /// Creates the state for a new consumer. A configured `limit` takes precedence over `minimum`.
+    /// Creates the state for a new consumer. The prefetch size never exceeds `limit`, even if `minimum` is
+    /// higher.
     pub(super) fn new(minimum: u32, limit: Option<u32>) -> Self {
         let maximum = limit.unwrap_or(MAX_MESSAGES).min(MAX_MESSAGES);
         Self {

@@ -6,8 +6,8 @@ use super::{Session, SessionInner};
 use crate::error::Error;
 use crate::message::Message;
 
-/// Collects the messages that are sent through a session. Dropping the guard discards the collected messages
-/// and restores normal sending.
+/// A guard that buffers the messages sent through a session. Dropping the guard discards the buffered
+/// messages and restores normal sending.
 #[doc(hidden)]
 #[derive(Debug)]
 pub struct SendCapture(Session);
@@ -42,7 +42,7 @@ impl SessionInner {
 }
 
 impl SendCapture {
-    /// Returns the collected messages in send order, with their headers set.
+    /// Ends the capture and returns the buffered messages in send order, with their headers set.
     #[must_use]
     pub fn finish(self) -> Vec<Arc<Message>> {
         self.0.inner.state.lock().captured.take().unwrap_or_default()

@@ -19,8 +19,8 @@ use crate::schedule::{Schedule, SchedulerRequest};
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
 /// producer up to this limit. Sends to any additional destinations are synchronous.
 const MAX_ASYNC_PRODUCERS: usize = 256;
-/// The number of those producers that get the full producer window. The others get a reduced window, so that
-/// a session's blocked sends fit in the broker's buffer for the connection.
+/// The maximum number of a session's asynchronous producers that get a full-size producer window. Further
+/// producers get a smaller window, so that all blocked sends fit in the broker's per-connection buffer.
 const MAX_FULL_WINDOWS: usize = 16;
 const REDUCED_WINDOW_DIVISOR: usize = 16;
 

@@ -32,7 +32,8 @@ pub(super) struct DeliveryTracker {
     pub(super) unsettled: BTreeSet<u64>,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
-    /// Bytes delivered since the last report that was due to their size.
+    /// Total size of the messages passed to the application. Reset when it reaches `PREFETCH_REPORT_BYTES` or
+    /// the latest delivery is acknowledged.
     unreported_bytes: u64,
     /// Deliveries whose acks are batched and have not yet been sent to the broker.
     pub(super) batched: Vec<u64>,

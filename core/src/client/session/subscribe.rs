@@ -17,10 +17,11 @@ use crate::redelivery::RedeliveryOverrides;
 use crate::selector::Selector;
 use crate::text::sanitize;
 
-/// The lower bound for adaptive prefetch when non-blocking redelivery runs in the client.
+/// The lower bound for adaptive prefetch when the client, rather than the broker, performs non-blocking
+/// redelivery.
 ///
-/// In this mode, a failed message occupies a prefetch slot until its redelivery delay ends. A few failed
-/// messages could fill a smaller window and stall the consumer.
+/// A failed message then stays in the prefetch window until its redelivery delay ends. A few failed messages
+/// could fill a smaller window and stall the consumer.
 const MIN_LOCAL_REDELIVERY_PREFETCH: u32 = 10;
 
 /// Options for creating a [`Consumer`].
@@ -30,9 +31,9 @@ pub struct ConsumerOptions {
     /// `None` selects the default described at [`Session::create_consumer`].
     pub prefetch: Option<u32>,
     /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
-    /// messages as the application processes in 100 ms, from 1 to 1,000 messages. Ignored if `prefetch` or a
-    /// destination option sets a fixed size. A `jms.prefetchPolicy.*` option of the connection factory is an
-    /// upper limit for the size. Default: `false`.
+    /// messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's
+    /// `jms.prefetchPolicy.*` option, if set, caps the size. Ignored if `prefetch` or a destination option
+    /// sets a fixed size. Default: `false`.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,

@@ -10,15 +10,15 @@ use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
 use crate::xa::Vote;
 
-/// A session whose transactions are controlled by a transaction manager. It combines the `XASession` and
-/// `XAResource` interfaces of Java, and dereferences to a [`Session`] for sending and receiving.
+/// A session whose transactions are controlled by a transaction manager. It combines Java's `XASession` and
+/// `XAResource` interfaces, and dereferences to a [`Session`] for sending and receiving.
 ///
-/// Sends are allowed only between [`start`](Self::start) and [`end`](Self::end). A received message belongs to
-/// the next branch that the session ends. Keep the session open until that branch is complete, and complete
-/// the branch on the same connection, because the client has to release the message after a rollback.
+/// Sends are allowed only between [`start`](Self::start) and [`end`](Self::end). A received message joins a
+/// branch at the next call to `end`. Keep the session open until that branch is committed or rolled back, and
+/// do so on the same connection. Otherwise the client cannot release the message after a rollback.
 ///
-/// Once the future of any method has been polled, dropping it does not cancel the request.
-/// [`Error::xa_code`] returns the XA code of every error.
+/// Once the future of any method has been polled, dropping it does not cancel the request. Use
+/// [`Error::xa_code`] to get the XA error code for any error.
 ///
 /// ```
 /// use corriere_core::xa::Vote;
@@ -77,8 +77,9 @@ impl XaSession {
         Ok(())
     }
 
-    /// Adds the messages that the session has received to the branch, and dissociates the session from it.
-    /// This also serves to suspend a branch, because [`start`](Self::start) can resume it until it is prepared.
+    /// Adds the session's received messages to the branch `xid`, then dissociates the session from the
+    /// branch. Also use this method to suspend a branch: [`start`](Self::start) can resume any unprepared
+    /// branch.
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is not associated with `xid`. If a send has failed or a
@@ -120,7 +121,7 @@ impl XaSession {
     /// Commits a prepared branch.
     ///
     /// # Errors
-    /// Fails if the branch is unknown or not prepared, or if an operator has rolled it back.
+    /// Fails if the branch is unknown or not prepared, or if an operator has heuristically rolled it back.
     pub async fn commit(&self, xid: &Xid) -> Result<(), Error> {
         self.complete("commit", BranchRequest::Commit, xid).await.map(drop)
     }
@@ -136,13 +137,13 @@ impl XaSession {
     /// Rolls back a branch: discards its sends and releases its received messages for redelivery.
     ///
     /// # Errors
-    /// Fails if the branch is unknown, a session is still associated with it, or an operator has committed it.
+    /// Fails if the branch is unknown, is still associated with this session, or was heuristically committed.
     pub async fn rollback(&self, xid: &Xid) -> Result<(), Error> {
         self.complete("rollback", BranchRequest::Rollback, xid).await.map(drop)
     }
 
-    /// Returns the prepared branches of all of the broker's clients, and the branches that an operator has
-    /// completed. A transaction manager must ignore the ids that it did not create.
+    /// Returns the ids of all prepared or heuristically completed branches on the broker, including those of
+    /// other clients. A transaction manager must ignore the ids that it did not create.
     ///
     /// # Errors
     /// Fails if the session is closed, or if the user may not use XA transactions.
@@ -154,7 +155,7 @@ impl XaSession {
         })
     }
 
-    /// Deletes the broker's record of a branch that an operator has completed.
+    /// Deletes the broker's record of a heuristically completed branch.
     ///
     /// # Errors
     /// Fails if the broker has no such record.

@@ -87,7 +87,7 @@ final class SpringContainers {
         }
     }
 
-    /** Uses Bitronix and its connection pool. The listener's send goes to a second XA resource. Covers SA-04. */
+    /** Uses Bitronix and its connection pool. The listener's send goes to a second XA resource. */
     private static void jta(TestContext context, int consumers) throws Exception {
         if (!TransactionManagerServices.isTransactionManagerRunning()) {
             TransactionManagerServices.getConfiguration().setServerId("suite").setJournal("null").setDisableJmx(true);

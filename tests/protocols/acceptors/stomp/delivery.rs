@@ -1,4 +1,4 @@
-//! Body types, redelivery and flow control.
+//! Tests of body types, redelivery and flow control over STOMP.
 
 use std::time::Duration;
 
@@ -78,7 +78,7 @@ async fn transacted_nack_takes_effect_at_commit_and_is_not_covered_by_a_later_ac
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn one_unsubscribe_deletes_an_active_durable_subscription() {
+async fn single_unsubscribe_frame_deletes_an_active_durable_subscription() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp_with(server.url(), "accept-version:1.2\nclient-id:a\\tb").await;
     peer.subscribe("/topic/t\nack:client\nactivemq.subscriptionName:d").await;
@@ -146,7 +146,7 @@ async fn blocked_producer_loses_no_messages_even_if_it_disconnects() {
 }
 
 #[tokio::test]
-async fn connection_whose_blocked_sends_hide_its_acks_is_closed() {
+async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_read() {
     let server = small_server().await;
     let mut peer = Peer::stomp(server.url()).await;
     peer.subscribe("/queue/q\nack:client\nactivemq.prefetchSize:1").await;

@@ -1,4 +1,4 @@
-//! Invalid requests, each of which must produce an `ERROR` frame and close the connection.
+//! Tests that an invalid STOMP request produces an `ERROR` frame and closes the connection.
 
 use crate::clients::Peer;
 use crate::server::Server;
@@ -42,7 +42,7 @@ async fn invalid_frame_is_reported_after_the_receipts_of_earlier_frames() {
 }
 
 #[tokio::test]
-async fn client_must_connect_first_and_in_time() {
+async fn client_is_rejected_unless_it_sends_connect_first_and_before_the_timeout() {
     let server = Server::start("stomp", "").await;
     Peer::open(server.url())
         .await
@@ -56,7 +56,7 @@ async fn client_must_connect_first_and_in_time() {
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn client_learns_why_the_broker_closes_its_connection() {
+async fn broker_sends_an_error_frame_with_the_reason_before_closing_a_connection() {
     let server = Server::start("stomp", "transport.defaultHeartBeat=100,0").await;
     Peer::stomp(server.url()).await.read().await.expect("ERROR", "missed its heart-beat");
     let mut peer = Peer::stomp_with(server.url(), "heart-beat:0,0").await;

@@ -1,4 +1,4 @@
-//! Scenarios in which Corriere and ActiveMQ must behave identically. Each scenario runs against both brokers.
+//! Tests that run against both Corriere and ActiveMQ, to check that their STOMP behaviour is identical.
 
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::java::ActiveMq;
@@ -18,7 +18,7 @@ macro_rules! over_each_peer {
 
         #[tokio::test]
         #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-        async fn activemq_passes_the_same_scenarios() {
+        async fn activemq_passes_every_stomp_scenario() {
             let (activemq, mut failed) = (ActiveMq::start_stomp(), Vec::new());
             $(
                 let url = activemq.url().to_owned();
@@ -34,9 +34,9 @@ macro_rules! over_each_peer {
 over_each_peer! {
     highest_common_version_is_negotiated,
     jms_headers_and_escaped_properties_are_preserved,
-    body_with_a_length_may_contain_nul,
-    each_version_acknowledges_with_the_id_that_it_received,
-    ack_of_an_unknown_id_is_reported_with_its_receipt,
+    body_may_contain_nul_if_content_length_is_set,
+    ack_identifies_the_message_by_the_header_that_each_stomp_version_defines,
+    ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id,
     nack_removes_the_message_from_its_queue,
     only_committed_sends_are_delivered,
     aborted_ack_can_be_repeated,
@@ -88,7 +88,7 @@ async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
 }
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
-async fn body_with_a_length_may_contain_nul(url: &str) {
+async fn body_may_contain_nul_if_content_length_is_set(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/queue/bodies").await;
     peer.send("/queue/bodies\ncontent-length:3", &["a\0b"]).await;
@@ -97,7 +97,7 @@ async fn body_with_a_length_may_contain_nul(url: &str) {
 }
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
-async fn each_version_acknowledges_with_the_id_that_it_received(url: &str) {
+async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_defines(url: &str) {
     for (version, received, sent) in [
         ("1.0", "message-id", "message-id"),
         ("1.1", "message-id", "subscription:s\nmessage-id"),
@@ -118,7 +118,7 @@ async fn each_version_acknowledges_with_the_id_that_it_received(url: &str) {
 }
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
-async fn ack_of_an_unknown_id_is_reported_with_its_receipt(url: &str) {
+async fn ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id(url: &str) {
     let mut peer = Peer::stomp_with(url, "accept-version:1.1").await;
     peer.subscribe("/queue/unknown\nack:client").await;
     let error = peer.exchange("ACK\nsubscription:s\nmessage-id:ID\\ch\\c1\\c1\\c7", "").await;

@@ -91,7 +91,7 @@ async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
 }
 
 #[tokio::test]
-async fn scheduler_requests_need_permissions_on_the_destinations_that_they_reach() {
+async fn scheduler_requests_need_permissions_on_their_target_and_reply_destinations() {
     use SchedulerAction::{Browse, Remove, RemoveAll};
     let app = start_example("secure-scheduler").await;
     let session =
@@ -193,7 +193,7 @@ async fn user_cannot_take_over_the_connection_temporary_queue_or_producer_id_of_
 }
 
 #[tokio::test]
-async fn xa_and_advisories_need_permissions_and_a_denied_send_fails_a_joined_branch() {
+async fn permissions_apply_to_xa_commands_advisories_and_sends_in_a_joined_branch() {
     let keys = format!(
         "listen = ['tcp://127.0.0.1:0']\nxa_groups = ['jta']
          users.first = {{ password = '{PASSWORD}', groups = ['jta'] }}

@@ -22,7 +22,7 @@ async fn session(app: &Application, user: &str) -> Session {
 
 /// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn routing_requires_permission_on_every_destination_that_it_can_reach() {
+async fn wildcard_composite_and_virtual_destinations_need_permission_on_every_possible_match() {
     let app = start("routing-permissions", CONFIG).await;
     let session = session(&app, "alice").await;
     let sent = session.send(&queue("shop.a,shop.secret"), &Message::text("x"), &SendOptions::default()).await;

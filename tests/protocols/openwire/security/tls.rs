@@ -57,7 +57,7 @@ async fn broker_with_a_client_ca_requires_a_valid_client_certificate() {
 }
 
 #[tokio::test]
-async fn error_explains_that_only_one_side_uses_tls() {
+async fn connection_error_explains_the_mismatch_if_only_one_side_uses_tls() {
     let files = Certificates::generate();
     let app = start_tls("mismatch", &files.path("valid"), "").await;
     let [tls, plain] = app.listen_urls().try_into().unwrap();

@@ -1,4 +1,4 @@
-//! Crashes, restarts and verification of the recovered state.
+//! Harness methods that crash and restart the broker and verify the recovered state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -268,7 +268,8 @@ impl Harness {
         Ok(snapshot)
     }
 
-    /// Replaces page summaries with the scanned messages, and checks that the two agree.
+    /// Replaces each `PageSummary` in `recovered` with the messages that it covers. Scans the store for those
+    /// messages and checks them against the summary.
     fn expand_pages(&self, mut recovered: Recovered) -> Result<Recovered, Violation> {
         let queues = recovered
             .queues

@@ -52,7 +52,7 @@ enum LastRequest {
 struct SubscriptionState {
     generation: u64,
     definition: Definition,
-    /// Whether the subscription existed before the most recent subscribe or unsubscribe request (`request`).
+    /// Whether the subscription existed before the most recent subscribe or unsubscribe request.
     exists: bool,
     request: LastRequest,
 }

@@ -64,8 +64,8 @@ pub(super) struct Deliveries {
     /// The failed deliveries that were reported to the broker, as `(step, count)`. `step` is the state
     /// machine step that handled the report, and `count` is the message's failure count after that step.
     pub(super) recorded: Vec<(u64, u32)>,
-    /// A lower bound on the message's failure count after recovery: this many failures are known to be
-    /// persisted.
+    /// The number of failures that are known to be persisted. The failure count after recovery must not be
+    /// lower.
     pub(super) floor: u32,
     /// Whether a client or the last recovery set the message's redelivered flag without incrementing its
     /// failure count.
@@ -81,8 +81,8 @@ impl Deliveries {
         self.delivered.max(self.is_flagged.into()) + 1
     }
 
-    /// Returns the minimum failure count that the message must have after a failed delivery. `count` is the
-    /// delivery count of that delivery.
+    /// Returns the minimum failure count of the message after a delivery with delivery count `count` has
+    /// failed.
     pub(super) fn failures_after(&self, count: u32) -> u32 {
         count - u32::from(self.is_flagged && count == 2)
     }

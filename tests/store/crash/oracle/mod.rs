@@ -202,16 +202,16 @@ impl Oracle {
         record.deliveries(location).delivered += 1;
     }
 
-    /// Records that a failed delivery of message `id` was reported to the broker in state machine step
-    /// `step`. `count` is the delivery count of the failed delivery.
+    /// Records that a client reported a failed delivery of message `id` in state machine step `step`. `count`
+    /// is the message's delivery count when it failed.
     pub(crate) fn record_failure(&mut self, from: &Origin, id: &MessageId, step: u64, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else { return };
         let deliveries = record.deliveries(location);
         deliveries.recorded.push((step, deliveries.failures_after(count)));
     }
 
-    /// Records an in-flight delivery of message `id` that recovery must treat as a failed attempt. `count` is
-    /// the delivery count of that delivery.
+    /// Records an in-flight delivery of message `id`, with delivery count `count`, that recovery must treat
+    /// as a failed attempt.
     pub(crate) fn record_attempt(&mut self, from: &Origin, id: &MessageId, count: u32) {
         let Some((record, location)) = self.find_record(from, id) else { return };
         let deliveries = record.deliveries(location);

@@ -374,7 +374,7 @@ fn non_persistent_message_may_be_lost_if_the_outcome_of_its_commit_is_unknown() 
 }
 
 #[test]
-fn detects_partial_in_doubt_commit_in_which_only_the_non_persistent_send_took_effect() {
+fn detects_in_doubt_commit_that_applied_only_its_non_persistent_send() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let transaction = fixture.oracle.begin();
     let [_order, transient] =

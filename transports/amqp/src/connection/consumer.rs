@@ -1,7 +1,7 @@
-//! The credit of a link on which the client receives messages (AMQP 1.0, section 2.6.7).
+//! Flow control for links on which the client receives messages (AMQP 1.0, section 2.6.7).
 //!
-//! A client may grant billions of credits and then stop reading. Its credit is therefore passed on to the
-//! provider in batches, each after the previous messages have been written.
+//! A client may grant billions of credits and then stop reading. To bound memory use, the acceptor passes
+//! credit to the provider in batches, and grants more only as messages are written.
 
 use std::collections::VecDeque;
 
@@ -26,7 +26,7 @@ pub(super) struct Consumer {
     pub(super) max_message_bytes: u64,
     pub(super) is_scheduled: bool,
     delivery_count: u32,
-    /// The number of messages that the client still accepts.
+    /// The remaining link credit, in messages.
     credit: u32,
     /// The messages that the provider has dispatched and the connection has not written yet.
     queue: VecDeque<Dispatch>,
@@ -39,7 +39,7 @@ pub(super) struct Consumer {
     is_revoking: bool,
 }
 
-/// The progress of the client's request to use or discard all credit.
+/// The state of a drain request, which asks the broker to use or discard all link credit.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Drain {
     Off,
@@ -50,7 +50,7 @@ enum Drain {
     Exhausted,
 }
 
-/// The commands to submit for a consumer.
+/// The `GrantCredit` and `Drain` commands to submit to the provider for a consumer.
 #[derive(Default)]
 pub(super) struct CreditRequest {
     pub(super) grant: u32,
@@ -109,7 +109,8 @@ impl Consumer {
         Some(dispatch)
     }
 
-    /// Takes a message for which the client has withdrawn its credit, so that other consumers can receive it.
+    /// Removes a queued message after the client has withdrawn its credit. The caller requeues the message
+    /// for other consumers.
     pub(super) fn pop_excess(&mut self) -> Option<Dispatch> {
         // While the provider has credit, it would dispatch the message to this consumer again.
         let is_excess = self.credit == 0 && self.granted == 0 && !self.is_browser;
@@ -135,7 +136,8 @@ impl Consumer {
         request
     }
 
-    /// Records that a `Drain` command has completed. The command's messages must have been pushed.
+    /// Records that a `Drain` command has completed. Call `push` first for every message that the command
+    /// dispatched.
     pub(super) fn on_revoked(&mut self) {
         if self.drain == Drain::Running {
             self.drain = if self.granted > 0 { Drain::Exhausted } else { Drain::Requested };

@@ -1,4 +1,4 @@
-//! An open connection, which one task serves.
+//! The state and event loop of an open connection. Each connection runs on its own task.
 //!
 //! The modules in this directory hold the state of sessions, links and transactions. `handlers` contains the
 //! operations that combine them, and `task` contains the event loop. A link on which the client sends is a

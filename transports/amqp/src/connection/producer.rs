@@ -1,7 +1,7 @@
-//! A link on which the client sends messages: its credit and the reassembly of multi-frame transfers.
+//! Flow control and message reassembly for links on which the client sends messages.
 //!
-//! Credit is renewed only when the provider confirms sends. A full destination therefore stops its own
-//! producers, while the other links of the connection continue.
+//! Credit is renewed only when the provider confirms sends. A full destination therefore blocks only the
+//! links that send to it.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -14,7 +14,7 @@ use super::session::{LinkKey, Session};
 use super::transactions::TransactionNumber;
 use crate::error::{Condition, Result};
 
-/// The credit of a new link, whose message size is unknown.
+/// The credit that a new link receives before its message size is known.
 const INITIAL_WINDOW: u32 = 100;
 const MAX_WINDOW: usize = 2_000;
 /// The approximate size of the messages that a link may send before the provider confirms them.
@@ -24,7 +24,7 @@ pub(super) enum Target {
     Destination(Destination),
     /// Each message names its own destination.
     AnonymousRelay,
-    /// The messages declare and discharge transactions.
+    /// The link targets the transaction coordinator. Its messages begin, commit and roll back transactions.
     Coordinator,
 }
 

@@ -12,7 +12,7 @@ use super::session::Delivery;
 use super::transactions::Transaction;
 use crate::error::{Error, Result};
 
-/// The operation that continues when a command completes.
+/// A client operation that is waiting for the provider to complete a command.
 pub(super) enum Operation {
     /// A send, with the size of its message in bytes.
     Send(IncomingDelivery, usize),

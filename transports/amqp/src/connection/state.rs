@@ -32,7 +32,7 @@ pub(crate) struct Connection {
     pub(super) acks: AckBatch,
     /// The total size of the messages whose last frame has not arrived yet.
     pub(super) incomplete_bytes: usize,
-    /// The number in the id of the most recent producer or consumer.
+    /// The counter from which producer and subscription ids are assigned.
     pub(super) last_link_number: u64,
 }
 

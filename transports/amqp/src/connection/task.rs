@@ -15,13 +15,15 @@ use crate::codec::{FrameKind, Output};
 use crate::error::{Condition, Error};
 use crate::socket::{Disconnect, Socket, SocketReader};
 
-/// The amount of unwritten output at which reading stops, because each request would add a response.
+/// Reading pauses when this much output is unwritten, because further requests would add more responses.
 const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
-/// The total size of unconfirmed messages at which reading stops. Link credit normally stops producers earlier.
+/// Reading pauses when unconfirmed messages exceed this total size. Link credit normally blocks producers
+/// first.
 const MAX_UNCONFIRMED_BYTES: usize = 32 * 1024 * 1024;
-/// The time after which a connection is closed if reading has stopped and might never resume.
+/// How long reading may stay paused before the connection is considered deadlocked and is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time for which a closing connection waits for sends that exceed the broker's limit for orphaned sends.
+/// How long a closing connection waits for its blocked sends if the broker has no memory budget left to keep
+/// them.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Connection {
@@ -121,8 +123,8 @@ impl Connection {
         Ok(ControlFlow::Continue(()))
     }
 
-    /// Closes the provider connection. That cancels blocked sends, which the client may regard as sent, so this
-    /// method first waits for them. Fails if a send or a commit did not succeed.
+    /// Waits for pending sends and commits, and then closes the provider connection. Closing earlier would
+    /// cancel blocked sends that the client considers sent. Returns an error if a send or a commit failed.
     async fn disconnect(&mut self, client: &Client, network: &Network) -> Result<(), Error> {
         let reservation = self
             .receipts

@@ -16,7 +16,7 @@ const MAX_OPEN_TRANSACTIONS: usize = 4_096;
 pub(super) struct TransactionNumber(u64);
 
 impl TransactionNumber {
-    /// Parses a `txn-id`. A malformed id yields a number that no transaction has.
+    /// Parses a `txn-id`. A malformed id is parsed as a number that matches no transaction.
     pub(super) fn parse(id: &[u8]) -> Self {
         Self(id.try_into().map_or(0, u64::from_be_bytes))
     }

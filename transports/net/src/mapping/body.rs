@@ -190,7 +190,7 @@ mod tests {
     }
 
     #[test]
-    fn body_that_would_lose_data_is_rejected() {
+    fn body_that_is_invalid_for_its_type_is_rejected() {
         for (body_type, bytes) in [
             (BodyType::Empty, &b"x"[..]),
             (BodyType::Text, b"\xff"),

@@ -63,7 +63,8 @@ pub fn content_type(message: &Message) -> Option<&str> {
         .find_map(|name| message.properties().get(name)?.as_str())
 }
 
-/// Returns the properties that a client receives. The media type is excluded, because it has its own header.
+/// Returns the properties to send to a client as headers. Skips null and binary values, AMQP encoding
+/// properties and the media type, which has its own header.
 pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     message.properties().iter().filter(|(name, value)| {
         !matches!(*name, "" | Properties::CONTENT_TYPE | "content-type")

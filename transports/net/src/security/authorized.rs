@@ -154,8 +154,8 @@ impl AuthorizedConnection {
         if destination.is_temporary() { Ok(()) } else { self.principal.check(Permission::Read, destination) }
     }
 
-    /// Prefixes the name of a shared subscription with the user name. Another user who can read the topic could
-    /// otherwise take the subscription's messages, and any user could replace or delete the subscription.
+    /// Prefixes a shared subscription's name with the user name, so that other users cannot consume from,
+    /// replace or delete the subscription.
     fn scope_to_user(&self, mut command: Command) -> Command {
         let name = match &mut command {
             Command::UnsubscribeShared { name } => name,

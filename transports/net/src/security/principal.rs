@@ -141,8 +141,9 @@ impl Principal {
         })
     }
 
-    /// Checks the most specific rule that matches all of `destination`. For a wildcard, also checks the more
-    /// specific rules that match a part of it. The rules must already be sorted by [`sort_by_specificity`].
+    /// Checks `permission` against the most specific rule that covers `destination`. For a wildcard
+    /// destination, every more specific rule that overlaps it must grant the permission too. The rules must
+    /// already be sorted by [`sort_by_specificity`].
     fn check_rules(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
         let grants = |rule: &Rule| {
             self.is_in(match permission {

@@ -1,10 +1,10 @@
 //! Advisory messages for temporary destinations. These are required because an ActiveMQ client only sends to
 //! a temporary destination after it has received an advisory for that destination.
 //!
-//! When the provider reports that a temporary destination was created or deleted, the acceptor publishes a
-//! message on `ActiveMQ.Advisory.TempQueue` or `ActiveMQ.Advisory.TempTopic`. This serves the consumer that
-//! every client opens implicitly, which therefore needs neither a permission nor a queue in the broker. The
-//! advisory consumers of applications are ordinary subscriptions.
+//! Every client implicitly opens a consumer on `ActiveMQ.Advisory.TempQueue` and
+//! `ActiveMQ.Advisory.TempTopic`. The acceptor serves this consumer directly from the provider's events, so
+//! the consumer needs no permission and no subscription in the broker. Advisory consumers that an application
+//! opens are ordinary subscriptions.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -43,7 +43,8 @@ pub(super) enum PendingAction {
     Sent { responder: Responder, producer_ack: Option<Box<wire::ProducerAck>>, send_info: SendInfo },
     /// Applies a transaction's acks on commit, or reverts them on rollback.
     TransactionEnded { transaction: TransactionId, is_commit: bool, responder: Responder },
-    /// Responds to an XA request. `joined` is the branch if the request is this connection's first `Begin` of it.
+    /// Responds to an XA request. `joined` is set if the request is a `Begin` that added the branch to this
+    /// connection, so that a failure can remove it again.
     Xa { joined: Option<TransactionId>, responder: Responder },
     /// Runs when the provider has dispatched all available messages in response to a drain request. If the
     /// client is still waiting, sends an empty `MessageDispatch` to signal that there are no more messages.
@@ -53,8 +54,8 @@ pub(super) enum PendingAction {
 }
 
 impl PendingAction {
-    /// Returns whether this command must complete before the connection closes. This is true for commits and
-    /// non-transacted sends, because closing early would lose their messages.
+    /// Returns whether this command must complete before the connection closes. This is true for local
+    /// commits and non-transacted sends, because closing early would lose their messages.
     pub(super) fn delays_close(&self) -> bool {
         match self {
             Self::Sent { send_info, .. } => send_info.transaction.is_none(),

@@ -53,7 +53,7 @@ pub(super) struct Delivery {
     /// Whether the delivery is for a pull consumer (zero prefetch). No prefetch window bounds such
     /// deliveries, so the `max_queued_responses` limit applies to them instead.
     is_pulled: bool,
-    /// Whether to notify the provider once the delivery is written.
+    /// Whether to send `MarkWritten` to the provider when this delivery leaves the outbox.
     is_reported: bool,
     pub(super) dispatch: Dispatch,
 }
@@ -65,12 +65,12 @@ pub(super) enum ConnectionEvent {
     ProviderLost(ProviderError),
     /// A message cannot be encoded for this client.
     Undeliverable { subscription: SubscriptionId, number: u64, message_id: Option<MessageId>, reason: String },
-    /// The writer task has worked off the deliveries queued for a pull consumer. The connection can now grant
-    /// the provider more credit for that consumer, or complete a pending drain request.
+    /// The writer task has caught up with a pull consumer's deliveries. The connection can now grant the
+    /// provider more credit for that consumer, or complete a pending drain request.
     CreditReady { subscription: SubscriptionId },
-    /// A third-party consumer's deliveries up to `number` were written.
+    /// The writer task has processed a third-party consumer's deliveries up to `number`.
     Written { subscription: SubscriptionId, number: u64 },
-    /// An XA branch that this connection worked on has completed.
+    /// An XA branch that this connection joined was committed or rolled back.
     BranchCompleted { transaction: TransactionId, is_committed: bool },
     /// The client subscribed to advisories but is not reading them.
     AdvisoryOverflow,
@@ -105,7 +105,8 @@ pub(super) struct Consumer {
     /// Outgoing items that are held back so that they cannot reach the client before the response to its
     /// `ConsumerInfo`. `None` once that response has been queued.
     buffered: Option<Vec<Outgoing>>,
-    /// Bytes queued since the last reported delivery. `None` for a Corriere client, which sends its own reports.
+    /// Bytes queued since the last delivery that triggers a `MarkWritten` command. `None` for a Corriere
+    /// client, which reports its own progress.
     unreported_bytes: Option<u64>,
 }
 
@@ -131,7 +132,8 @@ impl Consumer {
         }
     }
 
-    /// Counts the size of a delivery. Returns whether its write must be reported to the provider.
+    /// Adds the message's size to `unreported_bytes`. Returns whether this delivery must trigger
+    /// `MarkWritten`.
     fn is_report_due(&mut self, dispatch: &Dispatch) -> bool {
         let Some(bytes) = &mut self.unreported_bytes else { return false };
         *bytes += dispatch.message.size() as u64;

@@ -81,8 +81,8 @@ pub(super) struct Grants {
     /// The number of deliveries waiting to be written to the socket.
     unwritten: u32,
     drain: Drain,
-    /// Whether an encoding failure gave credit back while the current drain was in progress. The drain does
-    /// not cover that credit, so it must be repeated.
+    /// Whether credit was restored during the current drain because a message failed to encode. The drain
+    /// does not cover that credit, so it must be repeated.
     credit_restored: bool,
     /// Credit requests that are waiting for the current drain to complete.
     queued: VecDeque<Request>,
@@ -92,15 +92,14 @@ pub(super) struct Grants {
 enum Drain {
     #[default]
     None,
-    /// The client has requested a drain. The request is submitted to the provider after the credit that the
-    /// client granted before it.
+    /// The client has requested a drain. Credit that the client granted earlier is forwarded to the provider
+    /// first.
     Requested,
     /// The drain request has been submitted. The provider is using up or revoking the credit that it has
     /// received so far.
     InProgress,
     /// The provider has finished draining, but some deliveries have not been written to the socket yet. The
-    /// client is not notified until they are, because the drain must be repeated if a delivery fails to
-    /// encode.
+    /// client is notified only after they are written, because an encoding failure would restart the drain.
     Writing,
 }
 
@@ -271,7 +270,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_drain_of_a_successful_pull_does_not_end_the_next_pull() {
+    fn late_drain_completion_for_a_satisfied_pull_does_not_end_the_next_pull() {
         let mut pulls = Pulls::default();
         assert!(pulls.begin() && pulls.expire());
         pulls.on_delivery();

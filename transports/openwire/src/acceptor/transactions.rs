@@ -1,4 +1,4 @@
-//! The state of a connection's local transactions and of the XA branches that it has worked on.
+//! The state of a connection's local transactions and of the XA branches that it has joined.
 
 use std::collections::HashMap;
 

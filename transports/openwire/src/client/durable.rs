@@ -15,7 +15,7 @@ impl State {
         self.peer.client_id.clone().ok_or_else(|| ProviderError::NoClientId { name: name.to_owned() })
     }
 
-    /// Returns the client id that stands for shared subscriptions. Fails unless the broker is Corriere, because
+    /// Returns the reserved client id for shared subscriptions. Fails unless the broker is Corriere, because
     /// ActiveMQ would create an unshared subscription instead.
     pub(super) fn shared_client_id(&self) -> Result<Arc<str>, ProviderError> {
         let client_id = self.peer.is_corriere.then(|| SHARED_CLIENT_ID.into());

@@ -146,8 +146,8 @@ async fn write_loop(
 
 /// Encodes a command. Normally, an encoding error fails only that command.
 ///
-/// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. Otherwise an
-/// already queued commit could commit the transaction without the message.
+/// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This prevents an
+/// already queued commit from committing the transaction without the message.
 fn encode(
     shared: &Shared,
     structure: &Structure,

@@ -10,12 +10,12 @@ use super::error::RequestContext;
 use super::state::{PendingAction, State, not_found};
 use crate::codec::structures::Message;
 
-/// Number of bytes of transacted messages that the client sends asynchronously before it makes one
-/// synchronous send. Waiting for the response to that send provides backpressure, which limits how much data
-/// a full broker must buffer. Non-transacted sends are limited by the producer window instead.
+/// Size of a transacted send window in bytes. Transacted sends are asynchronous, except for the send that
+/// fills a window. Waiting for its response provides backpressure, which limits how much data a full broker
+/// must buffer. Non-transacted sends are limited by the producer window instead.
 const MAX_ASYNC_SEND_BYTES: usize = 256 * 1024;
-/// While this many of those sends are unconfirmed, all sends are synchronous. Several blocked producers could
-/// otherwise fill the broker's buffer for the connection, and it would stop reading acknowledgements.
+/// Number of unconfirmed send windows at which all transacted sends become synchronous. Without this limit,
+/// blocked producers could fill the broker's buffer for the connection and stop it from reading acks.
 const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 
 impl State {
@@ -65,7 +65,8 @@ impl State {
     }
 }
 
-/// Expresses a future delivery time as `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic has no delivery time.
+/// Converts a future `JMSDeliveryTime` to `AMQ_SCHEDULED_DELAY`, because ActiveMQ Classic does not support
+/// delivery times.
 fn convert_delivery_time(message: &mut Arc<corriere_core::Message>) -> Result<(), ProviderError> {
     let sent = message.headers().timestamp;
     if let Some(mut schedule) = Schedule::of(message)?

@@ -74,7 +74,7 @@ pub(super) struct State {
     /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the client makes
     /// one synchronous send and resets the total.
     pub(super) async_send_bytes: usize,
-    /// The number of pending [`PendingAction::SendWindowEnded`] requests.
+    /// The number of transacted send windows whose final, synchronous send is still awaiting its response.
     pub(super) unconfirmed_send_windows: usize,
     /// Whether the connection has made an asynchronous send that the broker may not have accepted yet. The
     /// flag is cleared only when the broker responds to a close request. Other responses do not prove
@@ -113,14 +113,14 @@ pub(super) struct PendingRequest {
 pub(super) enum PendingAction {
     /// Completes the caller's receipt with the given `Confirmation` if the request succeeded.
     Confirm(Confirmation),
-    /// The broker has responded to the synchronous send that followed a run of asynchronous ones.
+    /// Completes the synchronous send that ends a transacted send window. See `MAX_ASYNC_SEND_BYTES`.
     SendWindowEnded,
     SubscriptionOpened(SubscriptionId),
     TransactionEnded {
         acknowledged: Vec<TransactedAcks>,
         is_commit: bool,
     },
-    /// Handles the response to a request that may have completed an XA branch.
+    /// Applies or reverts an XA branch's acks if the response shows that the branch has completed.
     Branch {
         transaction: TransactionId,
         request: BranchRequest,

@@ -35,7 +35,7 @@ impl State {
         Ok(self.request(info, context, PendingAction::TransactionEnded { acknowledged, is_commit }))
     }
 
-    /// Sends a request for an XA branch, which this connection need not have started.
+    /// Sends an XA request. The branch may have been started on another connection.
     pub(super) fn xa_request(
         &mut self,
         transaction: TransactionId,
@@ -64,7 +64,7 @@ impl State {
         self.request(info, RequestContext::Xa(String::new()), PendingAction::Recovered)
     }
 
-    /// Fails if `transaction` is a local transaction that is not open. Only the broker knows the open XA branches.
+    /// Fails if `transaction` is a local transaction that is not open. XA branches are checked by the broker.
     pub(super) fn check_transaction(&self, transaction: &TransactionId) -> Result<(), ProviderError> {
         if matches!(transaction, TransactionId::Xa(_)) || self.transactions.contains_key(transaction) {
             return Ok(());

@@ -1,4 +1,4 @@
-//! Checks that frames recorded from ActiveMQ decode correctly and re-encode to the same bytes.
+//! Tests that frames recorded from ActiveMQ decode correctly and re-encode to the same bytes.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 

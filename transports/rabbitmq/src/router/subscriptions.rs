@@ -1,4 +1,5 @@
-//! Creates the queues behind subscriptions and temporary destinations, and assigns each subscription to a source.
+//! Creates the RabbitMQ queues for subscriptions and temporary destinations, and assigns each subscription to
+//! the `Source` task that consumes its queue.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -20,7 +21,7 @@ use crate::topology::Topology;
 pub(super) struct Subscriptions {
     context: Arc<Context>,
     topology: Topology,
-    /// The subscriptions that are open or have unsettled messages. A source ends with its last route.
+    /// The subscriptions that are open or have unsettled messages. A `Source` stops when none uses it.
     routes: HashMap<SubscriptionId, Route>,
     temporaries: HashSet<Destination>,
     /// The exclusive queue that reserves the client id throughout the cluster.

@@ -55,7 +55,7 @@ impl QueueChannel {
         self.consumer.as_ref().map_or(0, |consumer| consumer.prefetch)
     }
 
-    /// Returns `true` if RabbitMQ cannot deliver another message, so that no message is in transit.
+    /// Returns `true` if the prefetch window is full or there is no consumer. No message is then in transit.
     pub(super) fn is_full(&self) -> bool {
         self.consumer.as_ref().is_none_or(|consumer| consumer.unacked >= consumer.prefetch.into())
     }
@@ -102,8 +102,8 @@ impl QueueChannel {
         Ok(remaining)
     }
 
-    /// Returns `true` if the queue has no messages that await delivery. In that case, the messages that the queue
-    /// had assigned to this channel have arrived.
+    /// Returns `true` if the queue has no ready messages. In that case, also waits until the deliveries in
+    /// transit to this channel have arrived.
     pub(super) async fn is_queue_empty(&self) -> Result<bool> {
         if inspect(&self.channel, &self.queue).await?.message_count() > 0 {
             return Ok(false);

@@ -10,14 +10,14 @@ use corriere_core::{Message, RedeliveryPolicy, SessionId, SubscriptionId};
 use lapin::BasicProperties;
 use tokio::time::Instant;
 
-/// How often RabbitMQ may requeue a message beyond the redelivery limit before the message is assumed to crash
-/// its consumers. The margin is needed because RabbitMQ also counts a message that was only prefetched.
+/// The number of requeues beyond the redelivery limit after which a message is assumed to crash its
+/// consumers. The margin is needed because RabbitMQ also counts requeues of merely prefetched messages.
 const REQUEUE_MARGIN: u32 = 20;
-/// The number of messages awaiting redelivery at which no more messages are requested from RabbitMQ.
+/// While this many messages await redelivery, no more messages are requested from RabbitMQ.
 const MAX_DELAYED_MESSAGES: usize = 1_000;
-/// The factor by which the ready messages may exceed the consumers' windows before they are a surplus.
+/// The ready messages count as a surplus once they exceed the consumers' total prefetch by this factor.
 const SURPLUS_FACTOR: usize = 8;
-/// The longest redelivery delay. The limit keeps deadlines representable.
+/// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// A message that RabbitMQ has delivered and that the provider has not acknowledged.
@@ -222,7 +222,7 @@ impl Dispatcher {
         }
     }
 
-    /// Assigns each ready message to the consumer with the fewest unsettled messages that has credit.
+    /// Assigns each ready message to the consumer that has credit and the fewest unsettled messages.
     pub(super) fn dispatch(&mut self, now: Instant) -> Vec<Dispatch> {
         let due = self.delayed.extract_if(..=(now, u64::MAX), |_, _| true);
         self.ready.extend(due.map(|((_, tag), entry)| (tag, entry)));

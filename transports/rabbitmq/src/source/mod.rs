@@ -32,12 +32,12 @@ use crate::{error, message};
 
 /// How long surplus messages wait for a local consumer before they are requeued.
 const SURPLUS_LINGER: Duration = Duration::from_secs(1);
-/// How long the source waits for the messages of a non-empty queue, which may be reserved for another consumer.
+/// The time limit for `fill`. A non-empty queue may deliver nothing if it is reserved for another consumer.
 const FILL_TIMEOUT: Duration = Duration::from_secs(5);
 const FILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The minimum number of deliveries between two checks of whether a larger prefetch count would be used.
+/// The minimum number of deliveries between attempts to increase the prefetch count.
 const GROWTH_CHECK_DELIVERIES: u64 = 64;
-/// The factor by which the prefetch count may exceed the consumers' windows before it is reduced.
+/// The AMQP prefetch count is reduced once it exceeds the local consumers' total prefetch by this factor.
 const SHRINK_FACTOR: u16 = 3;
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -89,13 +89,13 @@ struct Task {
     config: SourceConfig,
     channel: QueueChannel,
     dispatcher: Dispatcher,
-    /// The confirmers of the commands that the next flush completes.
+    /// The handles for confirming the commands that take effect with the next `flush`.
     confirmers: Vec<Confirmer>,
     /// The tasks that publish dead letters. A task that succeeds returns the delivery tag to acknowledge.
     dead_letters: JoinSet<Option<u64>>,
-    /// The time at which the current surplus is requeued.
+    /// The time at which the surplus of ready messages is requeued. See `Dispatcher::has_surplus`.
     requeue_at: Option<Instant>,
-    /// The number of received messages at which the next growth check is allowed.
+    /// The value of `channel.received()` at which the source may next try to increase the prefetch count.
     next_growth_check: u64,
 }
 

@@ -99,7 +99,7 @@ impl FrameDecoder {
     }
 }
 
-/// Rejects input that cannot start a frame. A client of another protocol might never send a NUL.
+/// Rejects input that cannot start a frame, without waiting for a NUL that a non-STOMP client may never send.
 fn check_command(input: &[u8]) -> Result {
     let length = input.iter().take(MAX_COMMAND_BYTES).take_while(|byte| byte.is_ascii_uppercase()).count();
     if matches!(input[length..], [] | [b'\r'] | [b'\n', ..] | [b'\r', b'\n', ..]) {

@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 
 /// The smallest read buffer. It is small so that idle connections are cheap.
 const MIN_READ_BYTES: usize = 1024;
-/// The time within which a client must complete a small frame. The frame budget limits large frames.
+/// The time limit for sending a small frame. `FrameReservation` sets the deadline for a large frame.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Reader {
@@ -54,7 +54,8 @@ impl Reader {
         (self.last_read, self.frame_started) = (Instant::now(), Instant::now());
     }
 
-    /// Returns whether a partial frame holds shared memory. The caller must then keep reading.
+    /// Returns whether a partly read frame has reserved memory from the shared `FrameBudget`. If so, the
+    /// caller must keep reading even under backpressure, so that the memory is released.
     pub(crate) fn is_reading_large_frame(&self) -> bool {
         self.reservation.is_active()
     }
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn trickled_frame_times_out_whether_it_is_small_or_large() {
+    async fn slowly_sent_frame_times_out_regardless_of_its_size() {
         for initial_bytes in [0, 200_000] {
             let (mut client, server) = tokio::io::duplex(1 << 20);
             let mut reader = Reader::new(Box::new(server), Framing::Plain, FrameBudget::new(1 << 20));

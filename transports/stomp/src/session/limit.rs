@@ -6,7 +6,7 @@ use crate::error::{Error, Result};
 const MAX_RESOURCES: usize = 10_000;
 const MAX_NAME_BYTES: usize = 2_048;
 
-/// Checks that a connection that has `count` resources of a `kind` may add one that is called `name`.
+/// Checks that a connection may add the resource `name`, given that it has `count` of this `kind`.
 pub(super) fn check(kind: &str, count: usize, name: &str) -> Result {
     if count >= MAX_RESOURCES {
         return Err(Error::new(format!("the connection has reached the limit of {MAX_RESOURCES} {kind}s")));

@@ -181,7 +181,7 @@ impl Session {
         self.subscriptions.has_unacked()
     }
 
-    /// Aborts the open transactions, so that they hold no messages while blocked sends delay `close`.
+    /// Aborts the open transactions to free their messages early, because blocked sends can delay `close`.
     pub(crate) fn abort_transactions(&mut self) {
         while let Some(name) = self.transactions.keys().next().cloned() {
             drop(self.end(&name, false));
@@ -199,7 +199,8 @@ impl Session {
 }
 
 impl Drop for Session {
-    /// Flags the unacknowledged messages as redelivered even if a stopping listener cancels the connection.
+    /// Closes the subscriptions, so that their unacknowledged messages are flagged as redelivered even if the
+    /// connection's task is cancelled at shutdown.
     fn drop(&mut self) {
         self.close_subscriptions();
     }

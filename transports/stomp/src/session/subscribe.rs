@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 use crate::message::check_transformation;
 
 const DEFAULT_PREFETCH: u32 = 1_000;
-/// The number of unwritten messages per browser. It is small because their total size is not limited.
+/// The prefetch of a queue browser. It is small because no byte limit applies to browsed messages.
 const BROWSER_PREFETCH: u32 = 8;
 const PREFETCH_RANGE: &str = "a number from 1 to 32767";
 
@@ -25,7 +25,7 @@ const NO_LOCAL: &str = "activemq.noLocal";
 const DURABLE_NAME: &str = "activemq.subscriptionName";
 /// The misspelling that early versions of ActiveMQ required, and that client libraries still send.
 const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
-/// A header that selects a thread inside ActiveMQ. Its value makes no difference to the client.
+/// A header that is accepted but ignored. It only affects threading inside ActiveMQ.
 const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
 const EXTENSIONS: &[&str] = &[
     PREFETCH,

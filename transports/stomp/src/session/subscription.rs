@@ -93,7 +93,7 @@ impl Subscription {
         !self.unacked.is_empty() || self.transacted > 0
     }
 
-    /// Returns the number of the unacknowledged delivery of a message.
+    /// Returns the delivery number of the unacknowledged message `id`.
     pub(super) fn find(&self, id: &MessageId) -> Option<u64> {
         self.unacked.iter().find_map(|(number, it)| (it.as_ref() == Some(id)).then_some(*number))
     }
@@ -115,8 +115,8 @@ impl Subscription {
         self.unacked.extend(deliveries);
     }
 
-    /// Changes the number of transacted acknowledgements. They extend the prefetch window, because a client
-    /// could otherwise never receive more messages in one transaction than its prefetch.
+    /// Updates the number of deliveries acknowledged in open transactions, and extends the prefetch window by
+    /// that number. Otherwise a transaction could never receive more messages than the prefetch size.
     pub(super) fn update_transacted(&mut self, upstream: &Upstream, update: impl FnOnce(usize) -> usize) {
         self.transacted = update(self.transacted);
         let prefetch = self.prefetch.saturating_add(u32::try_from(self.transacted).unwrap_or(u32::MAX));

@@ -30,7 +30,7 @@ pub(super) struct Subscriptions {
 }
 
 impl Subscriptions {
-    /// Opens a subscription. Waiting for the broker lets the `RECEIPT` precede the first `MESSAGE`.
+    /// Opens a subscription and waits for the broker, so that the `RECEIPT` precedes the first `MESSAGE`.
     pub(super) async fn subscribe(
         &mut self,
         frame: &Frame<'_>,

@@ -152,8 +152,8 @@ fn store_at_its_size_limit_rejects_sends_until_space_is_freed() {
     assert!(matches!(store.run(large), Err(StoreError::Full { .. })));
 }
 
-/// This move occurs when an administrator retries a dead-lettered message from a topic that has only durable
-/// subscribers.
+/// A message moves to a subscription when an operator retries a dead letter whose original topic has only
+/// durable subscribers.
 #[test]
 fn full_store_allows_moving_a_message_to_a_subscription() {
     let limited = limited(4_096, 3 * 4_096);

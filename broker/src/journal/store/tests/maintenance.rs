@@ -241,7 +241,7 @@ fn store_fails_to_open_if_its_size_limit_is_below_the_minimum() {
 }
 
 #[test]
-fn broker_is_notified_when_a_group_commit_ends_with_a_maintenance_write() {
+fn completion_gets_the_last_hint_even_if_a_maintenance_write_follows_it() {
     let store = sparse_store();
     store.store.compact();
     let (sender, hints) = mpsc::channel();
@@ -252,7 +252,7 @@ fn broker_is_notified_when_a_group_commit_ends_with_a_maintenance_write() {
 }
 
 #[test]
-fn compaction_counts_a_record_once_if_paged_subscriptions_share_it() {
+fn compaction_counts_a_shared_record_once_when_its_index_entries_are_paged_out() {
     for is_shared in [true, false] {
         let store = paged(SimFileSystem::new(), 0);
         let topic = Destination::topic("prices").unwrap();
@@ -327,7 +327,7 @@ fn full_disk_can_be_drained_after_every_paged_message_is_redelivered() {
 }
 
 #[test]
-fn expiring_messages_are_removed_in_any_order_without_reading_their_index_pages_again() {
+fn removing_expiring_messages_out_of_order_does_not_reread_index_pages() {
     const MESSAGES: u64 = 1_000;
     let options = JournalOptions { resident_messages: 0, max_file_length: 1 << 20, ..options() };
     let store = TestStore::open(SimFileSystem::new(), options).unwrap();

@@ -24,7 +24,8 @@ use crate::error::{Condition, Result};
 const MAX_NAME_BYTES: usize = 2_048;
 
 impl Connection {
-    /// Attaches a link. The response is the request with the changes that describe the broker's terminus.
+    /// Handles an `attach` frame. The response echoes the request, updated to describe the broker's end of
+    /// the link.
     pub(in crate::connection) async fn on_attach(&mut self, channel: u16, mut attach: Attach) -> Result<()> {
         let key = LinkKey { channel, handle: attach.handle.0 };
         self.sessions.add_link(key)?;
@@ -132,7 +133,8 @@ impl Connection {
         Ok(LinkRole::Consumer(subscription))
     }
 
-    /// Accepts a link without a source. Whether its subscription exists is reported when the link is closed.
+    /// Accepts a link that has no source, which clients use to delete a durable subscription. If the
+    /// subscription does not exist, the error is reported when the link is closed.
     fn open_unsubscriber(&mut self, key: LinkKey, attach: &mut Attach) -> Result<LinkRole> {
         let capabilities = attach.desired_capabilities.as_ref();
         self.sessions.link(key)?.on_close = Some(if has_symbol(capabilities, "shared") {

@@ -1,4 +1,4 @@
-//! Continues operations when the provider completes their commands.
+//! Finishes sends, commits, settlements and drains when the provider confirms them.
 
 use corriere_core::provider::Receipt;
 use futures_util::FutureExt;
@@ -8,7 +8,8 @@ use crate::connection::state::Connection;
 use crate::error::{Error, Result};
 
 impl Connection {
-    /// Continues `operation` when `receipt` completes, which is often immediately.
+    /// Finishes `operation` now if `receipt` is already complete, and otherwise stores it until the receipt
+    /// completes.
     pub(super) fn track(&mut self, operation: Operation, mut receipt: Receipt) -> Result<()> {
         match (&mut receipt).now_or_never() {
             Some(result) => self.complete(operation, result.map(drop).map_err(Error::from))?,

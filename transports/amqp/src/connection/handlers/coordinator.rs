@@ -122,8 +122,9 @@ impl Connection {
         self.revert_outcomes(transaction);
     }
 
-    /// Redelivers the messages that the client has settled. The client still holds the other messages and
-    /// chooses a new outcome for them (AMQP 1.0, section 4.4.4.2).
+    /// Undoes the outcomes of a rolled-back transaction. Deliveries that the client has settled are
+    /// redelivered. Unsettled deliveries stay with the client, which must choose their outcomes again (AMQP
+    /// 1.0, section 4.4.4.2).
     fn revert_outcomes(&mut self, transaction: Transaction) {
         for (delivery, _) in transaction.outcomes {
             let Some(delivery @ Delivery { subscription, number, .. }) = self.take_transacted(delivery)

@@ -97,8 +97,8 @@ impl Connection {
         self.upstream.submit_oneway(Command::CloseProducer { producer: id });
     }
 
-    /// Closes a consumer and requeues its unsettled messages, flagged as redelivered. If the client has failed,
-    /// the oldest message may be the cause, so its delivery counts as a failed attempt.
+    /// Closes a consumer and requeues its unsettled messages, flagged as redelivered. If `has_client_failed`
+    /// is set, the oldest message also counts as a failed attempt, because it may have crashed the client.
     fn close_consumer(&mut self, subscription: SubscriptionId, has_client_failed: bool) {
         let Some(consumer) = self.consumers.remove(&subscription) else { return };
         self.acks.flush(&self.upstream);

@@ -43,7 +43,7 @@ impl Connection {
         })
     }
 
-    /// Ensures that a transaction cannot commit without the message that `transfer` belongs to.
+    /// Discards a transfer frame. If the frame is part of a transaction, marks the transaction rollback-only.
     fn discard_frame(&mut self, transfer: &Transfer, error: &Error) {
         if let Some(DeliveryState::TransactionalState(state)) = &transfer.state {
             self.transactions.set_rollback_only(Some(TransactionNumber::parse(&state.txn_id)), error);
@@ -95,7 +95,8 @@ impl Connection {
         self.track(Operation::Send(delivery, size), self.upstream.submit(Command::Send(send)))
     }
 
-    /// Accepts or rejects a delivery. A pre-settled delivery has no outcome, so its failure detaches the link.
+    /// Reports the result of a send as an `accepted` or `rejected` outcome. A pre-settled send cannot receive
+    /// an outcome, so its failure is reported by detaching the link.
     pub(super) fn finish_incoming(&mut self, delivery: IncomingDelivery, result: Result<()>) -> Result<()> {
         match result {
             Ok(()) => self.settle_incoming(delivery, Outcome::Accepted(Accepted {})),

@@ -109,7 +109,8 @@ impl Connection {
     }
 }
 
-/// Limits the size of an outcome, which is copied for every delivery in the range of a disposition.
+/// Removes unused fields from an outcome and truncates its error text. This limits memory use, because one
+/// disposition can apply the outcome to many deliveries.
 fn remove_unused_fields(mut outcome: Outcome) -> Outcome {
     match &mut outcome {
         Outcome::Modified(modified) => modified.message_annotations = None,

@@ -400,8 +400,8 @@ fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
 /// Returns the broker-side redelivery policy for third-party clients. Redeliveries are unlimited, because
 /// these clients enforce the limit themselves.
 ///
-/// The policy has a one-second delay. A poison ack for a message that is already in a DLQ requeues the
-/// message, so without a delay it would be redelivered in a busy loop.
+/// The policy has a one-second delay to prevent a busy loop: if a message is already in a DLQ, a poison ack
+/// requeues it and the broker dispatches it again.
 fn client_side_redelivery() -> RedeliveryOverrides {
     let delay = Duration::from_secs(1);
     RedeliveryOverrides {

@@ -70,8 +70,8 @@ impl Connection {
         }
     }
 
-    /// Forwards a request for an XA branch. The provider reports the completion of the branch with an event,
-    /// because the transaction manager may complete it through another connection.
+    /// Forwards an XA request to the provider. The branch's acks are settled later, on `BranchCompleted`,
+    /// because the transaction manager may commit or roll back through another connection.
     fn handle_xa(
         &mut self,
         operation: TransactionOperation,
@@ -151,7 +151,8 @@ impl Connection {
         self.respond(responder, outcome);
     }
 
-    /// Makes a transaction's acks final after a commit, or marks the deliveries as unacknowledged again.
+    /// Makes a transaction's acks final if it committed. Otherwise, marks the deliveries as unacknowledged
+    /// again.
     pub(crate) fn finish_transaction(&mut self, transaction: &TransactionId, is_committed: bool) {
         let ranges = self.transactions.remove(transaction);
         let mut state = self.deliveries.lock();

@@ -37,10 +37,9 @@ pub(super) struct Subscription {
     /// The messages that the broker considers unacknowledged, by arrival number.
     unacked: BTreeMap<u64, UnackedMessage>,
     arrivals: u64,
-    /// The buffered messages that are ready for delivery, identified by their arrival sequence numbers.
+    /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
-    /// The unsettled deliveries. Each key is the delivery number that the session uses to acknowledge a
-    /// message, and each value is that message's key in `unacked`.
+    /// Maps the delivery number of each unsettled delivery to its arrival number.
     numbers: BTreeMap<u64, u64>,
     last_number: u64,
     /// The number of the last delivery that reached the application.

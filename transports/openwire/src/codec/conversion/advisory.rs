@@ -70,7 +70,8 @@ fn read_consumer(info: &wire::ConsumerInfo) -> Option<ConsumerDetails> {
     })
 }
 
-/// Returns the structure that Java applications read with `ActiveMQMessage.getDataStructure()`.
+/// Converts `advisory` to the structure that Java applications read with
+/// `ActiveMQMessage.getDataStructure()`.
 pub(super) fn write(advisory: Advisory) -> Option<Structure> {
     let removal = |id: Structure| wire::RemoveInfo { object_id: Some(id), ..Default::default() }.into();
     Some(match advisory {

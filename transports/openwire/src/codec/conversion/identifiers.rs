@@ -113,7 +113,8 @@ impl TransactionId {
 }
 
 impl XaTransactionId {
-    /// Converts to a core branch id. A missing part becomes an empty byte string.
+    /// Converts to a core `Xid`. A null global transaction id or branch qualifier becomes an empty byte
+    /// string.
     #[must_use]
     pub fn to_core(&self) -> Xid {
         // A branch can be in doubt for a long time, so its id must not keep the read buffer alive.

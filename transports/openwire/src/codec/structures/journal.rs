@@ -21,7 +21,7 @@ describe! {
         transaction_id: Option<TransactionId>,
     }
 
-    /// An acknowledgement of a queue message.
+    /// A journal record stating that a queue message was acknowledged.
     structure 52 JournalQueueAck {
         /// The queue that held the acknowledged message.
         destination: Option<Destination>,
@@ -36,7 +36,7 @@ describe! {
         message: Text,
     }
 
-    /// A change in a transaction's state.
+    /// A journal record of a change in a transaction's state.
     structure 54 JournalTransaction {
         /// The id of the transaction whose state changed.
         transaction_id: Option<TransactionId>,

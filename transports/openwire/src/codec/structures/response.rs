@@ -45,8 +45,8 @@ describe! {
 }
 
 impl IntegerResponse {
-    /// The result of preparing an XA branch that must be committed or rolled back.
+    /// The prepare result for an XA branch that still has to be committed or rolled back.
     pub const XA_OK: i32 = 0;
-    /// The result of preparing an XA branch that has done no work (`XA_RDONLY`).
+    /// The prepare result for a read-only XA branch, which needs no commit (`XA_RDONLY`).
     pub const XA_READ_ONLY: i32 = 3;
 }
