@@ -10,7 +10,8 @@ use tokio::sync::watch;
 /// evicted. It is well below the 1 s default timeout of a Kubernetes probe.
 const GRACE_PERIOD: Duration = Duration::from_millis(250);
 
-/// Decides when to close one connection to make room for new clients. Clones refer to the same connection.
+/// The eviction state of one connection, which determines when a full server closes that connection to admit
+/// new clients. Clones share the same state.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Eviction {
     is_exempt: Arc<AtomicBool>,
@@ -22,7 +23,8 @@ impl Eviction {
         self.is_exempt.store(true, Ordering::Relaxed);
     }
 
-    /// Completes when the grace period has passed and the server is full, unless the connection is exempt.
+    /// Waits until the connection should be evicted, which is when its grace period has passed and the server
+    /// is at its connection limit. Never completes for an exempt connection.
     pub(crate) async fn due(&self, mut is_full: watch::Receiver<bool>) {
         tokio::time::sleep(GRACE_PERIOD).await;
         _ = is_full.wait_for(|is_full| *is_full).await;

@@ -25,7 +25,7 @@ pub(crate) struct History {
 
 #[derive(Debug, Default)]
 struct Series {
-    /// The counters at the time of the newest sample.
+    /// The destination statistics at the time of the newest sample.
     last: DestinationStats,
     samples: VecDeque<Sample>,
 }
@@ -79,7 +79,7 @@ impl History {
         })
     }
 
-    /// Returns whether a consumer has acknowledged a message in the last few seconds.
+    /// Returns whether a consumer has acknowledged a message from `destination` in the last few seconds.
     pub(crate) fn is_progressing(&self, destination: &Destination, current: &DestinationStats) -> bool {
         let sampled = self.destinations.get(destination).map_or(0, |series| series.last.acknowledged);
         current.acknowledged > sampled || self.rates(destination).acknowledged > 0.0

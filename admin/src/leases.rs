@@ -43,7 +43,8 @@ impl Leases {
         id
     }
 
-    /// Removes a lease if it belongs to `user`.
+    /// Removes and returns the lease `id`. Fails with "not found" if the lease does not exist or does not
+    /// belong to `user`.
     pub(crate) fn take(&self, id: &str, user: Option<&Arc<str>>) -> ApiResult<Lease> {
         let mut leases = self.0.lock();
         let is_owner = leases.get(id).is_some_and(|lease| lease.user.as_ref() == user);

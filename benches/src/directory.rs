@@ -20,7 +20,8 @@ pub(crate) fn create_temp(parent: &Path) -> Result<TempDir> {
     tempfile::Builder::new().prefix("corriere-bench-").tempdir_in(&parent).with_context(error)
 }
 
-/// Returns the type of the file system that contains `directory`.
+/// Returns the type of the file system that contains `directory`. `mounts` is a mount table in the format of
+/// `/proc/mounts`.
 fn file_system_type<'a>(mounts: &'a str, directory: &Path) -> Option<&'a str> {
     let mounted = mounts.lines().filter_map(|line| {
         let mut fields = line.split(' ').skip(1);

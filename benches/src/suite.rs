@@ -34,17 +34,17 @@ pub(crate) struct Section {
 pub(crate) struct Row {
     pub(crate) title: String,
     pub(crate) ours: String,
-    /// The name of the baseline in the report.
+    /// The name that the report shows for the baseline that Corriere is compared with.
     pub(crate) peer: String,
     /// The commands that measure the baseline. If there are several, the highest result is used as the
     /// baseline.
     pub(crate) baselines: Vec<String>,
     /// The result field to compare. Default: [`THROUGHPUT`].
     pub(crate) field: Option<String>,
-    /// The result field of the baseline, if it differs from `field`.
+    /// The field of the baseline's result to compare against, if it differs from `field`.
     pub(crate) baseline_field: Option<String>,
-    /// The multiple of the baseline's result to subtract from Corriere's result to obtain the score. For
-    /// example, `2` gives the score `result - 2 * baseline`. If `None`, the score is the ratio of the results.
+    /// If set, the score is `result - subtract * baseline`, where `result` is Corriere's result. If `None`,
+    /// the score is the ratio of the two results.
     pub(crate) subtract: Option<f64>,
     pub(crate) at_least: Option<f64>,
     pub(crate) at_most: Option<f64>,

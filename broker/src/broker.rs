@@ -345,7 +345,7 @@ pub enum StartError {
     /// Two destination policies have the same pattern.
     #[error("broker `{name}` has more than one policy for pattern `{pattern}`")]
     DuplicatePattern {
-        /// The broker name.
+        /// The name of the broker that failed to start.
         name: String,
         /// The duplicated pattern.
         pattern: String,

@@ -5,7 +5,8 @@ use corriere_core::provider::{Command, ProviderError};
 
 const PREFIX: &str = "$corriere.";
 const JOB_QUEUE_PREFIX: &str = "$corriere.scheduled.";
-/// The queue that holds one record for each remembered duplicate id.
+/// The internal queue that persists the ids used for duplicate detection (`_AMQ_DUPL_ID`), with one message
+/// per id.
 pub(crate) const DUPLICATE_ID_QUEUE: &str = "$corriere.duplicate-ids";
 /// Percent-encodings of the characters that have a special meaning in a queue name.
 const ESCAPES: [(&str, &str); 5] = [("%", "%25"), (",", "%2C"), ("/", "%2F"), ("*", "%2A"), (">", "%3E")];
@@ -45,14 +46,16 @@ pub(crate) fn job_queue(target: &Destination) -> Result<Destination, ProviderErr
     })
 }
 
-/// Reverses [`job_queue`]. Returns `None` if `queue` is not a job queue.
+/// The inverse of [`job_queue`]: returns the destination whose scheduled messages `queue` holds. Returns
+/// `None` if `queue` is not a job queue.
 pub(crate) fn job_target(queue: &Destination) -> Option<Destination> {
     let (scheme, name) = queue.name().strip_prefix(JOB_QUEUE_PREFIX)?.split_once('.')?;
     let name = ESCAPES.iter().rfold(name.to_owned(), |name, (text, escape)| name.replace(escape, text));
     format!("{scheme}://{name}").parse().ok()
 }
 
-/// Returns the destination to show in errors, warnings and advisories. Maps a job queue to its target.
+/// Returns the destination to show in errors, warnings and advisories. For an internal job queue, this is the
+/// destination whose scheduled messages the queue holds.
 pub(crate) fn public_name(destination: &Destination) -> Destination {
     job_target(destination).unwrap_or_else(|| destination.clone())
 }

@@ -25,9 +25,10 @@ pub struct DestinationPolicy {
     pub dead_letter_strategy: Option<DeadLetterStrategy>,
     /// Whether non-persistent messages are also dead-lettered.
     pub dead_letter_non_persistent: Option<bool>,
-    /// The name of the dead-letter queue. `{name}` expands to the source destination. If the policy matches a
-    /// dead-letter queue, only a name without `{name}` applies to it. Use such a name to chain dead-letter
-    /// queues.
+    /// The name of the dead-letter queue. `{name}` expands to the name of the source destination.
+    ///
+    /// If the source is itself a dead-letter queue, this setting applies only if it does not contain
+    /// `{name}`. Use such a fixed name to chain dead-letter queues.
     pub dead_letter_queue: Option<String>,
     /// How long a message stays in its dead-letter queue before it expires. Zero means no expiry.
     pub dead_letter_expiration: Option<Duration>,

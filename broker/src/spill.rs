@@ -260,7 +260,7 @@ mod tests {
     }
 
     #[test]
-    fn temp_limit_caps_index_entries_even_if_they_share_one_record() {
+    fn each_spilled_copy_of_a_shared_message_counts_towards_the_temp_limit() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 4 * BLOCK_BYTES).unwrap();
         let message = Arc::new(Message::bytes(vec![7]));

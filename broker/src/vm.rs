@@ -23,7 +23,8 @@ impl VmConnection {
         Self { runtime, key }
     }
 
-    /// Executes `command` if it is a send to the scheduler management topic.
+    /// Executes `command` if it sends a message to the scheduler management topic. Returns `None` for any
+    /// other command.
     fn try_scheduler_request(&self, command: &Command) -> Option<Receipt> {
         let Command::Send(send) = command else { return None };
         let receipt = SchedulerRequest::of(&send.message)?.map_err(ProviderError::from).and_then(|request| {

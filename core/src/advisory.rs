@@ -32,7 +32,8 @@ pub const CONNECTION_TOPIC: &str = "ActiveMQ.Advisory.Connection";
 /// The `JMSType` of an advisory message.
 pub const MESSAGE_TYPE: &str = "Advisory";
 
-/// ActiveMQ misspells this property, and existing applications depend on that spelling.
+/// The property that holds the id of the message that an advisory is about. ActiveMQ misspells the name, and
+/// existing applications depend on that spelling.
 const MESSAGE_ID: &str = "orignalMessageId";
 const DESTINATION: &str = "advisoryDestination";
 const EVENT: &str = "advisoryEvent";
@@ -63,7 +64,8 @@ pub enum AdvisoryTopic {
     Full,
 }
 
-/// The name segment that follows `TOPIC_PREFIX`, for each category that has one topic per destination.
+/// The advisory categories that have one topic per destination, each with the name segment that follows
+/// `TOPIC_PREFIX`.
 const FAMILIES: [(AdvisoryTopic, &str); 6] = [
     (AdvisoryTopic::Consumer, "Consumer"),
     (AdvisoryTopic::Producer, "Producer"),

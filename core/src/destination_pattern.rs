@@ -116,12 +116,12 @@ pub enum PatternError {
     /// The pattern starts with a scheme such as `queue://`, which is not allowed in a pattern.
     #[error("invalid pattern `{pattern}`: a scheme is not allowed; use `{name}`")]
     Kind {
-        /// The pattern.
+        /// The invalid pattern.
         pattern: String,
         /// The pattern without its scheme.
         name: String,
     },
-    /// The pattern lists several names.
+    /// The pattern is a comma-separated list of names, which is not allowed.
     #[error("invalid pattern `{pattern}`: a comma is not allowed; use one pattern per name")]
     Composite {
         /// The pattern.
@@ -130,7 +130,7 @@ pub enum PatternError {
     /// The pattern includes destination options, which are not allowed in a pattern.
     #[error("invalid pattern `{pattern}`: destination options are not allowed")]
     Options {
-        /// The pattern.
+        /// The invalid pattern.
         pattern: String,
     },
     /// The pattern violates the rules for destination names.

@@ -50,7 +50,7 @@ pub fn did_you_mean(nearest: Option<impl Display>) -> String {
     nearest.map(|nearest| format!("; did you mean `{nearest}`?")).unwrap_or_default()
 }
 
-/// Formats a suggestion in parentheses, for the middle of an error message.
+/// Formats a "did you mean" suggestion in parentheses, for use in the middle of an error message.
 pub fn did_you_mean_inline(nearest: Option<impl Display>) -> String {
     nearest.map(|nearest| format!(" (did you mean `{nearest}`?)")).unwrap_or_default()
 }

@@ -46,7 +46,7 @@ impl Default for RedeliveryPolicy {
 /// its value from the base policy.
 #[derive(Clone, Debug, Default, PartialEq)]
 pub struct RedeliveryOverrides {
-    /// See [`RedeliveryPolicy::maximum_redeliveries`].
+    /// See [`RedeliveryPolicy::maximum_redeliveries`]. `Some(None)` allows unlimited redeliveries.
     pub maximum_redeliveries: Option<Option<u32>>,
     /// See [`RedeliveryPolicy::initial_delay`].
     pub initial_delay: Option<Duration>,
@@ -54,7 +54,7 @@ pub struct RedeliveryOverrides {
     pub delay: Option<Duration>,
     /// See [`RedeliveryPolicy::backoff_multiplier`].
     pub backoff_multiplier: Option<Option<f64>>,
-    /// See [`RedeliveryPolicy::maximum_delay`].
+    /// Overrides [`RedeliveryPolicy::maximum_delay`]. `Some(None)` removes the limit.
     pub maximum_delay: Option<Option<Duration>>,
     /// See [`RedeliveryPolicy::jitter_percent`].
     pub jitter_percent: Option<u8>,

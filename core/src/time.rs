@@ -147,7 +147,7 @@ fn system_now() -> Timestamp {
 struct MonotonicWallClock {
     /// Largest observed offset of the wall clock from the monotonic clock, in nanoseconds.
     offset: AtomicU64,
-    /// The monotonic time at which the offset must be measured again, in nanoseconds.
+    /// The monotonic time, in nanoseconds, at which to read the wall clock again and update `offset`.
     next_measurement: AtomicU64,
 }
 
@@ -156,7 +156,8 @@ impl MonotonicWallClock {
         Self { offset: AtomicU64::new(0), next_measurement: AtomicU64::new(0) }
     }
 
-    /// Returns the current time. The offset rarely changes, so `wall` is called only once per millisecond.
+    /// Returns the current time, computed as `monotonic` plus the wall clock's offset. The offset rarely
+    /// changes, so `wall` is called to read the wall clock at most once per millisecond.
     fn read(&self, monotonic: Duration, wall: impl FnOnce() -> Duration) -> Timestamp {
         const MILLISECOND: u64 = 1_000_000;
         let monotonic = nanoseconds(monotonic);

@@ -51,7 +51,7 @@ pub(crate) struct Arguments {
     pub json: bool,
 }
 
-/// The part of the pipeline that a process runs on a remote broker.
+/// The part of the pipeline that this process runs when it uses a remote broker.
 #[derive(Clone, Copy, Debug, PartialEq, clap::ValueEnum)]
 pub(crate) enum Role {
     /// Publish the orders and process them.

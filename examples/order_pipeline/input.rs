@@ -15,7 +15,7 @@ pub(crate) struct RawOrder {
     pub round: u32,
     /// The source file and line, such as `orders.csv:17`.
     pub location: String,
-    /// The order row, or `None` if the lines refer to an order that does not exist.
+    /// The order's CSV row, or `None` if the line items refer to an order that does not exist.
     pub record: Option<OrderRecord>,
     pub lines: Vec<LineRecord>,
     /// If this order is a duplicate, the file and line of the earlier order with the same ID.

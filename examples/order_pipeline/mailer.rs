@@ -29,7 +29,7 @@ pub(crate) enum Mailer {
 pub(crate) struct MailerConfig {
     sink: Sink,
     outbox: PathBuf,
-    /// Whether other workers write to the same outbox.
+    /// Whether other workers also write e-mail files to the `outbox` directory.
     #[serde(default)]
     shared_outbox: bool,
     /// The SMTP server URL, which may contain a password.
@@ -120,7 +120,8 @@ impl Mailer {
         Ok(())
     }
 
-    /// Returns the absolute path of the outbox, or `None` for the other sinks.
+    /// Returns the absolute path of the outbox directory, or `None` if this mailer does not write to an
+    /// outbox.
     pub(crate) fn outbox_path(&self) -> Option<PathBuf> {
         let Self::Outbox(outbox) = self else { return None };
         std::path::absolute(outbox.directory()).ok()

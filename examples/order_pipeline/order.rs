@@ -74,13 +74,16 @@ pub(crate) enum ValidationError {
     #[error("invalid number: `{field}` is `{value}`; expected {expected}")]
     Number { field: &'static str, value: String, expected: &'static str },
     #[error(
-        "invalid price: {price} for `{product}`; expected a non-negative amount below one billion \
+        "invalid price: `{product}` costs {price}; expected a non-negative amount below one billion \
          with at most four decimal places"
     )]
     Price { product: String, price: Decimal },
-    #[error("invalid quantity: {quantity} for `{product}`; expected 1 to {MAX_QUANTITY}")]
+    #[error("invalid quantity: the quantity of `{product}` is {quantity}; expected 1 to {MAX_QUANTITY}")]
     Quantity { product: String, quantity: i64 },
-    #[error("invalid discount: {discount} for `{product}`; expected 0 to 1 with at most four decimal places")]
+    #[error(
+        "invalid discount: the discount on `{product}` is {discount}; expected a value from 0 to 1 \
+         with at most four decimal places"
+    )]
     Discount { product: String, discount: Decimal },
     #[error("invalid freight: {freight}; expected 0 to 999999999.99 with at most two decimal places")]
     Freight { freight: Decimal },

@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn repetitions_of_the_input_are_published_one_after_another() {
+    fn each_round_publishes_the_whole_input_before_the_next_round_starts() {
         let input = input(&["1", "2"], 3);
         let orders: Vec<_> = (0..input.orders()).map(|sent| input.order(sent)).collect();
         let orders: Vec<_> = orders.iter().map(|order| (order.order_id.as_str(), order.round)).collect();

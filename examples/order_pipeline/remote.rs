@@ -1,7 +1,7 @@
 //! Runs the pipeline on a remote broker (`--url`), with any number of worker processes.
 //!
-//! The listeners are the same as with the embedded broker. Only the progress is measured differently, because
-//! brokers have no common API for statistics: the workers report the outcome of each order on a queue.
+//! The listeners are the same as with the embedded broker, but progress is tracked differently. Brokers have
+//! no common API for statistics, so the workers report the outcome of each order on a queue.
 
 use std::collections::HashSet;
 use std::time::{Duration, Instant};

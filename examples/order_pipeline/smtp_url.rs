@@ -95,7 +95,7 @@ mod tests {
     }
 
     #[test]
-    fn credentials_are_decoded_and_redacted() {
+    fn credentials_are_percent_decoded_but_never_printed() {
         let server = SmtpUrl::parse("smtp://me%40mail.example:s3cret%3A%2F@mail.example").unwrap();
         let expected = Credentials::new("me@mail.example".to_owned(), "s3cret:/".to_owned());
         assert_eq!(server.credentials, Some(expected));

@@ -33,7 +33,7 @@ pub(crate) struct Summary {
 pub(crate) struct DeadLetters(BTreeMap<String, u64>);
 
 impl Summary {
-    /// Returns whether every order became an e-mail or a dead letter.
+    /// Returns whether the number of orders equals the number of e-mails plus the number of dead letters.
     pub(crate) fn is_balanced(&self) -> bool {
         self.orders == self.emails + self.dead_letters.count()
     }

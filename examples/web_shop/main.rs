@@ -32,7 +32,8 @@ struct Email {
     body: String,
 }
 
-/// Confirms an order. The update and the e-mail commit in one database transaction, exactly once per order.
+/// Confirms an order. The status update and the outgoing e-mail message are committed in one database
+/// transaction, exactly once per order.
 #[jms_listener(queue = ORDERS, concurrency = "1-4", send_to = "emails")]
 async fn on_order(order: Order, mut inbox: Inbox) -> Result<Email, ListenerError> {
     if !order.email.contains('@') || order.email.contains(char::is_whitespace) {

@@ -33,7 +33,7 @@ pub(crate) fn take_bean_names(inputs: &mut Punctuated<FnArg, Token![,]>) -> Bean
     BeanNames { names, errors: errors.finish() }
 }
 
-/// The explicit bean name of each argument, and any parse errors.
+/// The bean name that each argument specifies explicitly (if any), and the errors from parsing those names.
 pub(crate) struct BeanNames {
     pub(crate) names: Vec<Option<LitStr>>,
     pub(crate) errors: Result<()>,

@@ -115,14 +115,16 @@ impl DataSource {
         options.connect_lazy(self.options.database_url.as_str()).map_err(self.error("connect to"))
     }
 
-    /// Returns a function that adds the operation and the database to a driver error.
+    /// Returns a function that wraps a driver error in an `SqlError` that names `operation` and this
+    /// database.
     pub(crate) fn error(&self, operation: &'static str) -> impl Fn(sqlx::Error) -> SqlError {
         move |source| SqlError::Database { operation, database: self.to_string(), source }
     }
 }
 
-/// Rejects the URL options that the driver would ignore, such as JDBC's `useSSL` and `currentSchema`. The
-/// PostgreSQL driver would also log their values.
+/// Rejects URL options that the database driver does not support, such as JDBC's `useSSL` and
+/// `currentSchema`. The driver would otherwise ignore them, and the PostgreSQL driver would log their values,
+/// which could be secret.
 fn check_options(dialect: Dialect, mut names: impl Iterator<Item = String>) -> Result<(), SqlError> {
     let supported = if dialect == Dialect::Postgres { POSTGRES_OPTIONS } else { MYSQL_OPTIONS };
     let unknown = names.position(|name| {

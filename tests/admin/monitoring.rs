@@ -79,7 +79,7 @@ async fn closing_a_remote_connection_redelivers_its_messages_and_frees_its_clien
 async fn worker(_message: Message) {}
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listener_pauses_resumes_and_recovers_from_a_closed_connection() {
+async fn listener_keeps_working_after_admin_api_pauses_resumes_and_disconnects_it() {
     let app = admin_application("").listeners([worker::DEF]).start().await.unwrap();
     let client = AdminClient::new(&app);
     client.ok("POST listeners/worker/pause", "");

@@ -1,4 +1,4 @@
-//! Tests listing, cancelling and backing up scheduled messages.
+//! Tests for listing, cancelling and backing up scheduled messages.
 
 use corriere_tests::admin_client::page_texts;
 use corriere_tests::broker_helpers::wait_for_stats;
@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::start;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_preserves_the_progress_of_schedules_that_were_not_cancelled() {
+async fn backup_restores_remaining_scheduled_messages_with_their_progress() {
     let (app, client) = start("").await;
     let message = |text| {
         let properties =

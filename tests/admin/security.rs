@@ -48,7 +48,7 @@ async fn every_operation_except_health_probes_requires_credentials() {
 /// Covers C-53. The most specific permission rule takes precedence. A rule for a queue does not
 /// apply to a topic with the same name.
 #[tokio::test(flavor = "multi_thread")]
-async fn each_operation_requires_its_permissions() {
+async fn each_operation_is_allowed_only_for_users_with_the_required_permissions() {
     const MESSAGE: &str = r#"{"messages": [{}]}"#;
     const EXPORT: &str =
         "{\"header\":{\"version\":1,\"broker\":\"\",\"time\":0}}\n{\"end\":{\"messages\":0}}";
@@ -123,7 +123,7 @@ async fn dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_cannot_retry_into_a_forbidden_queue_or_settle_the_lease_of_another_user() {
+async fn user_cannot_retry_messages_into_a_forbidden_queue_or_ack_another_users_messages() {
     let (_app, client) = start(USERS).await;
     let [_, user, guest, _] = users(&client);
     let forged = r#"{"messages": [{"properties": {"dlqOriginalDestination": "queue://SECRET"}}]}"#;
@@ -137,7 +137,7 @@ async fn user_cannot_retry_into_a_forbidden_queue_or_settle_the_lease_of_another
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn actions_and_denials_are_logged_with_the_user() {
+async fn audit_log_names_the_user_of_allowed_and_denied_requests() {
     let log = LogCapture::global(tracing::Level::INFO);
     let (_app, client) = start(USERS).await;
     let [_, user, guest, _] = users(&client);

@@ -150,7 +150,7 @@ pub(crate) const CASES: &[Case] = &[
         "remote::network_failure::ack_fails_after_a_disconnect_and_the_message_is_redelivered",
     ]),
     covered("C-08", "(a) client acks", &[
-        "client::listener::sessions_can_ack_out_of_order",
+        "client::listener::sessions_sharing_a_queue_can_ack_out_of_dispatch_order",
         "model::scenarios::consumers_may_ack_out_of_order",
     ]),
     covered("C-08", "(b) individual acks", &[
@@ -158,7 +158,7 @@ pub(crate) const CASES: &[Case] = &[
         "model::scenarios::consumers_may_ack_out_of_order",
     ]),
     covered("C-08", "(c) gaps within one consumer", &[
-        "client::individual::only_unacked_messages_are_redelivered_in_order_after_close",
+        "client::individual::closing_the_session_redelivers_only_unacked_messages_in_their_original_order",
         "model::scenarios::messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order",
     ]),
     covered("C-09", "a clean restart", &[
@@ -210,7 +210,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-16", "a template", &[
         "templates::receive_timeouts::no_wait_receive_returns_none_if_the_queue_is_empty",
-        "templates::receive_timeouts::no_wait_receive_always_returns_an_available_message",
+        "templates::receive_timeouts::no_wait_receive_never_misses_a_message_that_is_already_queued",
         "templates::receive_timeouts::receive_times_out_exactly_at_deadline",
         "templates::receive_timeouts::receive_without_a_timeout_waits_until_a_message_arrives",
         "config::valid::receive_timeout_accepts_duration_or_milliseconds",
@@ -218,7 +218,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-16", "a consumer", &[
         "client::receive::receive_with_a_zero_timeout_returns_immediately",
         "client::receive::receive_times_out_exactly_at_deadline",
-        "client::receive::maximum_timeout_does_not_overflow",
+        "client::receive::receive_with_the_maximum_timeout_does_not_overflow",
         "client::receive::receive_no_wait_returns_a_message_whenever_the_queue_is_not_empty",
     ]),
     covered("C-17", "a broker restart and a longer outage", &[
@@ -235,8 +235,8 @@ pub(crate) const CASES: &[Case] = &[
     skipped("C-17", "temporarily rejected tasks", NotExpressible("containers spawn on Tokio, which never rejects a task")),
     covered("C-19", "(a) client acks", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
     covered("C-19", "(b) transacted", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
-    covered("C-19", "(c) every second message expires", &["client::expiry::expiry_frees_the_prefetch_window_when_expired_and_live_messages_alternate"]),
-    covered("C-19", "(d) client clock skew", &["client::expiry::messages_that_only_the_client_considers_expired_do_not_stay_in_flight"]),
+    covered("C-19", "(c) every second message expires", &["client::expiry::expired_messages_free_the_prefetch_window_even_if_interleaved_with_live_messages"]),
+    covered("C-19", "(d) client clock skew", &["client::expiry::messages_do_not_stay_in_flight_if_they_expire_only_by_the_client_clock"]),
     covered("C-22", "resending an expired message", &[
         "client::dead_letters::expired_message_can_expire_again_after_it_is_resent_from_the_dlq",
         "durability::dead_letters::expired_message_is_dead_lettered_once_across_restarts",
@@ -247,7 +247,7 @@ pub(crate) const CASES: &[Case] = &[
         "durability::dead_letters::dead_letter_keeps_its_original_destination_and_latest_cause_across_restarts",
         "application::templates_in_handlers::resent_dead_letter_that_fails_again_records_the_new_failure_cause",
     ]),
-    covered("C-23", "(a) unacknowledged deliveries", &["client::window::prefetch_window_grows_by_at_most_half_in_client_ack_mode"]),
+    covered("C-23", "(a) unacknowledged deliveries", &["client::window::prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_mode"]),
     covered("C-23", "(b) repeated rollbacks", &[
         "client::window::rollbacks_do_not_change_the_size_of_the_prefetch_window",
         "model::scenarios::prefetch_window_keeps_its_size_across_rollbacks",
@@ -278,7 +278,7 @@ pub(crate) const CASES: &[Case] = &[
         "client::unsubscribe::unsubscribe_fails_while_a_transaction_is_open",
     ]),
     covered("C-33", "(c) a restart after unsubscribe", &["durability::unsubscribe::unsubscribe_is_durable_and_frees_disk_space"]),
-    covered("C-33", "(d) no client id", &["client::unsubscribe::durable_operations_fail_without_a_client_id_but_the_session_stays_usable"]),
+    covered("C-33", "(d) no client id", &["client::unsubscribe::durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_the_session_usable"]),
     covered("C-33", "(e) rapid reconnects", &["remote::durable_reconnect::reconnecting_subscriber_gets_each_message_once_in_order"]),
     covered("C-34", "a second connection", &[
         "remote::connect::client_id_is_exclusive_to_one_connection",
@@ -317,7 +317,7 @@ pub(crate) const CASES: &[Case] = &[
         "templates::request_reply::templates_that_share_a_fixed_reply_queue_get_their_own_replies",
     ]),
     covered("C-36", "duplicate and unusual ids", &[
-        "templates::request_reply::callers_can_use_duplicate_and_unusual_correlation_ids",
+        "templates::request_reply::replies_reach_their_callers_despite_duplicate_or_unusual_correlation_ids",
     ]),
     covered("C-36", "no reply", &[
         "pipeline::small_examples::request_reply_example_prints_two_quotes_and_a_timeout",
@@ -351,14 +351,14 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-49", "", &[
         "durability::scheduling::delayed_messages_arrive_once_and_in_time_order_across_restarts",
         "durability::scheduling::each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_operation",
-        "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
+        "durability::scheduling::delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics",
         "durability::scheduling::schedule_outlives_its_destination_unless_the_destination_is_temporary",
     ]),
     covered("C-50", "", &[
-        "durability::scheduling::transacted_schedule_takes_effect_on_commit_with_its_delay_measured_from_the_send",
+        "durability::scheduling::scheduled_message_waits_for_the_commit_but_its_delay_starts_at_the_send",
         "durability::scheduling::recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps",
         "durability::scheduling::invalid_schedule_fails_the_send",
-        "durability::scheduling::delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq",
+        "durability::scheduling::delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics",
     ]),
     // The unit tests of the broker's calendar cover the daylight saving changes.
     covered("C-51", "", &[
@@ -376,7 +376,7 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-53", "", &[
         "admin::security::dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_sender",
-        "admin::security::each_operation_requires_its_permissions",
+        "admin::security::each_operation_is_allowed_only_for_users_with_the_required_permissions",
         "admin::security::every_operation_except_health_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
         "openwire::security::routing::wildcard_composite_and_virtual_destinations_need_permission_on_every_possible_match",

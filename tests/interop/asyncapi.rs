@@ -7,7 +7,7 @@ use corriere::prelude::*;
 use schemars::JsonSchema;
 use serde_json::{Value, json};
 
-/// An order, which can consist of further orders.
+/// A recursive payload type: an order can contain other orders.
 #[derive(Deserialize, JsonSchema)]
 struct Order {
     id: u64,
@@ -55,7 +55,7 @@ fn document() -> Value {
 }
 
 #[test]
-fn document_describes_effective_destinations_payloads_and_replies() {
+fn asyncapi_document_describes_each_listeners_destination_payload_and_reply() {
     let document = document();
     let resolve = |value: &Value| document.pointer(&value["$ref"].as_str().unwrap()[1..]).unwrap();
     let [bill, archive, quote, audit] =
@@ -81,7 +81,7 @@ fn document_describes_effective_destinations_payloads_and_replies() {
 
 #[test]
 #[ignore = "requires Node.js and @asyncapi/parser; run `cargo xtask interop`"]
-fn official_parser_accepts_the_document() {
+fn official_asyncapi_parser_accepts_the_generated_document() {
     let validate = |document: &Value| {
         let file = tempfile::NamedTempFile::new().unwrap();
         std::fs::write(&file, document.to_string()).unwrap();

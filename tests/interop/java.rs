@@ -29,7 +29,7 @@ impl ProgramOutput {
     }
 }
 
-/// Runs a program to completion without blocking the async runtime.
+/// Runs the Java program `class` to completion without blocking the async runtime.
 pub(crate) async fn run(class: &'static str, arguments: &[&str]) -> ProgramOutput {
     let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
     tokio::task::spawn_blocking(move || {

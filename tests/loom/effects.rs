@@ -7,7 +7,7 @@ use loom::thread::{self, JoinHandle};
 use crate::effect_queue::{EffectQueue, QueueGuard};
 use crate::sync::{Mutex, MutexGuard};
 
-/// The number of the effect that simulates blocking I/O. Only a background thread may execute it.
+/// The sequence number of the effect that simulates blocking I/O. Only a background thread may execute it.
 const BLOCKING: u32 = 2;
 
 struct Runtime {
@@ -26,7 +26,9 @@ impl QueueGuard<u32> for MutexGuard<'_, (EffectQueue<u32>, u32)> {
     }
 }
 
-/// Adds `count` effects and executes the queue. Returns whether the background thread must be woken.
+/// Queues `count` effects, then tries to execute up to `budget` queued effects. The `BLOCKING` effect is
+/// executed only if `may_block` is set. Returns whether the background thread must be woken to execute the
+/// rest.
 fn post(runtime: &Runtime, count: u32, budget: usize, may_block: bool) -> bool {
     let mut state = runtime.state.lock();
     let (queue, added) = &mut *state;

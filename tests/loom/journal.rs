@@ -57,7 +57,8 @@ impl Journal {
     }
 }
 
-/// Submits a send and two acks that a client waits for, calls `before_shutdown`, and checks what was written.
+/// Submits one send and two acks that all require durability, calls `before_shutdown`, and checks what was
+/// written. The writer thread calls `fsync` in place of a real fsync.
 fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
     let mut model = loom::model::Builder::new();
     model.preemption_bound = Some(3);
@@ -87,7 +88,7 @@ fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
 }
 
 #[test]
-fn awaited_submissions_are_written_once_without_a_timer() {
+fn records_that_a_client_waits_for_are_written_exactly_once_without_a_timer() {
     check(|_| {}, |journal| journal.wait_for(3));
 }
 

@@ -38,9 +38,11 @@ pub(crate) struct Coverage {
     /// [`corriere_tests::model::Model::temporary_coverage`].
     temporaries: [u64; 3],
     acks_by_kind: [u64; 10],
-    /// See [`corriere_tests::model::Model::durable_sub_coverage`].
+    /// Coverage counters for durable subscriptions. See
+    /// [`corriere_tests::model::Model::durable_sub_coverage`].
     durable_subs: [u64; 4],
-    /// Coverage counters for prefetch windows. See [`corriere_tests::model::Model::window_coverage`].
+    /// The number of prefetch changes and slow-consumer events, in the order given by
+    /// [`corriere_tests::model::Model::window_coverage`].
     windows: [u64; 4],
     /// Coverage counters for admin operations. See [`corriere_tests::model::Model::admin_coverage`].
     admin: [u64; 7],

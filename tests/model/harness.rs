@@ -373,7 +373,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Runs the prepare phase of two-phase commit for the session's transaction.
+    /// Prepares the session's transaction for two-phase commit. If `xa_end_first` is set, sends `End` before
+    /// `Prepare`.
     pub(crate) fn prepare(&mut self, session: SessionKey, xa_end_first: bool) -> CheckResult {
         let Some(transaction) = self.session(session).transaction.take() else { return Ok(()) };
         if xa_end_first {

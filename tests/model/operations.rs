@@ -156,7 +156,8 @@ pub(crate) enum Operation {
     },
     /// Leaves store batches pending until a `CompleteBatches` operation completes them.
     PauseStore,
-    /// Completes `count` pending batches. A `count` of 255 completes all batches and unpauses the store.
+    /// Completes `count` of the store's pending write batches. A `count` of 255 completes all batches and
+    /// unpauses the store.
     CompleteBatches {
         count: u8,
     },

@@ -42,7 +42,8 @@ impl AdminClient {
         Self { url: self.url.replace("://", &format!("://{user}:{password}@")) }
     }
 
-    /// Sends a request with the given headers.
+    /// Sends an HTTP request and returns the response. `line` is the method and path, such as `GET queues`. A
+    /// path without a leading slash is relative to `/api/v1/`.
     pub fn exchange(&self, line: &str, headers: &[(&str, &str)], body: &str) -> Response<String> {
         let (method, path) = line.split_once(' ').unwrap();
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
@@ -57,13 +58,15 @@ impl AdminClient {
         response.unwrap().map(|mut body| body.read_to_string().unwrap())
     }
 
-    /// Sends a JSON request and returns the status and the body of the response.
+    /// Sends a JSON request and returns the response's status and body. `line` consists of the method and the
+    /// path.
     pub fn call(&self, line: &str, body: &str) -> (u16, String) {
         let response = self.exchange(line, &[("content-type", "application/json")], body);
         (response.status().as_u16(), response.into_body())
     }
 
-    /// Sends a request that must succeed, and returns the JSON response.
+    /// Sends a request that must succeed, and returns the JSON response. `line` holds the HTTP method and the
+    /// path, such as `GET queues`.
     #[track_caller]
     pub fn ok(&self, line: &str, body: &str) -> Value {
         match self.call(line, body) {

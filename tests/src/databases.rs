@@ -186,7 +186,8 @@ impl Drop for Database {
     }
 }
 
-/// Returns the path of a PostgreSQL program. Debian installs them in a directory for each major version.
+/// Returns the path of a PostgreSQL program. Debian installs these programs in a separate directory for each
+/// major version.
 fn postgres_program(name: &str) -> PathBuf {
     let versions = fs::read_dir("/usr/lib/postgresql").into_iter().flatten().flatten();
     let programs = versions.map(|version| version.path().join("bin").join(name));

@@ -47,7 +47,7 @@ struct ProxyState {
     is_blackholed: bool,
     /// Bytes to forward to the broker before closing the connection.
     upstream_budget: Option<usize>,
-    /// Bytes to forward to the client before closing the connection.
+    /// The number of bytes to forward to the client before closing the connection, or `None` for no limit.
     downstream_budget: Option<usize>,
 }
 
@@ -94,7 +94,7 @@ impl FaultProxy {
         self.state.send_modify(|state| state.is_blackholed = true);
     }
 
-    /// Makes the proxy cut a connection once another `bytes` bytes have passed from the client to the broker.
+    /// Makes the proxy cut a connection after forwarding `bytes` more bytes from the client to the broker.
     pub fn cut_after_sending(&self, bytes: usize) {
         self.state.send_modify(|state| state.upstream_budget = Some(bytes));
     }

@@ -25,7 +25,7 @@ impl Random {
         Self(self.next())
     }
 
-    /// Returns the next number.
+    /// Returns the next pseudo-random number.
     #[expect(clippy::should_implement_trait, reason = "the sequence is infinite, so `Option` is not needed")]
     pub fn next(&mut self) -> u64 {
         self.0 = self.0.wrapping_add(0x9E37_79B9_7F4A_7C15);

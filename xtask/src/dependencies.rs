@@ -150,7 +150,7 @@ mod tests {
     }
 
     #[test]
-    fn broker_dependency_must_be_enabled_through_the_default_embedded_feature() {
+    fn broker_dependency_must_be_behind_the_default_embedded_feature() {
         let mut package = package(CONTAINER);
         assert!(feature_violations(&package).is_empty());
         package.features = [("extra".to_owned(), vec![format!("{BROKER}/full")])].into();

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_groups_must_list_existing_binaries() {
+    fn test_group_that_lists_an_unknown_binary_is_rejected() {
         let mut workspace = Workspace::load().unwrap();
         for group in ["slow", "randomized", "chaos"] {
             workspace.test_group_flags(group).unwrap();

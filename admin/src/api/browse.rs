@@ -1,4 +1,4 @@
-//! Reading pending messages without consuming them.
+//! The endpoints that read pending messages without consuming them.
 
 use corriere_broker::{PendingMessage, QueueHandle};
 use corriere_net::security::Permission;

@@ -1,4 +1,4 @@
-//! Connections, consumers and the application's listeners.
+//! API endpoints for connections, consumers and the application's listeners.
 
 use axum::http::StatusCode;
 use corriere_core::Destination;

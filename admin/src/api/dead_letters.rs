@@ -1,4 +1,4 @@
-//! Grouping dead letters by their failure cause.
+//! Groups dead-lettered messages by their failure cause.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;

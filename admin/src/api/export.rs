@@ -1,4 +1,4 @@
-//! Streaming a backup of queues and durable subscriptions.
+//! The endpoint that streams a backup of queues and durable subscriptions.
 
 use std::collections::VecDeque;
 

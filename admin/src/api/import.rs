@@ -1,4 +1,4 @@
-//! Restoring a backup from a streamed request.
+//! Restores a backup from a streamed request body.
 
 use axum::body::{Body, BodyDataStream};
 use axum::http::StatusCode;

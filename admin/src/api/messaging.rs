@@ -13,8 +13,8 @@ use crate::extract::{Json, Path, in_range, parse_selector};
 use crate::leases::Lease;
 use crate::model::{MessageData, ReceiveRequest, ReceiveResponse, SendRequest, SendResponse};
 
-/// The size limit of one receive request. No more messages are added to the lease once their total size
-/// reaches this limit.
+/// The size limit for the messages that one receive request leases to the caller. No more messages are added
+/// once their total size reaches this limit.
 const MAX_LEASE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends messages to a queue in one transaction. The queue is created if it does not exist.
@@ -69,8 +69,8 @@ async fn send_to(
     Ok(SendResponse { ids })
 }
 
-/// Converts a JSON message into a `Message` for sending. Rejects invalid properties and headers that only the
-/// broker may set.
+/// Converts a JSON message into a `Message` for sending. Fails if a property is invalid, or if the message
+/// sets a header that the broker assigns.
 fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
     let assigned = [
         ("id", data.id.is_some()),

@@ -29,7 +29,7 @@ pub(super) async fn list_transactions(caller: Caller) -> ApiResult<Json<Vec<Tran
     Ok(Json(branches.collect()))
 }
 
-/// Commits a prepared XA branch without its transaction manager.
+/// Commits a prepared XA branch heuristically, bypassing its transaction manager.
 #[utoipa::path(post, path = "/transactions/{xid}/commit", tag = "transactions", responses((status = 204)))]
 pub(super) async fn commit_transaction(caller: Caller, Path(xid): Path<String>) -> ApiResult<StatusCode> {
     resolve(&caller, &xid, Resolution::Commit).await

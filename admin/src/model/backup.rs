@@ -21,7 +21,7 @@ pub enum Record {
         version: u32,
         /// The name of the exporting broker.
         broker: String,
-        /// The time at which the export started.
+        /// The time at which the export started, in milliseconds since the Unix epoch.
         time: u64,
     },
     /// Declares a queue. The `message` records that follow belong to this queue.

@@ -1,4 +1,4 @@
-//! Requests that read, send or remove messages, and their responses.
+//! Request and response types for reading, sending and removing messages.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -183,6 +183,6 @@ pub struct DeadLetterGroup {
     pub origins: Vec<String>,
     /// The listeners that failed to process the messages.
     pub listeners: Vec<String>,
-    /// The time at which the newest message was dead-lettered.
+    /// The time at which the group's newest message was dead-lettered, in milliseconds since the Unix epoch.
     pub last_failure: Option<u64>,
 }

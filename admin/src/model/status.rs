@@ -102,11 +102,11 @@ pub struct Rates {
 /// One point in the recent history of a destination or the broker.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct Sample {
-    /// The time of the sample.
+    /// The time of the sample, in milliseconds since the Unix epoch.
     pub time: u64,
     /// The number of pending messages.
     pub pending: u64,
-    /// The number of pending messages that were dispatched to a consumer.
+    /// The number of pending messages that have been dispatched to a consumer but not yet acknowledged.
     pub in_flight: u64,
     /// The message rates since the previous sample.
     pub rates: Rates,
@@ -213,7 +213,7 @@ pub struct ConnectionInfo {
     pub protocol: String,
     /// Whether the connection is encrypted.
     pub tls: bool,
-    /// The time at which the connection was opened.
+    /// The time at which the connection was opened, in milliseconds since the Unix epoch.
     pub connected_at: u64,
     /// The number of sessions.
     pub sessions: usize,

@@ -12,8 +12,8 @@ pub struct TransactionInfo {
     pub state: String,
     /// The number of seconds since the branch was prepared, or null if that was before the broker started.
     pub age_seconds: Option<u64>,
-    /// The number of messages that a commit publishes.
+    /// The number of messages sent in the branch. Committing the branch publishes them.
     pub sent: usize,
-    /// The number of messages that a commit acknowledges.
+    /// The number of messages received in the branch. Committing the branch acknowledges them.
     pub received: usize,
 }

@@ -36,7 +36,9 @@ struct Received {
 }
 
 impl Meter {
-    /// Creates a meter for messages of `payload` bytes and leaks it to obtain a `'static` reference.
+    /// Creates a meter and leaks it to obtain a `'static` reference. `payload` is the message size in bytes,
+    /// `window` is the maximum number of deliveries in flight, and `fan_out` is the number of consumers that
+    /// receive each message.
     pub(crate) fn leak(payload: usize, window: usize, fan_out: u32) -> &'static Self {
         Box::leak(Box::new(Self {
             padding: ('a'..='z').cycle().take(payload.saturating_sub(Stamp::TEXT_BYTES)).collect(),

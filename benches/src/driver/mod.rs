@@ -14,7 +14,7 @@ use tokio::task::JoinSet;
 pub(crate) use meter::Meter;
 pub(crate) use payload::{Order, Stamp};
 
-/// The load options that every client supports.
+/// The workload options that every benchmark client supports.
 #[derive(Clone, Debug, clap::Parser)]
 pub(crate) struct Shape {
     /// Duration of the measurement, in seconds.

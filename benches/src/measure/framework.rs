@@ -72,7 +72,8 @@ impl Producer for TemplateProducer {
     }
 }
 
-/// Measures throughput and latency.
+/// Measures the throughput and latency of an application with the producers and listeners that `load`
+/// describes.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
     let meter = Meter::leak(load.shape.payload, load.shape.window, load.subscribers.unwrap_or(1));
     let app = start(load, directory, meter, listeners(load)).await?;

@@ -44,7 +44,8 @@ pub(crate) enum Workload {
         #[command(flatten)]
         shape: Shape,
     },
-    /// Measure a template and a listener on a RabbitMQ quorum queue, and then a hand-written `lapin` loop.
+    /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a hand-written
+    /// `lapin` loop.
     Rabbitmq(Load),
     /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
     Fsync(Shape),

@@ -25,7 +25,7 @@ const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store active
 pub(super) struct Server {
     pub(super) process: Background,
     pub(super) url: String,
-    /// The address of the admin API, if the broker is Corriere.
+    /// The address of the admin API. Meaningful only if the broker is Corriere.
     pub(super) admin: SocketAddr,
     /// The time from the start of the process until it accepted a connection.
     pub(super) startup: Duration,

@@ -12,9 +12,10 @@ use crate::process::memory_mib;
 
 const BATCH: u64 = 1_000;
 const PAYLOAD_BYTES: usize = 128;
-/// The messages are scheduled across this many seconds, in pseudo-random order.
+/// The length of the period, in seconds, over which the delivery times are spread in pseudo-random order.
 const SPREAD_SECONDS: u64 = 3_600;
-/// How far the benchmark advances the broker's clock. This makes 5% of the messages due.
+/// The number of seconds by which the benchmark advances the broker's clock. After that, 5% of the scheduled
+/// messages are due.
 const DUE_SECONDS: u64 = 180;
 
 pub(super) async fn measure(directory: &Path, messages: u64) -> Result<Value> {

@@ -1,4 +1,5 @@
-//! A minimal STOMP 1.2 client for both Corriere and ActiveMQ. It leaves most of the CPU to the broker.
+//! A minimal STOMP 1.2 client for benchmarking Corriere and ActiveMQ. It uses little CPU, so that the results
+//! reflect the broker's performance.
 
 use anyhow::{Context, Result, ensure};
 use serde_json::Value;
@@ -53,7 +54,8 @@ impl Producer for Sender {
     }
 }
 
-/// Acknowledges each message individually, and writes the acknowledgements before it waits for more input.
+/// Consumes messages and acknowledges each one individually. The acks are buffered, and flushed before
+/// waiting for more input.
 async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     connection.stream.get_ref().set_nodelay(true)?;
     let mut output = "SUBSCRIBE\nid:0\ndestination:/queue/bench\nack:client-individual\n\n\0".to_owned();
@@ -72,7 +74,7 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     }
 }
 
-/// Measures one consumer and the configured number of producers, each on its own connection.
+/// Benchmarks STOMP with one consumer and the configured number of producers, each on its own connection.
 pub(super) async fn measure(load: &Load) -> Result<Value> {
     let Load { shape, subscribers: None, selectors: None, connections: 1, url_options: None, .. } = load
     else {

@@ -15,7 +15,8 @@ use crate::process::Background;
 
 const LOCK_INTERVAL_MILLIS: u64 = 100;
 const KILLS: u64 = 4;
-/// How long the standby may start up before the master is killed, so that JVM startup is not measured.
+/// The time that the standby gets to start before the master is killed. This keeps JVM startup out of the
+/// measurement.
 const STANDBY_STARTUP: Duration = Duration::from_secs(3);
 
 /// Returns the mean time from killing the master until a failover client receives its next message. The queue

@@ -26,8 +26,9 @@ impl Producer for Publisher {
     }
 }
 
-/// Publishes to topics that match one of `bindings` wildcard subscriptions. The other patterns share segments
-/// with the topics, so that the broker cannot rule them out by their first segment.
+/// Measures publishing when only one of `bindings` wildcard subscriptions matches. The non-matching patterns
+/// share name segments with the published topics, so the broker cannot rule them out by the first segment
+/// alone.
 pub(super) async fn measure(shape: &Shape, directory: &Path, bindings: u32) -> Result<Value> {
     let broker = BenchBroker::start(directory).await?;
     let new_session = || broker.connection.create_session(AcknowledgeMode::Auto);

@@ -120,7 +120,7 @@ impl QueueCursor {
         }
     }
 
-    /// Fetches the next page of entries. Returns `None` at the end of the queue.
+    /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the queue.
     async fn fetch_page(&mut self) -> Option<()> {
         let cursor = self.cursor?;
         let fetched = self.runtime.query(|machine| machine.browse(&self.source, cursor, PAGE_SIZE));

@@ -79,8 +79,8 @@ impl AttemptsFile {
         }
     }
 
-    /// Erases all recorded delivery attempts. Also preallocates 128 slots, so that attempts can be recorded
-    /// even if the disk fills up later.
+    /// Erases all recorded delivery attempts. Also preallocates space for 128 records, so that attempts can
+    /// be recorded even if the disk fills up later.
     pub fn clear(&self) -> io::Result<()> {
         let length = self.file.len()?;
         if length > MIN_FILE_BYTES as u64 {
@@ -124,8 +124,9 @@ fn encode(stored: StoredId, delivery: u32, bits: u128) -> [u8; SLOT_BYTES] {
     slot
 }
 
-/// Computes the CRC32C of a slot. A `delivery` of 0 means that the slot holds a dispatch mark. Only in that
-/// case does the checksum cover the last 16 bytes, which hold the mark's bitmap.
+/// Computes the CRC32C of one slot of the attempts file. A delivery count (`delivery`) of 0 means that the
+/// slot holds a `DispatchMark`. Only then does the checksum cover the last 16 bytes, which hold the mark's
+/// bitmap.
 fn checksum(slot: &[u8], delivery: u32) -> u32 {
     let crc = crc32c::crc32c(&slot[..12]);
     if delivery == 0 { crc32c::crc32c_append(crc, &slot[16..]) } else { crc }

@@ -57,7 +57,7 @@ pub enum OpenError {
     },
     /// An entry in the journal directory has the name of a journal file, but is not a regular file or is too
     /// large.
-    #[error("{}: {reason}; nothing was changed; move it out of the journal directory", path.display())]
+    #[error("{}: {reason}; move it out of the journal directory (nothing was changed)", path.display())]
     UnexpectedEntry {
         /// The path of the invalid directory entry.
         path: PathBuf,
@@ -210,7 +210,7 @@ pub(crate) enum CheckpointError {
     /// The file has a format version that is no longer supported.
     #[error("checkpoint was written by an older version of Corriere")]
     OlderFormat,
-    /// The file has an unknown format version.
+    /// The file's format version is newer than this version of Corriere supports.
     #[error("written by a newer version (checkpoint format {found}, supported: {CHECKPOINT_VERSION})")]
     NewerFormat {
         /// The file's format version.

@@ -28,7 +28,8 @@ struct Requests {
 }
 
 impl Housekeeper {
-    /// Wakes the maintenance thread. Called when a new spare segment is needed or the store becomes full.
+    /// Wakes the maintenance thread. Called when a new spare segment is needed or the store becomes full. If
+    /// `is_write_heavy` is `true`, the thread also preallocates extra spare segments.
     pub(crate) fn wake(&self, is_write_heavy: bool) {
         self.is_write_heavy.fetch_or(is_write_heavy, Ordering::Relaxed);
         let mut state = self.state.lock();
@@ -63,7 +64,8 @@ impl Housekeeper {
         self.state.lock().last_heavy_write.is_none_or(|time| time.elapsed() >= period)
     }
 
-    /// Runs the maintenance loop until stopped.
+    /// Runs the maintenance loop until stopped. Calls `housekeep` after each wakeup. Calls `checkpoint` every
+    /// `interval`, and sooner if a checkpoint is requested or the store is full.
     pub(crate) fn run(
         &self,
         status: &Status,

@@ -28,11 +28,12 @@ use crate::store::{Completion, StoreError};
 const SPARSE_RATIO: u64 = 4;
 /// Number of bytes of live records that compaction copies in each write.
 const CHUNK_BYTES: u64 = 256 << 10;
-/// Maximum number of segments whose exact live size is measured per compaction run. Measuring reads index
-/// pages.
+/// The maximum number of segments whose live data is measured exactly in one compaction run. The number is
+/// limited because each measurement has to read index pages.
 const MAX_MEASUREMENTS: usize = 4;
 
-/// The measured size of a segment's live records, and the estimated upper bound at the time of measurement.
+/// The measured size of a segment's live records, in bytes. Also keeps the index's upper-bound estimate from
+/// that time, to detect how much the segment has changed since.
 #[derive(Debug)]
 struct Measurement {
     exact: u64,
@@ -129,8 +130,9 @@ impl Maintenance {
         copied > 0
     }
 
-    /// Returns an upper bound on the size of the live records in each segment that can be compacted. If the
-    /// estimate is too coarse to tell whether a segment is sparse, reads index pages to get the exact size.
+    /// Returns an upper bound on the bytes of live records in each segment, for choosing segments to compact.
+    /// If an estimate is too coarse to tell whether a segment is sparse, reads index pages to get the exact
+    /// size.
     fn live_bytes(&self) -> BTreeMap<Lsn, u64> {
         let mut segments = self.segments.live();
         // The active segment can still grow, which would invalidate its measurement.

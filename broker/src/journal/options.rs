@@ -25,8 +25,7 @@ pub struct JournalOptions {
     pub ack_sync: bool,
     /// Maximum time between checkpoints. Default: 30 s.
     pub cleanup_interval: Duration,
-    /// A checkpoint is triggered each time this many bytes have been written to the journal. Default: 256
-    /// MiB.
+    /// The number of bytes written to the journal that triggers a checkpoint. Default: 256 MiB.
     pub checkpoint_size: u64,
     /// Maximum disk space used by the store, in bytes. Includes journal segments, spare segments,
     /// large-message files and the checkpoint. Default: unlimited.

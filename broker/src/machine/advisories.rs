@@ -1,7 +1,8 @@
 //! The subscribers of advisory topics, and the advisories that are waiting to be enqueued for them.
 //!
 //! An advisory goes directly to the private queues of its subscribers. It creates no topic and is exempt from
-//! flow control. Without subscribers, the broker builds no advisories and only records the open endpoints.
+//! flow control. If there are no subscribers, the broker builds no advisories and only tracks which consumers
+//! and producers are open.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
@@ -18,7 +19,7 @@ use corriere_core::{
 use super::errors::invalid_destination;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey};
 
-/// The name segments that may follow [`TOPIC_PREFIX`] in a subscription.
+/// The supported kinds of advisory topic, as the name segments that follow [`TOPIC_PREFIX`].
 const SUPPORTED: &[&str] = &[
     "Connection",
     "Queue",
@@ -76,8 +77,8 @@ pub(crate) struct Notice {
 }
 
 impl Notice {
-    /// Creates a notice about `subject`. Returns `None` if `subject` is itself an advisory topic, or if its name
-    /// is too long to be part of a topic name.
+    /// Creates an advisory about the destination `subject`. Returns `None` if `subject` is itself an advisory
+    /// topic, or if its name is too long to be part of an advisory topic's name.
     pub(crate) fn new(family: AdvisoryTopic, subject: &Destination, advisory: Advisory) -> Option<Self> {
         let topic = family.of(subject).ok().filter(|_| !is_advisory_topic(subject))?;
         Some(Self { topic, advisory, count: None })
@@ -179,12 +180,13 @@ impl Endpoint {
 pub(crate) struct Advisories {
     subscribers: BTreeMap<ConsumerKey, Subscriber>,
     endpoints: BTreeMap<EndpointKey, Endpoint>,
-    /// The number of open consumers or producers, keyed by property (such as `consumerCount`) and
-    /// destination.
+    /// The number of open consumers or producers on each destination. The string in the key is the name of
+    /// the advisory message property that reports the count, such as `consumerCount`.
     counts: BTreeMap<(&'static str, Destination), i32>,
     pending: VecDeque<Notice>,
     last_id: Option<MessageId>,
-    /// The consumers that had fallen behind at the last check, and whether they have been reported.
+    /// The consumers that were lagging at the last slow-consumer check. The value is `true` if the consumer
+    /// has already been reported as slow.
     lagging: BTreeMap<ConsumerKey, bool>,
     is_check_scheduled: bool,
 }
@@ -198,7 +200,8 @@ impl Advisories {
         self.subscribers.insert(key, subscriber);
     }
 
-    /// Publishes the notice that `build` returns. `build` is not called if there are no subscribers.
+    /// Publishes the advisory that `build` returns, if any. `build` is not called if there are no
+    /// subscribers.
     pub(crate) fn publish(&mut self, build: impl FnOnce() -> Option<Notice>) {
         if self.has_subscribers() {
             self.pending.extend(build());
@@ -217,7 +220,8 @@ impl Advisories {
         self.endpoints.insert(key, endpoint);
     }
 
-    /// Reports that an endpoint has closed. Does nothing if the endpoint is not open.
+    /// Queues the advisories that announce a closed consumer or producer. Does nothing if `key` is not
+    /// registered as open.
     pub(crate) fn close(&mut self, key: EndpointKey) {
         let Some(endpoint) = self.endpoints.remove(&key) else { return };
         if let EndpointKey::Consumer(consumer) = key {
@@ -245,7 +249,8 @@ impl Advisories {
         self.endpoints.iter().flat_map(|(key, endpoint)| self.endpoint_notices(*key, endpoint, true))
     }
 
-    /// Returns one notice for each member of the endpoint's destination, which may be composite.
+    /// Returns the advisories that announce that a consumer or producer has opened (`is_open`) or closed. A
+    /// composite destination yields one advisory per member.
     fn endpoint_notices(&self, key: EndpointKey, endpoint: &Endpoint, is_open: bool) -> Vec<Notice> {
         if !self.has_subscribers() {
             return Vec::new();
@@ -273,7 +278,8 @@ impl Advisories {
         endpoint.destination.members().filter_map(notice).collect()
     }
 
-    /// Returns `true` if the caller must set a timer for the next check for slow consumers.
+    /// Marks the next slow-consumer check as scheduled. Returns `true` if the caller must set a timer for it,
+    /// or `false` if a check is already scheduled or the advisories have no subscribers.
     pub(crate) fn schedule_check(&mut self) -> bool {
         self.has_subscribers() && !std::mem::replace(&mut self.is_check_scheduled, true)
     }
@@ -294,8 +300,9 @@ impl Advisories {
         }
     }
 
-    /// Builds the message for `notice` and returns it with the queues of its subscribers. `only` restricts the
-    /// recipients to one subscriber. Returns `None` if no subscription covers the notice's topic.
+    /// Builds the advisory message for `notice`, and returns it with the queues of the subscribers that
+    /// should receive it. `only` restricts the recipients to one subscriber. Returns `None` if the advisory
+    /// topic has no such subscribers.
     pub(crate) fn route(
         &mut self,
         notice: &Notice,

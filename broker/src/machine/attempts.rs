@@ -30,8 +30,8 @@ use crate::store::{Attempt, AttemptSlot};
 
 #[derive(Debug, Default)]
 pub(crate) struct AttemptTracker {
-    /// The two slots of each consumer: one for its latest delivery and one for its oldest unacknowledged
-    /// delivery.
+    /// The two attempt slots (see the module docs) of each consumer. One records its latest delivery, and the
+    /// other its oldest unacknowledged delivery.
     slots: BTreeMap<ConsumerKey, [Slot; 2]>,
     /// The consumers whose attempt slots may be out of date. Their slots are updated at the end of the
     /// current state machine step.
@@ -53,7 +53,8 @@ struct SlotValue {
     attempt: Attempt,
 }
 
-/// Allocates attempt slots in the store and collects the slot updates made during the current step.
+/// Allocates the store slots that record delivery attempts. Collects the slot updates made during the current
+/// state machine step.
 #[derive(Debug, Default)]
 struct SlotWriter {
     free: BTreeSet<AttemptSlot>,
@@ -72,7 +73,7 @@ impl AttemptTracker {
         self.dirty.pop()
     }
 
-    /// Updates the attempt slots of `consumer`, so that they identify the messages that the consumer is
+    /// Updates the store records (attempt slots) that identify the redelivered messages that `consumer` is
     /// currently processing.
     pub(crate) fn refresh(
         &mut self,
@@ -98,8 +99,8 @@ impl AttemptTracker {
         }
     }
 
-    /// Clears any attempt slot of `consumer` that refers to the message `at`, so that crash recovery
-    /// does not increment that message's delivery count.
+    /// Clears the store's record that `consumer` is processing the message `at`, so that crash recovery does
+    /// not increment that message's delivery count.
     pub(crate) fn clear(&mut self, consumer: &Consumer, at: EntryKey) {
         for slot in self.slots.get_mut(&consumer.key()).into_iter().flatten() {
             if slot.value.is_some_and(|value| value.at == at) {
@@ -108,7 +109,8 @@ impl AttemptTracker {
         }
     }
 
-    /// Makes the attempt slots of a removed consumer available for reuse.
+    /// Frees the store slots that recorded a removed consumer's delivery attempts, so that other consumers
+    /// can reuse them.
     pub(crate) fn release(&mut self, consumer: &Consumer, destinations: &Destinations) {
         for mut slot in self.slots.remove(&consumer.key()).into_iter().flatten() {
             self.writer.clear_if_overcounting(&mut slot, consumer, destinations);
@@ -137,8 +139,8 @@ impl SlotWriter {
         self.updates.push(update);
     }
 
-    /// Clears `slot` if its message was requeued with an unchanged delivery count. Otherwise, crash recovery
-    /// would find the message in the slot and wrongly increment the count.
+    /// Clears `slot` if its message was requeued with an unchanged delivery count. If the slot were left as
+    /// it is, crash recovery would find the message there and wrongly increment the count.
     fn clear_if_overcounting(&mut self, slot: &mut Slot, consumer: &Consumer, destinations: &Destinations) {
         if let Some(SlotValue { number, at, attempt }) = slot.value
             && !consumer.is_unacked(number)
@@ -151,10 +153,11 @@ impl SlotWriter {
     }
 }
 
-/// Returns the value to write to an attempt slot for `delivery`, or `None` for a first delivery.
+/// Returns the value that records `delivery` in its consumer's attempt slot (see the module docs). Returns
+/// `None` if this is the message's first delivery, which is not recorded.
 ///
-/// Also returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording such a delivery
-/// could increment its delivery count twice: once during crash recovery and again on rollback.
+/// Also returns `None` if the message was acknowledged in an in-doubt XA transaction. Recording such a
+/// delivery could increment its delivery count twice: once during crash recovery and again on rollback.
 fn slot_value(
     delivery: Option<(u64, &Unacked)>,
     destinations: &Destinations,

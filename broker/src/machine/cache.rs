@@ -16,11 +16,12 @@ use crate::store::{RecoveredMessage, StoredId};
 /// Sentinel expiration time for messages that never expire.
 const NEVER: Timestamp = Timestamp(u64::MAX);
 
-/// A destination is considered *small* if its memory usage is at most `limit / SMALL_DIVISOR`. Small
-/// destinations may use reserved memory.
+/// A destination is considered *small* if it uses at most `1 / SMALL_DIVISOR` of the broker's memory limit.
+/// Part of the limit is reserved for small destinations, so that a full destination does not block them.
 const SMALL_DIVISOR: u64 = 64;
-/// The small-destination threshold is rounded down to a multiple of this size. With a very low memory limit,
-/// the threshold rounds to zero and no memory is reserved.
+/// The threshold up to which a destination counts as small (see `SMALL_DIVISOR`) is rounded down to a
+/// multiple of this size. With a very low memory limit, the threshold rounds to zero, so no memory is
+/// reserved for small destinations.
 const SMALL_UNIT_BYTES: u64 = 4096;
 /// The amount of memory reserved for small destinations, as a multiple of the small-destination threshold.
 const RESERVE_FACTOR: u64 = 8;
@@ -67,8 +68,8 @@ pub(crate) struct RoutedMessage {
     pub(crate) message: Arc<MessageRef>,
     /// One reference to the message for each durable subscription that matched the message when it was sent.
     pub(crate) copies: Vec<(QueueKey, Arc<MessageRef>)>,
-    /// The copies for any further destinations that a composite, wildcard or virtual topic adds, in ascending
-    /// order of id. Their own `forwards` lists are empty.
+    /// The copies for the additional destinations that the message reaches through a composite, wildcard or
+    /// virtual topic, sorted by id. Their own `forwards` lists are empty.
     pub(crate) forwards: Vec<RoutedMessage>,
     pub(crate) _usage: UsageToken,
 }
@@ -177,7 +178,8 @@ pub(crate) struct MessageCache {
     used: u64,
     body_count: u64,
     used_by_target: HashMap<Target, u64, DefaultHashBuilder>,
-    /// The maximum memory usage, in bytes, at which a destination is still considered small.
+    /// A destination may use the memory reserved for small destinations while it uses at most this many
+    /// bytes.
     small_limit: u64,
     used_by_small: u64,
     last_id: u64,
@@ -213,7 +215,7 @@ impl MessageCache {
         self.used_by_target.get(&target).copied().unwrap_or(0)
     }
 
-    /// Returns the memory limit minus the memory reserved for small destinations.
+    /// Returns the memory limit minus the reserve that is kept for destinations that use little memory.
     pub(crate) fn shared_limit(&self) -> u64 {
         self.limit - self.small_limit * RESERVE_FACTOR
     }
@@ -224,7 +226,7 @@ impl MessageCache {
     }
 
     /// Returns `true` if a destination that already uses `held` bytes may allocate another `size` bytes from
-    /// the memory reserved for small destinations.
+    /// the memory that is reserved for destinations with low memory usage.
     pub(crate) fn fits_reserve(&self, held: u64, size: u64) -> bool {
         let reserve = self.limit - self.shared_limit();
         if held + size <= self.small_limit {
@@ -285,8 +287,8 @@ impl MessageCache {
         std::mem::take(&mut self.released_spills)
     }
 
-    /// Sets the spill state of `message`. Shared references cannot be paged out, so a shared `message` is
-    /// first replaced with an unshared reference that has a new id.
+    /// Sets the spill state of `message`. If the `Arc` has other owners, `message` is first replaced with a
+    /// new reference that has its own id, because only a uniquely owned reference can be paged out.
     pub(crate) fn set_spill_state(&mut self, message: &mut Arc<MessageRef>, state: SpillState) {
         if Arc::get_mut(message).is_none() {
             *message = self.share(message);
@@ -302,8 +304,8 @@ impl MessageCache {
         self.release(routed.message);
     }
 
-    /// Evicts the body of a stored message from memory. Does nothing and returns `false` if `message` is
-    /// shared or is not eligible for paging.
+    /// Evicts the body of a stored message from memory. Does nothing and returns `false` if the `Arc` has
+    /// other owners or the message is not eligible for paging.
     pub(crate) fn page_out(&mut self, message: &mut Arc<MessageRef>) -> bool {
         let Some(message) = Arc::get_mut(message).filter(|it| it.can_page_out()) else { return false };
         self.free(message.body.take());

@@ -1,4 +1,4 @@
-//! Continuations that run when a store batch completes.
+//! The actions that the state machine takes when a store batch completes, such as replying to a producer.
 
 use std::sync::Arc;
 
@@ -26,7 +26,8 @@ pub(crate) enum OnStored {
     AdminTransfer { request: RequestId, routed: RoutedMessage, source: Option<Box<RemovedEntry>> },
     /// Enqueue a message that an admin request imported.
     Import { request: RequestId, routed: RoutedMessage },
-    /// Enqueue a scheduled message that is due, and then remove its job or set the job's next delivery time.
+    /// Enqueue a scheduled message that is due. Then remove the scheduler job, or set its next delivery time
+    /// if it repeats.
     Firing(Box<Firing>),
     /// Remember the duplicate id of a non-transacted send, or forget the id if the write failed.
     DuplicateId(DuplicateKey),
@@ -36,7 +37,7 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
-    /// Warn if the store failed to record a new consumer queue of a virtual topic.
+    /// Log a warning if the store failed to record a virtual topic's new consumer queue.
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.
     ConsumerOpened { consumer: ConsumerKey, request: RequestId },

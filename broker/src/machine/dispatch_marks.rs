@@ -19,26 +19,26 @@ const BLOCK_IDS: u64 = u128::BITS as u64;
 /// The minimum number of new bitmap blocks that must be allocated before the next sweep for unused blocks.
 const MIN_BLOCKS_PER_SWEEP: usize = 16;
 
-/// The number of consumers that raises the sweep threshold by one block. A sweep for unused blocks scans
-/// every consumer, so sweeps should be less frequent when there are many consumers.
+/// Each multiple of this many consumers adds one to the number of blocks that triggers a sweep for unused
+/// blocks. A sweep scans every consumer, so it should run less often when there are many.
 const CONSUMERS_PER_BLOCK: usize = 16;
 
 #[derive(Debug, Default)]
 pub(crate) struct DispatchMarks {
     blocks: BTreeMap<u64, Block>,
-    /// The numbers of the blocks whose bitmaps changed in the current state machine step and must be written
-    /// to the store.
+    /// The blocks of message ids whose dispatch bitmaps changed in the current state machine step and must be
+    /// written to the store. Each entry is a key of `blocks`.
     dirty: Vec<u64>,
-    /// Unused slots that are waiting to be freed. Each slot is paired with the store batch that must complete
-    /// first.
+    /// The store slots whose bitmaps are obsolete but that cannot be reused yet. Each slot is paired with the
+    /// store batch that must complete first.
     ///
-    /// Until that batch completes, the acks of the slot's messages may not be on disk, so crash recovery may
-    /// still need the slot's bitmap.
+    /// Until that batch completes, the acks for the messages in the bitmap may not be on disk, so crash
+    /// recovery may still need the bitmap.
     retired: VecDeque<(BatchId, u32)>,
     free: BTreeSet<u32>,
     allocated: u32,
-    /// The number of blocks that were still in use after the last sweep. Used to decide when the next sweep
-    /// is due.
+    /// The number of bitmap blocks that remained after the last sweep for unused blocks. Used to decide when
+    /// the next sweep is due.
     retained: usize,
 }
 
@@ -81,8 +81,9 @@ impl DispatchMarks {
         self.blocks.len() >= 2 * self.retained + MIN_BLOCKS_PER_SWEEP + consumers / CONSUMERS_PER_BLOCK
     }
 
-    /// Removes the blocks that contain none of the `unacked` messages. The slots of these blocks can be
-    /// reused once `last_batch`, the most recently submitted store batch, has completed.
+    /// Removes the dispatch bitmap of each block of ids that contains none of the `unacked` messages. The
+    /// store slots that held these bitmaps can be reused once `last_batch`, the most recently submitted store
+    /// batch, has completed.
     pub(crate) fn sweep(&mut self, unacked: impl Iterator<Item = StoredId>, last_batch: BatchId) {
         let mut unused = std::mem::take(&mut self.blocks);
         self.blocks.extend(unacked.filter_map(|id| unused.remove_entry(&(id.0 / BLOCK_IDS))));
@@ -90,8 +91,8 @@ impl DispatchMarks {
         self.retained = self.blocks.len();
     }
 
-    /// Makes the slots of removed blocks available for reuse. A slot is freed only when all store batches
-    /// submitted before its block was removed have completed.
+    /// Frees the store slots that held the bitmaps of removed blocks. A slot is freed only after the store
+    /// has completed every batch that was submitted before the block was removed.
     pub(crate) fn reclaim(&mut self, is_complete_through: impl Fn(BatchId) -> bool) {
         while self.retired.front().is_some_and(|(batch, _)| is_complete_through(*batch)) {
             self.free.extend(self.retired.pop_front().map(|(_, slot)| slot));

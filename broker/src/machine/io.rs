@@ -60,7 +60,7 @@ pub enum Input {
     Scanned {
         /// The requested page.
         page: PageKey,
-        /// The messages in the requested range.
+        /// The messages listed in the index page, or the read error.
         result: Result<Vec<RecoveredMessage>, StoreError>,
     },
     /// The write requested in [`Effects::spill`] has finished.
@@ -99,7 +99,7 @@ pub enum Input {
     /// An administrator changed a queue's default prefetch. Consumers that set their own prefetch are not
     /// affected.
     SetPrefetch {
-        /// The queue to change.
+        /// The queue whose default prefetch was changed.
         queue: Destination,
         /// The new prefetch, in messages. 0 is treated as 1.
         prefetch: u32,
@@ -119,10 +119,10 @@ pub struct Effects {
     pub resume_appends: bool,
     /// Batches to submit to the store. Report each result with [`Input::Stored`].
     pub store: Vec<Batch>,
-    /// Delivery attempt updates to pass to `OpenedStore::attempts`.
+    /// Changes to the recorded delivery attempts. The caller must pass them to `OpenedStore::attempts`.
     pub attempts: Vec<SlotUpdate>,
-    /// The changed bitmaps of dispatched messages, as `(slot, bitmap)` pairs. The caller must pass them to
-    /// `OpenedStore::dispatches`.
+    /// The changed bitmaps that record which messages were dispatched. Each is paired with the number of the
+    /// store slot to write it to. The caller must pass them to `OpenedStore::dispatches`.
     pub marks: Vec<(u32, DispatchMark)>,
     /// Messages to page in. Report the results with [`Input::Loaded`].
     pub load: Vec<StoredId>,
@@ -179,7 +179,7 @@ pub struct Batch {
 pub struct SlotUpdate {
     /// The store slot that records the consumer's delivery attempt.
     pub slot: AttemptSlot,
-    /// The delivery attempt to record, or `None` to clear the slot.
+    /// The delivery attempt to record, or `None` to clear the consumer's recorded attempt.
     pub attempt: Option<Attempt>,
 }
 
@@ -188,7 +188,7 @@ pub struct SlotUpdate {
 pub struct FlowWarning {
     /// The affected destination.
     pub destination: Destination,
-    /// A description of the consumer that is furthest behind.
+    /// A description of the destination's consumer that is furthest behind.
     pub consumer: String,
     /// The warning text, which describes what happened and names the relevant configuration setting.
     pub text: String,
@@ -263,6 +263,6 @@ pub struct BrowsedMessage {
     pub state: MessageState,
     /// The number of failed delivery attempts.
     pub failed_deliveries: u32,
-    /// The destination and the next delivery time of a scheduled message.
+    /// For a scheduled message, its destination and next delivery time. `None` for any other message.
     pub job: Option<(Destination, Timestamp)>,
 }

@@ -7,7 +7,7 @@ use super::queue::MAX_PAGE_SPAN;
 use crate::config::BrokerConfig;
 use crate::store::StoredId;
 
-/// Stale page-out candidates are pruned only when the candidate list is longer than this.
+/// The length that a `Candidates` list must exceed before its stale elements are pruned.
 const MIN_PRUNE_LENGTH: usize = 1_024;
 
 /// A stack of messages whose bodies can be evicted from memory. An element is stale if its message was
@@ -29,7 +29,8 @@ impl Candidates {
         }
     }
 
-    /// Takes the newest candidate, so that the head of a queue stays in memory longest.
+    /// Takes the most recently added message. Evicting the newest messages first keeps the head of a queue in
+    /// memory longest.
     pub(crate) fn pop(&mut self) -> Option<EntryKey> {
         self.keys.pop()
     }
@@ -52,13 +53,13 @@ pub(crate) struct Spills {
 pub(crate) struct Pager {
     /// Whether the store can load messages. If it cannot, all bodies stay in memory.
     is_enabled: bool,
-    /// Messages enqueued or requeued in this step. They become page-out candidates unless they are dispatched
-    /// immediately.
+    /// Messages enqueued or requeued in the current state machine step. They become page-out candidates
+    /// unless they are dispatched immediately.
     newly_idle: VecDeque<EntryKey>,
     /// Messages that can be paged out immediately, because the store or temporary storage already holds a
     /// copy.
     candidates: Candidates,
-    /// The spill state, or `None` if the broker has no temporary storage.
+    /// Tracks the spilling of messages to temporary storage. `None` if the broker has no temporary storage.
     spills: Option<Spills>,
     loads: BTreeMap<StoredId, Load>,
     /// The ids of the messages to page in, collected during the current state machine step.
@@ -99,7 +100,7 @@ impl Pager {
         self.is_enabled
     }
 
-    /// Marks a message as idle, so that its body is considered for paging out.
+    /// Makes a message's body a candidate for paging out. Does nothing if paging is disabled.
     pub(crate) fn mark_idle(&mut self, at: EntryKey) {
         if self.is_enabled {
             self.newly_idle.push_back(at);

@@ -78,7 +78,7 @@ pub struct Machine {
 }
 
 impl Machine {
-    /// Creates a machine with no destinations and with paging disabled.
+    /// Creates a state machine that has no destinations and has paging disabled.
     #[must_use]
     pub fn new(config: BrokerConfig) -> Self {
         Self {
@@ -143,7 +143,8 @@ impl Machine {
         self.durables.list(&self.destinations)
     }
 
-    /// Returns the ids of a queue's messages in queue order. Includes in-flight messages but not paged-out ones.
+    /// Returns the ids of a queue's messages in queue order. Includes in-flight messages, but omits messages
+    /// whose bodies are paged out.
     #[must_use]
     pub fn pending(&self, destination: &Destination) -> Vec<MessageId> {
         let Some(queue) = self.destinations.find_queue(destination) else { return Vec::new() };

@@ -17,8 +17,9 @@ use crate::store::StoreOperation;
 
 /// An action to run when a store batch completes.
 pub(crate) trait Continuation {
-    /// Returns `true` if this continuation sends the response to a request of its own. The batch then belongs
-    /// to that request, so the command currently being handled does not wait for the batch.
+    /// Returns `true` if this continuation responds to a specific request when its batch completes. In that
+    /// case, only that request waits for the batch. The response to the command that is currently being
+    /// handled does not.
     fn has_own_request(&self) -> bool;
 
     /// Returns `true` if this continuation's batch appends messages to the store. The broker tracks appends
@@ -26,7 +27,8 @@ pub(crate) trait Continuation {
     fn is_append(&self) -> bool;
 }
 
-/// The continuations and the request that are waiting for a batch to complete.
+/// The work that is waiting for a store batch to complete: follow-up actions and, optionally, the response to
+/// a request.
 #[derive(Debug)]
 pub(crate) struct Waiters<C> {
     pub(crate) continuations: Vec<C>,
@@ -36,7 +38,8 @@ pub(crate) struct Waiters<C> {
 
 type Unsubmitted<C> = (Vec<StoreOperation>, Waiters<C>);
 
-/// A position in the list of store batches recorded while the current input is processed.
+/// A position in the lists of unsubmitted store batches. Used to find the batches that were added after that
+/// point.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct WriteMark {
     batches: usize,
@@ -121,7 +124,7 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Returns the last batch that was recorded after `since` and appends a message.
+    /// Among the batches recorded after `since`, returns the last one that appends a message.
     pub(crate) fn append_since(&mut self, since: WriteMark) -> Option<&mut Unsubmitted<C>> {
         self.batches[since.batches..]
             .iter_mut()
@@ -141,14 +144,15 @@ impl<C: Continuation> StoreWrites<C> {
         self.transfers.push((operations, Waiters { continuations: vec![continuation], request: None }));
     }
 
-    /// Closes the current batch and returns a `WriteMark` that separates it from later batches.
+    /// Closes the current batch and returns a marker for the current position. `defer_confirmation` uses the
+    /// marker to find the batches that were recorded later.
     pub(crate) fn mark(&mut self) -> WriteMark {
         self.is_last_open = false;
         WriteMark { batches: self.batches.len(), transfers: self.transfers.len() }
     }
 
-    /// Defers the response to `request` until every batch recorded after the `since` mark has completed.
-    /// Returns `false` if there is nothing to wait for.
+    /// Defers the response to `request` until every store batch that was recorded after position `since` has
+    /// completed. Returns `false` if there is nothing to wait for.
     pub(crate) fn defer_confirmation(&mut self, request: RequestId, since: WriteMark) -> bool {
         if self.mark() == since || request == RequestId::ONE_WAY {
             return false;
@@ -193,7 +197,8 @@ impl<C: Continuation> StoreWrites<C> {
         }
     }
 
-    /// Removes a completed batch and returns the continuations and the request that were waiting for it.
+    /// Stops tracking a batch that the store has completed. Returns the continuations and the request that
+    /// were waiting for the batch, or `None` if the batch is not in flight.
     pub(crate) fn complete(&mut self, batch: BatchId) -> Option<Waiters<C>> {
         let waiters = self.in_flight.remove(&batch)?;
         self.appends_in_flight -= usize::from(waiters.continuations.first().is_some_and(C::is_append));

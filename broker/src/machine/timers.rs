@@ -14,7 +14,7 @@ pub(crate) enum Timer {
     Expiry(EntryKey),
     /// Checks the queue for expired messages whose entries are not in memory.
     PageExpiry(QueueKey),
-    /// A message's redelivery delay ends, or a recurring job is due again.
+    /// A message's redelivery delay ends, or a recurring scheduled message is due again.
     Redelivery(EntryKey),
     /// Retries moving messages to a dead-letter queue after the store rejected the earlier write.
     RetryDeadLetters,
@@ -22,7 +22,7 @@ pub(crate) enum Timer {
     RetrySpill,
     /// Frees the next batch of messages from deleted queues.
     Reap,
-    /// Looks for slow consumers while advisories have subscribers.
+    /// Checks for slow consumers. This timer is scheduled only while an advisory topic has subscribers.
     CheckSlowConsumers,
     /// Resumes a queue's dispatch scan after the scan yielded to other work.
     ResumeDispatch(QueueKey),

@@ -41,8 +41,8 @@ enum Phase {
 pub(crate) enum Decision {
     Prepare,
     Commit,
-    /// The second phase of an XA commit. Holds the number from `Phase::Prepared`, so that the transaction can
-    /// return to that phase if the write fails.
+    /// The second phase of an XA commit. Holds the sequence number from `Phase::Prepared`, so that the
+    /// transaction can return to that phase if the commit record cannot be written.
     CommitPrepared(u64),
 }
 
@@ -67,8 +67,9 @@ pub(crate) struct TransactedAck {
 
 #[derive(Debug)]
 pub(crate) struct Transaction {
-    /// The open connections that have joined an XA branch, each with its number of sessions that have yet to
-    /// call XA `end`. Empty for a local transaction, whose key identifies its connection.
+    /// The open connections that have joined this XA branch. Each value is the number of the connection's
+    /// sessions that have not called XA `end` yet. Empty for a local transaction, because the transaction's
+    /// key identifies its connection.
     participants: BTreeMap<ConnectionKey, u64>,
     /// The time at which the branch was prepared. `None` if it was recovered from the store.
     prepared_at: Option<Timestamp>,
@@ -110,9 +111,8 @@ impl Transaction {
         self.failure.clone()
     }
 
-    /// Enlists the store in the transaction and returns the id to use in store operations.
-    ///
-    /// Once the store is enlisted, the commit or rollback must also be stored.
+    /// Marks the transaction as having written to the store, and returns the id to use in store operations.
+    /// From then on, the commit or rollback must also be written to the store.
     pub(crate) fn enlist_store(&mut self) -> StoreTransaction {
         self.is_stored = true;
         self.store_id.clone()
@@ -150,18 +150,19 @@ impl Transaction {
         self.work.sends.is_empty() && self.work.acks.is_empty()
     }
 
-    /// Returns whether the transaction is in the `Prepared` or `Storing` phase.
+    /// Returns whether the transaction is prepared, or its commit or prepare record is being written.
     pub(crate) fn is_in_doubt(&self) -> bool {
         matches!(self.phase, Phase::Storing | Phase::Prepared(_))
     }
 
-    /// Returns the commit or prepare request that has not been submitted to the store yet.
+    /// Returns the client's commit or prepare request if it is still waiting to be submitted to the store.
     pub(crate) fn pending_decision(&self) -> Option<(Decision, RequestId)> {
         let Phase::Waiting(decision, request) = self.phase else { return None };
         Some((decision, request))
     }
 
-    /// Returns the commit or prepare record to write, or `None` if the transaction has no stored operations.
+    /// Moves the transaction to `Phase::Storing` and returns the commit or prepare record to write. Does
+    /// nothing and returns `None` if the transaction has no operations in the store.
     pub(crate) fn begin_storing(&mut self, decision: Decision) -> Option<StoreOperation> {
         if !self.is_stored {
             return None;
@@ -361,8 +362,8 @@ impl Transactions {
 
     /// Removes a closing connection from its transactions, and returns the transactions to roll back.
     ///
-    /// An XA branch is kept while other connections have joined it. Otherwise, those connections could start
-    /// the branch again and commit only part of its work.
+    /// An XA branch is not rolled back while other connections still take part in it. If it were, those
+    /// connections could start the branch again and commit only part of its work.
     pub(crate) fn disconnect(&mut self, connection: ConnectionKey) -> Vec<TransactionKey> {
         let mut abandoned = Vec::new();
         for scope in [connection, NO_CONNECTION] {
@@ -402,7 +403,8 @@ impl Transactions {
         prepared.collect::<BTreeMap<_, _>>().into_values().chain(self.heuristics.values().cloned()).collect()
     }
 
-    /// Records that an operator is completing a prepared branch. Fails if the branch is not prepared.
+    /// Records an operator's heuristic decision to commit or roll back a prepared XA branch. Fails if the
+    /// branch is not prepared.
     pub(crate) fn record_heuristic(&mut self, xid: &Xid, state: BranchState) -> Result<(), ProviderError> {
         let branch =
             self.in_doubt().into_iter().find(|it| it.xid == *xid && it.state == BranchState::Prepared);
@@ -414,10 +416,11 @@ impl Transactions {
         Ok(())
     }
 
-    /// Checks the transaction manager's decision against an operator's heuristic decision for the branch.
+    /// Compares the transaction manager's decision with an operator's heuristic decision for the branch.
+    /// `commits` is `true` if the transaction manager is committing.
     ///
-    /// If they agree, forgets the branch and returns `true`. Fails if they differ. Returns `false` if no
-    /// operator has completed the branch.
+    /// If the decisions agree, forgets the branch and returns `true`. Fails if they differ. Returns `false`
+    /// if no operator has completed the branch.
     pub(crate) fn confirm_heuristic(
         &mut self,
         id: &TransactionId,
@@ -453,7 +456,8 @@ impl Transactions {
         }
     }
 
-    /// Pages out one uncommitted send. Returns `false` if there is none to page out.
+    /// Pages out one message that was sent in an uncommitted transaction. Returns `false` if there is none to
+    /// page out.
     pub(crate) fn page_out_one(&mut self, cache: &mut MessageCache) -> bool {
         while let Some(key) = self.pageable.last() {
             if let Some(transaction) = self.by_key.get_mut(key).expected() {

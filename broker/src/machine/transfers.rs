@@ -51,9 +51,10 @@ impl RemovedEntry {
 /// A move to a dead-letter queue that must be retried because the store rejected the write.
 #[derive(Debug)]
 pub(crate) enum Deferred {
-    /// Retry from the original message, which was restored to its queue.
+    /// The original message was restored to its queue, so the retry dead-letters that message again.
     Source(EntryKey),
-    /// Retry with the dead-letter copy, because the original message was not stored and no longer exists.
+    /// Retry from the copy that was built for the dead-letter queue. The original message was not persisted
+    /// and no longer exists.
     Copy(RoutedMessage),
 }
 

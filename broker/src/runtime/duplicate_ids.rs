@@ -8,8 +8,11 @@ use crate::store::{MessageStore, RecoveredQueue, ScanRange, StoreError};
 
 const RECORDS_PER_LOAD: usize = 1_024;
 
-/// Passes the records in `queue` to `machine`, blocking until the store has read them. An unreadable record is
-/// logged and skipped, because a possible duplicate is less harmful than a broker that cannot start.
+/// Restores the duplicate detection ids stored in `queue` into `machine`. Blocks until the store has read
+/// them.
+///
+/// An unreadable id is logged and skipped, because a possible duplicate message is less harmful than a broker
+/// that cannot start.
 pub(super) fn recover(
     store: &dyn MessageStore,
     queue: &RecoveredQueue,

@@ -1,5 +1,5 @@
-//! The queue of the state machine's effects. Any thread may execute the effects, but only one thread at a
-//! time.
+//! Queues the effects that the state machine produces. Any thread may execute them, but only one thread does
+//! so at a time.
 //!
 //! This module depends only on the standard library, so that `tests/loom` can check all its interleavings.
 

@@ -35,8 +35,8 @@ use crate::store::{
 };
 use state::{State, StoreState, Work};
 
-/// Maximum number of sends whose effects `defer_effects` postpones. At the limit, the sending thread runs
-/// them.
+/// The maximum number of sends for which `defer_effects` postpones side effects, such as waking consumers.
+/// When the limit is reached, the sending thread executes the postponed effects itself.
 const MAX_DEFERRED_SENDS: usize = 256;
 
 /// The state shared by all handles and connections of a running broker.
@@ -218,7 +218,8 @@ impl BrokerRuntime {
         Ok(connection)
     }
 
-    /// Checks that the broker is running and that `connection` is open.
+    /// Checks that the broker is running and that `connection` is open. If `command` is `Close`, also
+    /// unregisters the connection.
     pub(crate) fn admit(&self, connection: ConnectionKey, command: &Command) -> Result<(), ProviderError> {
         self.lock().admit(connection, command)
     }

@@ -37,7 +37,8 @@ pub(super) struct State {
     /// Whether the broker records dispatches and delivery attempts in the store, so that redeliveries can be
     /// detected after a crash.
     pub(super) records_deliveries: bool,
-    /// The value of `WriteBatch::resumes_appends` for the next batch.
+    /// Whether the next write batch tells the store to accept new messages again after a rejection. See
+    /// `WriteBatch::resumes_appends`.
     resumes_appends: bool,
     /// Number of completed sends whose effects have not yet been collected from the state machine.
     pub(super) deferred_sends: usize,
@@ -75,12 +76,13 @@ pub(super) struct ConnectionEntry {
     pub(super) client_id: Option<Arc<str>>,
 }
 
-/// An effect, with everything needed to execute it outside the lock.
+/// A side effect requested by the state machine, with the data needed to execute it without holding the state
+/// lock.
 #[derive(Debug)]
 pub(super) enum Work {
     Store(BatchId, WriteBatch),
-    /// Records in the store which messages are being processed and which were dispatched. This is the only
-    /// effect that may block.
+    /// Writes delivery attempts and dispatch marks (bitmaps of dispatched messages) to the store, for use by
+    /// crash recovery. This is the only effect that may block.
     Record(Vec<SlotUpdate>, Vec<(u32, DispatchMark)>),
     Load(Vec<StoredId>),
     Scan(PageKey, ScanRange),
@@ -98,7 +100,7 @@ pub(super) enum Work {
     AdminReply(AdminReplySender, AdminResult),
     /// Logs a rejected request.
     Warn(ProviderError),
-    /// Publishes the broker's fatal error.
+    /// Reports a fatal error to the tasks that watch for a broker failure.
     Fail(ProviderError),
     /// Drops a delivery sink outside the broker lock, because the sink's destructor may call back into the
     /// broker.

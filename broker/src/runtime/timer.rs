@@ -1,5 +1,5 @@
-//! The background task that fires the state machine's timers. The task also runs the effects that other
-//! threads leave behind, either in `defer_effects` or on reaching `MAX_EFFECTS_PER_CALL`.
+//! The background task that fires the state machine's timers. The task also runs effects that were postponed
+//! by `defer_effects`, or left over when another thread reached `MAX_EFFECTS_PER_CALL`.
 
 use std::sync::{Arc, Weak};
 

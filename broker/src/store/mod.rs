@@ -56,8 +56,9 @@ pub trait MessageStore: Debug + Send + Sync {
     /// messages must have completed.
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback);
 
-    /// Lists the metadata of the visible messages in `range`, in ascending order of sequence number. The
-    /// result reflects every completed batch. It is empty if the queue or subscription does not exist.
+    /// Lists the metadata of the messages in `range`, in ascending order of sequence number. The result
+    /// reflects every completed batch, but excludes uncommitted sends. It is empty if the queue or
+    /// subscription does not exist.
     fn scan(&self, range: ScanRange, completion: ScanCallback);
 
     /// Closes the store, blocking until all submitted batches are durable.
@@ -73,7 +74,8 @@ pub trait MessageStore: Debug + Send + Sync {
 pub struct OpenedStore {
     /// The state that the store recovered when it was opened.
     pub recovered: Recovered,
-    /// Whether written messages can be loaded and scanned, which lets the broker page them out.
+    /// Whether the store can read back the messages that it has written. The broker pages messages out of
+    /// memory only if this is `true`.
     pub can_load: bool,
     /// The callback that records deliveries in progress. If `None`, a broker crash does not increment the
     /// delivery count of the messages that were being processed.
@@ -89,22 +91,22 @@ impl Debug for OpenedStore {
     }
 }
 
-/// Callback that records which redelivered message a consumer is processing, so that the delivery count can
-/// be incremented after a crash. Each consumer has a numbered slot that holds one record. Passing `None`
-/// clears the slot.
+/// Callback that records which redelivered message a consumer is processing, so that the message's delivery
+/// count can be incremented after a crash. The log holds one record per consumer, identified by an
+/// `AttemptSlot`. Passing `None` clears the consumer's record.
 ///
 /// The record must survive a process crash, but need not survive a power failure. The callback may block, but
 /// must not call into the broker.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
-/// Callback that records which messages were dispatched. It writes each [`DispatchMark`] to a numbered slot,
-/// replacing the slot's previous mark.
+/// Callback that records which messages were dispatched. It writes each [`DispatchMark`] (a bitmap of
+/// dispatched messages) to a numbered slot in the store, replacing the slot's previous contents.
 ///
 /// The durability and blocking rules of [`AttemptLog`] also apply to this callback. The two logs do not share
 /// slots.
 pub type DispatchLog = Box<dyn Fn(&[(u32, DispatchMark)]) + Send + Sync>;
 
-/// Operations that are applied together.
+/// A group of operations that the store applies atomically.
 #[derive(Clone, Debug)]
 pub struct WriteBatch {
     /// The operations, in order.
@@ -162,7 +164,8 @@ pub fn group_key(message: &Message) -> Option<u32> {
 pub struct Completion {
     callback: HintedCallback,
     /// Whether the callback takes a [`CompletionHint`]. Such a callback may defer its work when it receives
-    /// [`CompletionHint::More`], so the final one in a group must receive [`CompletionHint::Last`].
+    /// [`CompletionHint::More`]. When several writes complete together, the last of these callbacks must
+    /// therefore receive [`CompletionHint::Last`].
     uses_hint: bool,
 }
 
@@ -205,7 +208,8 @@ impl Debug for Completion {
     }
 }
 
-/// Indicates whether more completions follow, so that the receiver can process them together.
+/// Indicates whether more store completions will follow immediately, so that the broker can process them
+/// together.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum CompletionHint {
     /// The store will invoke another completion callback on this thread immediately after this one.
@@ -265,7 +269,7 @@ pub enum StoreOperation {
         queue: Destination,
         /// How the message arrived, for the queue's statistics.
         reason: EnqueueReason,
-        /// The message.
+        /// The message to append.
         message: Arc<Message>,
         /// The earliest time at which the message may be delivered. After a restart, the store reports it as
         /// [`DeliveryState::not_before`].
@@ -282,7 +286,7 @@ pub enum StoreOperation {
         /// The target subscriptions. A subscription is skipped if it does not exist or is removed before the
         /// commit.
         subscriptions: Vec<SubscriptionName>,
-        /// How the message arrived, for the subscriptions' statistics.
+        /// Why the message is enqueued. Used for the subscriptions' statistics.
         reason: EnqueueReason,
         /// The message.
         message: Arc<Message>,
@@ -343,7 +347,7 @@ pub enum StoreOperation {
     Rollback(StoreTransaction),
 }
 
-/// The guarantee that holds when a batch completes, ordered from weakest to strongest.
+/// The durability guarantee of a completed batch. The variants are ordered from weakest to strongest.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Durability {
     /// The store has accepted the batch and will write it before the batch's transaction commits.
@@ -373,9 +377,10 @@ pub enum RemoveReason {
     Acknowledged,
     /// Dead-lettered after a delivery failure.
     DeadLettered,
-    /// Expired.
+    /// Removed because its time to live elapsed.
     Expired,
-    /// Dropped by policy.
+    /// Dropped without being consumed or dead-lettered, for example because the queue was full or a newer
+    /// value replaced the message.
     Discarded,
     /// Purged by an operator.
     Purged,
@@ -400,7 +405,8 @@ pub struct DeliveryState {
 }
 
 impl StoredId {
-    /// Returns this id plus `index`. Used to derive a topic message's id in each target subscription.
+    /// Returns this id plus `index`. A topic message has a separate id in each durable subscription that
+    /// receives it, and this method derives those ids from the first.
     #[must_use]
     pub fn nth(self, index: usize) -> Self {
         Self(self.0.saturating_add(index as u64))
@@ -408,7 +414,8 @@ impl StoredId {
 }
 
 impl SubscriptionName {
-    /// The client id of the pseudo-subscriptions that persist which consumer queues a virtual topic has.
+    /// The reserved client id of placeholder subscriptions. Each placeholder records in the store that a
+    /// virtual topic has a particular consumer queue.
     const VIRTUAL_CLIENT_ID: &str = "@virtual";
 
     pub(crate) fn shared(name: &Arc<str>) -> Self {
@@ -445,8 +452,9 @@ impl DeliveryState {
     /// parked if it exhausts its redeliveries while it is already in a dead-letter queue.
     pub const PARKED: Timestamp = Timestamp(u64::MAX);
 
-    /// Returns the earliest delivery time to use when the broker restarts at `now`. If the system clock has
-    /// moved back to before `since`, the redelivery delay restarts from `now`.
+    /// Returns the message's earliest delivery time after a broker restart at `now`, or `None` if the message
+    /// is not delayed. If the system clock has been set back to before the delay began (`since`), the full
+    /// delay starts again at `now`.
     #[must_use]
     pub fn not_before_from(&self, now: Timestamp) -> Option<Timestamp> {
         let clock_went_back = self.since > now && self.not_before != Some(Self::PARKED);
@@ -456,12 +464,13 @@ impl DeliveryState {
     }
 }
 
-/// Index of the `AttemptLog` slot that holds a consumer's [`Attempt`]. It is reused after the consumer
-/// closes.
+/// Index of the `AttemptLog` slot that holds a consumer's [`Attempt`]. Each consumer has its own slot, which
+/// is reused after the consumer closes.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct AttemptSlot(pub u32);
 
-/// A delivery that the application is processing.
+/// A delivery attempt that is in progress. It is recorded so that recovery can count it as failed after a
+/// crash.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Attempt {
     /// The delivered message.
@@ -483,7 +492,7 @@ pub struct DispatchMark {
 }
 
 impl DispatchMark {
-    /// Returns the ids of the marked messages in ascending order.
+    /// Returns the ids of the dispatched messages in ascending order.
     pub fn ids(self) -> impl Iterator<Item = StoredId> {
         (0..u128::BITS as usize)
             .filter(move |bit| (self.bits >> bit) & 1 == 1)

@@ -39,7 +39,8 @@ pub struct RecoveredQueue {
     /// sequence number. A message is always listed here if it has redelivery state or was acknowledged in a
     /// prepared transaction.
     pub messages: Vec<RecoveredMessage>,
-    /// Summaries of the messages that are not listed in `messages`, in ascending order of sequence number.
+    /// Summaries of the index pages that hold the queue's remaining messages, which are not listed in
+    /// `messages`. The pages are in ascending order of sequence number.
     pub pages: Vec<PageSummary>,
 }
 
@@ -60,7 +61,8 @@ pub struct RecoveredSubscription {
     pub offline_since: Option<Timestamp>,
     /// Statistics since the subscription was created.
     pub totals: LifetimeStats,
-    /// The sequence number of the latest message, or 0 if there was none.
+    /// The sequence number of the last message that was added to the subscription, or 0 if none was ever
+    /// added.
     pub last_sequence: u64,
     /// The messages that are listed individually rather than summarized in `pages`, in ascending order of
     /// sequence number. A message is always listed here if it has redelivery state or was acknowledged in a

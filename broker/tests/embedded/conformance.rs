@@ -121,7 +121,7 @@ fn new_store_is_empty() {
 }
 
 #[test]
-fn batches_complete_in_order_before_close_returns() {
+fn pending_write_batches_complete_in_order_before_the_store_closes() {
     for_each_store(|Subject { store, .. }| {
         let (sender, results) = mpsc::channel();
         for id in 1..=20 {

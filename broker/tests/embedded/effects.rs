@@ -18,7 +18,8 @@ use corriere_core::{Clock, DeliveryMode};
 
 use crate::support::*;
 
-/// A waker that calls back into the broker, as an inline executor might.
+/// A waker that calls back into the broker, as an executor might if it polls tasks inside `wake`. The flag is
+/// set once the call has returned.
 struct QueryingWaker(Broker, AtomicBool);
 
 impl std::task::Wake for QueryingWaker {
@@ -29,7 +30,7 @@ impl std::task::Wake for QueryingWaker {
 }
 
 #[tokio::test]
-async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost() {
+async fn waker_woken_by_a_connection_loss_can_call_the_broker_without_deadlock() {
     for stops in [true, false] {
         let name = format!("asks_{stops}");
         let store = Arc::new(SlowStore::default()) as Arc<dyn MessageStore>;

@@ -95,7 +95,7 @@ fn ack_fails_after_the_session_is_closed() {
 }
 
 #[test]
-fn stats_count_unmatched_messages_as_acknowledged_and_expired_messages_as_expired() {
+fn unmatched_ack_counts_as_acknowledged_and_expired_ack_counts_as_expired() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));

@@ -21,7 +21,7 @@ fn advisories(harness: &mut Harness, watcher: Consumer) -> Vec<Advisory> {
 }
 
 #[test]
-fn slow_consumer_is_reported_once_until_it_has_caught_up() {
+fn slow_consumer_is_not_reported_again_until_it_has_caught_up() {
     let mut harness = Harness::new();
     let watcher = watch(&mut harness, AdvisoryTopic::SlowConsumer);
     let (connection, orders) = (harness.connect(), queue("orders"));

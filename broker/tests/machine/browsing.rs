@@ -269,7 +269,7 @@ fn corrupt_message_is_skipped_by_the_browser_and_reported_only_once() {
 }
 
 #[test]
-fn browse_completes_when_messages_are_consumed_during_page_in() {
+fn browse_completes_if_messages_are_consumed_while_being_loaded_from_the_store() {
     let (mut harness, connection, orders) = paged_out_queue(100);
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 500);

@@ -1,4 +1,4 @@
-//! Tests where the broker routes dead-lettered messages and which properties it adds to them.
+//! Tests of dead-lettering: which queue receives a dead letter, and which properties the broker adds to it.
 
 use std::time::Duration;
 

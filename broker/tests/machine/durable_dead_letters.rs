@@ -29,7 +29,8 @@ impl Harness {
         Consumer { connection, session, subscription }
     }
 
-    /// Pauses the store, clears the recorded operations and starts recreating the subscription.
+    /// Pauses the store and clears the recorded operations. Then subscribes with `no_local` set, which makes
+    /// the broker start recreating the durable subscription `name`.
     fn begin_recreate(&mut self, connection: ConnectionKey, name: &str) {
         self.store_paused = true;
         self.operations.clear();

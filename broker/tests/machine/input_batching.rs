@@ -94,7 +94,8 @@ impl Fixture {
         }
     }
 
-    /// Applies the inputs, then completes each store batch in a separate step.
+    /// Applies the inputs in a single state machine step if `is_batched` is set, or otherwise in one step
+    /// each. Then completes each store batch in a separate step.
     fn apply(&mut self, inputs: Vec<Input>, is_batched: bool) -> Outcome {
         let (now, machine) = (self.harness.now, &mut self.harness.machine);
         let mut outcome = Outcome::default();

@@ -120,7 +120,7 @@ fn handler_can_send_even_if_its_prefetched_messages_far_exceed_the_memory_limit(
 }
 
 #[test]
-fn send_and_its_transaction_fail_immediately_if_the_overflow_policy_is_set_to_fail() {
+fn fail_policy_rejects_a_transacted_send_to_a_full_queue_and_fails_the_commit() {
     let mut harness = max_messages(1, FullPolicy::Fail);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.begin(connection, 1);
@@ -181,7 +181,7 @@ fn dropping_prices() -> Harness {
     })
 }
 
-/// Sends a non-persistent message from a new connection.
+/// Sends a non-persistent message of size `bytes` from a new connection.
 fn send_bytes(harness: &mut Harness, to: &Destination, sequence: u64, bytes: usize) -> RequestId {
     let connection = harness.connect();
     harness.send(connection, with_size(non_persistent(to, sequence), bytes))
@@ -197,7 +197,7 @@ fn drop_oldest_policy_does_not_evict_messages_to_make_room_for_other_destination
 }
 
 #[test]
-fn drop_oldest_policy_evicts_messages_only_if_eviction_makes_room_for_the_new_message() {
+fn drop_oldest_policy_evicts_messages_only_if_that_frees_enough_memory_for_the_send() {
     let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
     (1..=8).for_each(|n| _ = send_bytes(&mut harness, &orders, n, 10_000));
     (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
@@ -210,7 +210,7 @@ fn drop_oldest_policy_evicts_messages_only_if_eviction_makes_room_for_the_new_me
 }
 
 #[test]
-fn drop_oldest_policy_keeps_messages_that_another_subscriber_holds_in_memory() {
+fn drop_oldest_policy_skips_messages_that_another_subscriber_has_prefetched() {
     let (mut harness, prices) = (dropping_prices(), Destination::topic("prices").unwrap());
     let connection = harness.connect();
     let [slow, _] = [1, 3].map(|prefetch| harness.consumer(connection, &prices, window(prefetch)));

@@ -55,7 +55,8 @@ fn create_dead_letters(harness: &mut Harness, destination: &Destination, count: 
     harness.close_session(consumer);
 }
 
-/// Opens a new consumer on `queue` and returns the messages that it receives.
+/// Opens a new consumer on `queue` and returns its deliveries as `(sequence number, delivery count,
+/// message)`.
 fn delivered(harness: &mut Harness, queue: &Destination) -> Vec<(u64, u32, Message)> {
     let connection = harness.connect();
     let consumer = harness.consumer(connection, queue, window(100));

@@ -47,7 +47,7 @@ fn backlog_larger_than_memory_is_delivered_in_order() {
 }
 
 #[test]
-fn loading_from_the_store_is_limited_by_consumer_credit_and_memory() {
+fn paging_in_is_limited_by_consumer_credit_and_available_memory() {
     let mut harness = with_memory_limit(80_000);
     let (connection, orders) = (harness.connect(), queue("orders"));
     for sequence in 1..=200 {

@@ -27,7 +27,8 @@ fn with_policies(policies: impl IntoIterator<Item = DestinationPolicy>) -> Harne
     Harness::with_config(BrokerConfig { redelivery: policy(), policies, ..BrokerConfig::default() })
 }
 
-/// Returns how many times a failing message is delivered before it is dead-lettered.
+/// Returns how many times a failing message is delivered before it is dead-lettered. `consumer_override` is
+/// the consumer's own `maximum_redeliveries` setting, if any.
 fn count_deliveries(harness: &mut Harness, destination: &Destination, consumer_override: Option<u32>) -> u32 {
     let connection = harness.connect();
     let consumer_override = consumer_override

@@ -183,10 +183,10 @@ fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() 
     assert_eq!(recorded(&mut harness), [(1, attempt(4, 1))], "each consumer should have its own slot");
 }
 
-/// Simulates a crash loop caused by the message `poison`.
+/// Simulates a crash loop caused by the message with sequence number `poison`.
 ///
-/// The process is restarted until `poison` is no longer delivered. The queue never runs empty. If
-/// `is_batched` is set, the consumer receives four messages at a time.
+/// The process is restarted until that message is no longer delivered. Each run adds a message, so the queue
+/// is never empty. If `is_batched` is set, the consumer receives four messages at a time.
 ///
 /// Returns the sequence numbers of the dead-lettered messages and the number of runs.
 fn run_crash_loop(poison: u64, is_batched: bool) -> (Vec<u64>, u32) {
@@ -275,7 +275,7 @@ fn duplicate_send_succeeds_but_the_message_is_dropped() {
 }
 
 #[test]
-fn retried_send_is_not_treated_as_a_duplicate_even_if_a_later_send_succeeded() {
+fn retry_of_a_failed_send_is_not_a_duplicate_even_if_a_later_send_succeeded() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |sequence: u64| {
@@ -334,7 +334,7 @@ fn marked(harness: &Harness) -> Vec<u64> {
 }
 
 #[test]
-fn dispatch_record_is_not_overwritten_until_acks_for_its_messages_are_stored() {
+fn messages_stay_marked_as_dispatched_until_their_acks_are_stored() {
     const COUNT: u64 = 6_000;
     for store_paused in [false, true] {
         let mut harness = Harness::new();

@@ -38,7 +38,7 @@ fn wildcard_consumer_receives_from_its_queues_in_round_robin_order() {
 }
 
 #[test]
-fn queue_in_memory_does_not_starve_a_paged_out_queue_of_the_same_consumer() {
+fn wildcard_consumer_does_not_starve_a_paged_out_queue() {
     let limits = DestinationLimits { memory_limit: Some(600), ..DestinationLimits::default() };
     let mut harness = Harness::with_paging(limited(&queue("q.cold"), limits));
     let connection = harness.connect();
@@ -70,7 +70,7 @@ fn wildcard_consumer_applies_the_redelivery_policy_of_each_queue() {
 }
 
 #[test]
-fn wildcard_subscriber_dead_letters_to_the_dlq_of_the_physical_topic() {
+fn wildcard_subscriber_uses_the_dlq_of_the_topic_that_the_message_was_sent_to() {
     let mut harness = Harness::new();
     let (connection, gold, dead) = (harness.connect(), topic("prices.gold"), queue("DLQ.topic.prices.gold"));
     let consumer = harness.consumer(connection, &topic("prices.*,prices.>"), window(10));
@@ -98,7 +98,7 @@ fn composite_send_is_retried_and_deduplicated_as_a_whole() {
 }
 
 #[test]
-fn full_recipient_blocks_or_fails_the_whole_send() {
+fn send_to_a_virtual_topic_blocks_or_fails_if_one_consumer_queue_is_full() {
     let (full, other) = (queue("Consumer.full.VirtualTopic.t"), queue("Consumer.other.VirtualTopic.t"));
     for full_policy in [FullPolicy::Block, FullPolicy::Fail] {
         let limits = DestinationLimits { max_messages: Some(1), full_policy, ..DestinationLimits::default() };
@@ -167,7 +167,7 @@ fn new_retroactive_subscription_receives_the_latest_unexpired_messages_of_each_t
 }
 
 #[test]
-fn retained_messages_stay_within_their_budget() {
+fn oldest_retained_messages_are_dropped_when_they_use_too_much_memory() {
     let limits = DestinationLimits { retained_messages: 100, ..DestinationLimits::default() };
     let memory_limit = 8 * 2 * message(&topic("t"), 1).size() as u64;
     let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..limited(&topic("t"), limits) });

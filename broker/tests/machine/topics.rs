@@ -42,7 +42,7 @@ fn send_to_a_topic_without_subscribers_succeeds_and_the_message_is_dropped() {
 }
 
 #[test]
-fn closing_a_subscriber_discards_its_backlog_but_keeps_delivered_messages() {
+fn closing_a_subscriber_discards_only_its_undelivered_messages() {
     let mut harness = Harness::new();
     let (connection, prices) = (harness.connect(), prices());
     let consumer = harness.consumer(connection, &prices, window(2));

@@ -90,7 +90,7 @@ fn active_branch_rejects_other_connections_and_rolls_back_on_disconnect() {
 }
 
 #[test]
-fn joined_branch_survives_a_disconnect_only_if_the_lost_connection_called_xa_end() {
+fn xa_branch_shared_by_two_connections_survives_a_disconnect_only_after_xa_end() {
     for has_ended in [true, false] {
         let mut harness = Harness::new();
         let (connection, other) = (harness.connect(), harness.connect());

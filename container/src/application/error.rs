@@ -74,7 +74,7 @@ pub enum Error {
     #[cfg(all(feature = "embedded", feature = "openwire"))]
     #[error("{location}{}", describe_bind_error(location, error))]
     Listen {
-        /// The location of the configuration key that sets the address.
+        /// The location of the configuration key that sets the listen address.
         location: Location,
         /// The bind error. It is not exposed through `Error::source`, because its message may contain a
         /// secret from an environment variable.
@@ -93,7 +93,7 @@ pub enum Error {
     /// A destination name could not be resolved.
     #[error(transparent)]
     Destination(Box<UnknownDestination>),
-    /// A concurrency string is invalid.
+    /// A listener concurrency setting cannot be parsed.
     #[error(transparent)]
     Concurrency(#[from] ConcurrencyError),
     /// An acknowledge mode string is invalid.

@@ -55,7 +55,7 @@ impl<T: MessageConverter> Upcast<dyn MessageConverter> for T {
     }
 }
 
-/// A function pointer with the signature of [`Upcast::upcast`].
+/// A function that converts a bean of type `T` to the trait object type `I`. See [`Upcast::upcast`].
 pub type UpcastFn<T, I> = fn(Arc<T>) -> Arc<I>;
 
 /// Detects at compile time whether `T` can be converted to the trait object type `I`.
@@ -70,7 +70,8 @@ impl<T: Upcast<I>, I: ?Sized + 'static> InterfaceProbe<T, I> {
     pub const UPCAST: Option<UpcastFn<T, I>> = Some(T::upcast);
 }
 
-/// Fallback for [`InterfaceProbe`] when the type does not implement the trait.
+/// Provides fallback values for the constants of [`InterfaceProbe`] when `T` cannot be converted to the trait
+/// object type `I`.
 pub trait NoInterface<T, I: ?Sized> {
     /// Always `None`, because the bean cannot be injected as `I`.
     const REQUEST: Option<BeanRequest> = None;

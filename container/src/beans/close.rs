@@ -78,7 +78,8 @@ pub enum CloseKind {
 pub struct CloseProbe<R>(PhantomData<R>);
 
 impl<R> CloseProbe<R> {
-    /// Creates a probe for the return type of the given close method.
+    /// Creates a `CloseProbe` for the return type of a close method. The method is used only for type
+    /// inference and is not called.
     #[must_use]
     pub fn of<T: 'static>(_method: fn(&'static T) -> R) -> Self {
         Self(PhantomData)
@@ -86,14 +87,14 @@ impl<R> CloseProbe<R> {
 }
 
 impl<F: Future> CloseProbe<F> {
-    /// Returns [`CloseKind::Async`].
+    /// Returns [`CloseKind::Async`], because the close method returns a future.
     #[must_use]
     pub fn kind(&self) -> CloseKind {
         CloseKind::Async
     }
 }
 
-/// Fallback trait that supplies the result of [`CloseProbe`] for close methods that do not return a future.
+/// Fallback for [`CloseProbe`] that classifies a close method as blocking if it does not return a future.
 pub trait NotAsync {
     /// Returns [`CloseKind::Blocking`].
     fn kind(&self) -> CloseKind {

@@ -37,7 +37,8 @@ impl ArgumentBeans {
     }
 }
 
-/// A bean constructor argument: another bean, or the bean's configuration.
+/// A bean constructor argument: another bean, or the bean's configuration. `Via` is a marker type that
+/// distinguishes the two cases.
 #[diagnostic::on_unimplemented(
     message = "`{Self}` cannot be used as a bean constructor argument",
     label = "expected a bean or a deserializable configuration type",
@@ -105,7 +106,7 @@ impl<T: ?Sized + Send + Sync + 'static> ConstructorArgument<via::Bean> for Bean<
 pub struct ArgumentProbe<T>(PhantomData<T>);
 
 impl<T: ?Sized + 'static> ArgumentProbe<Bean<T>> {
-    /// Whether the argument is a bean.
+    /// Always `true`, because the argument is a bean.
     pub const IS_BEAN: bool = true;
 
     /// The requested bean type.
@@ -117,7 +118,7 @@ impl<T: DeserializeOwned + Send + 'static> ArgumentProbe<T> {
     pub const IS_CONFIGURATION: bool = true;
 }
 
-/// Fallback trait that supplies the result of [`ArgumentProbe`] for types that are not beans.
+/// Fallback trait that supplies the default constants of [`ArgumentProbe`] when the argument is not a bean.
 pub trait NoBean {
     /// Always `false`, because the argument is not a bean.
     const IS_BEAN: bool = false;
@@ -126,8 +127,8 @@ pub trait NoBean {
     const BEANS: &'static [BeanRequest] = &[];
 }
 
-/// Fallback trait that supplies the result of [`ArgumentProbe`] for types that cannot be used as a bean's
-/// configuration.
+/// Fallback trait that supplies `IS_CONFIGURATION` for an [`ArgumentProbe`] whose type cannot be deserialized
+/// as a bean's configuration.
 pub trait NoConfiguration {
     /// Always `false`, because the argument is not the bean's configuration.
     const IS_CONFIGURATION: bool = false;
@@ -136,14 +137,15 @@ pub trait NoConfiguration {
 impl<T> NoBean for ArgumentProbe<T> {}
 impl<T> NoConfiguration for ArgumentProbe<T> {}
 
-/// Encodes as a type whether [`ArgumentProbe`] classified a constructor argument as a bean or as
+/// The result of [`ArgumentProbe`], encoded as a type: whether a constructor argument is a bean or
 /// configuration.
 #[derive(Debug)]
 pub enum BeanArgumentKind<const IS_BEAN: bool, const IS_CONFIGURATION: bool> {}
 
-/// Maps a [`BeanArgumentKind`] to the marker type for [`ConstructorArgument`].
+/// Chooses how a constructor argument is supplied, by mapping its [`BeanArgumentKind`] to the marker type
+/// that selects a [`ConstructorArgument`] implementation.
 pub trait SelectBeanVia {
-    /// The marker type that selects how the argument is supplied.
+    /// The marker type that selects the `ConstructorArgument` implementation for the argument.
     type Via;
 }
 

@@ -85,7 +85,7 @@ pub enum BeanBuildError {
         /// The error message, including the key.
         reason: String,
     },
-    /// A setting is unknown.
+    /// The bean's configuration table contains a key that the bean type does not recognise.
     #[error("{reason}")]
     UnknownSetting {
         /// The path of the unknown key, relative to the bean's configuration table.

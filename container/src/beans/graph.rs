@@ -21,8 +21,8 @@ pub(crate) struct Node {
     /// The types that the bean can be injected as.
     pub(crate) provided_types: Vec<BeanRequest>,
     pub(crate) dependencies: Vec<Dependency>,
-    /// Whether the configured type name is unknown, so that `provided_types` was taken from the most
-    /// similarly named type. The unknown name has already been reported as an error.
+    /// Whether `provided_types` is a guess. If the configured type name is unknown, an error is reported and
+    /// the type with the most similar name is used instead.
     pub(crate) is_type_guessed: bool,
 }
 
@@ -236,8 +236,9 @@ impl Paths<'_> {
     }
 }
 
-/// Finds the components that depend on `bean`. Yields each component's index and the dependency that refers
-/// to `bean`.
+/// Finds the components that depend on the bean with index `bean`. Yields each component's index and the
+/// dependency that refers to the bean. `found[i][j]` is the bean that satisfies dependency `j` of component
+/// `i`.
 fn dependents_of<'a>(
     dependencies: impl Iterator<Item = &'a Vec<Dependency>>,
     found: &'a [Vec<Option<usize>>],

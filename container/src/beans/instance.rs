@@ -30,7 +30,7 @@ impl BeanInstance {
         Self { type_name: type_name::<T>(), handles: Vec::new(), closer: None }.and(bean)
     }
 
-    /// Adds a value of another type to this bean, so that the bean can also be injected as `T`.
+    /// Registers `bean` as the handle to use when this bean is injected as the additional type `T`.
     pub(crate) fn and<T: Send + Sync + 'static>(mut self, bean: Bean<T>) -> Self {
         self.handles.push(TypedHandle {
             request: BeanRequest::of::<T>(),

@@ -100,7 +100,7 @@ impl<T: ?Sized + fmt::Display> fmt::Display for Bean<T> {
 pub struct BeanRequest {
     /// Returns the type name, for error messages.
     pub type_name: fn() -> &'static str,
-    /// Returns the type id.
+    /// A function that returns the `TypeId` of the requested bean type.
     pub type_id: fn() -> TypeId,
 }
 

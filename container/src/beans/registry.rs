@@ -171,7 +171,7 @@ impl Beans {
                     tracing::error!(bean = %name, type_name, panic, "bean panicked on close");
                 }
                 Err(_) => {
-                    tracing::error!(bean = %name, type_name, ?left, "timed out closing bean");
+                    tracing::error!(bean = %name, type_name, timeout = ?left, "timed out closing bean");
                 }
             }
         }

@@ -12,7 +12,7 @@ use serde::forward_to_deserialize_any;
 use super::settings_error::SettingsError;
 use crate::config::{boolean, external_redaction, parse_list};
 
-/// Deserializer for one settings value.
+/// A serde deserializer for a single value in a bean's settings.
 pub(super) struct SettingsReader(Value);
 
 impl SettingsReader {

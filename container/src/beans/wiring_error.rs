@@ -170,7 +170,7 @@ pub enum InjectionPoint {
     },
     /// A configuration key whose value names a bean.
     Key {
-        /// The key name.
+        /// The name of the configuration key.
         name: &'static str,
         /// Where the offending configuration key is set. If the listener inherits the setting from its
         /// container, this location points to the `[listener_containers.NAME]` table.
@@ -179,7 +179,7 @@ pub enum InjectionPoint {
 }
 
 impl InjectionPoint {
-    /// Returns the argument name, if any.
+    /// Returns the argument's name. Returns `None` for an unnamed argument or a configuration key.
     pub(super) fn argument(&self) -> Option<&'static str> {
         match self {
             Self::Argument { name, .. } => *name,

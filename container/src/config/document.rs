@@ -147,7 +147,8 @@ impl Document {
         (configuration, problems)
     }
 
-    /// Validates the document and returns the effective configuration for display.
+    /// Validates the document and returns the effective configuration for display. `listeners` holds the ids
+    /// that are valid in `[listeners.ID]`.
     ///
     /// # Errors
     /// See [`Document::read`].

@@ -135,8 +135,8 @@ impl Lister<'_> {
         }
     }
 
-    /// Returns whether the key is `broker.sync_on_write` and is set through its alias,
-    /// `broker.store.sync_on_write`.
+    /// Returns `true` if `table` and `subpath` name the key `broker.sync_on_write`, and the configuration
+    /// sets that key through its alias, `broker.store.sync_on_write`.
     fn is_set_by_alias(&self, table: &[&str], subpath: &[&str]) -> bool {
         let inner =
             |values: &'_ Map<String, Value>, name: &str| match values.get(name).map(|value| &value.kind) {

@@ -368,7 +368,7 @@ impl<'a> TableReader<'a> {
         self.reader.location(&path)
     }
 
-    /// Returns the location of a nested value.
+    /// Returns the location of the value at `path`, which is relative to this table.
     pub(super) fn nested_location(&self, path: &[&str]) -> Location {
         self.reader.location(&[&self.path, path].concat())
     }

@@ -1,4 +1,4 @@
-//! Listener definitions.
+//! `ListenerDef`, which combines a message handler with its id and settings.
 
 use std::borrow::Cow;
 use std::collections::BTreeSet;
@@ -112,7 +112,7 @@ impl ListenerDef {
         self
     }
 
-    /// Returns the value of `key` as it is written in this definition.
+    /// Returns the unparsed value of the setting `key`, or `None` if this definition does not set it.
     #[must_use]
     pub fn setting(&self, key: &str) -> Option<&str> {
         self.settings.iter().find(|(name, _)| *name == key).map(|(_, value)| &**value)

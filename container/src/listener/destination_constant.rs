@@ -7,8 +7,8 @@ use corriere_templates::{Queue, Topic};
 
 use super::{Batch, Payload, Reply};
 
-/// Wraps a constant that is passed to `#[jms_listener]` as `queue`, `topic` or `send_to`. The constant is a
-/// typed queue, a typed topic or a destination name.
+/// Wraps the constant that is given as the `queue`, `topic` or `send_to` argument of `#[jms_listener]`. The
+/// constant is a typed queue, a typed topic or a destination name.
 #[derive(Clone, Copy, Debug)]
 pub struct DestinationConstant<D>(pub D);
 
@@ -21,7 +21,8 @@ pub struct DestinationConstant<D>(pub D);
 )]
 pub trait PayloadOf<T, const IS_PAYLOAD: bool = true> {}
 
-/// A handler return type that produces replies of type `T`.
+/// A handler return type that produces replies of type `T`. If `REPLIES` is `false`, the check is disabled
+/// and every type implements this trait.
 #[diagnostic::on_unimplemented(
     message = "the listener returns `{Self}`, but the typed destination expects `{T}`",
     label = "return `{T}`, which may be wrapped in `Reply`, `Option` and `Result`",

@@ -152,7 +152,7 @@ impl<T: ?Sized + Send + Sync + 'static> FromDelivery for Bean<T> {
     }
 }
 
-/// If `bean` is a `JmsTemplate`, returns a clone that logs a warning if it is used outside the listener's
+/// If `bean` is a `JmsTemplate`, returns a clone that logs a warning when used outside the listener's
 /// transaction. Returns any other bean unchanged.
 fn for_transaction<T: ?Sized + Send + Sync + 'static>(bean: Bean<T>) -> Bean<T> {
     let Some(template) = (&bean as &dyn Any).downcast_ref::<Bean<JmsTemplate>>() else { return bean };

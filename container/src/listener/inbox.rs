@@ -67,9 +67,12 @@ impl Invocation {
         self.unit_of_work = None;
     }
 
-    /// Rolls back the database transaction if the handler failed, before middleware can turn the failure into
-    /// a success. A single message that failed as a duplicate is reported as handled. A batch with a
-    /// duplicate still fails, so the container retries smaller batches until the duplicate is isolated.
+    /// Rolls back the database transaction if the handler failed. This must happen before middleware can turn
+    /// the failure into a success.
+    ///
+    /// If a single message failed with `InboxError::Duplicate`, it is reported as handled. A batch that
+    /// contains a duplicate still fails, so that the container retries smaller batches until the duplicate is
+    /// isolated.
     pub(crate) fn apply_to_inbox(&mut self, outcome: Outcome) -> Outcome {
         let Outcome::Failed(error) = &outcome else { return outcome };
         self.roll_back_inbox();

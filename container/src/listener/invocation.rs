@@ -62,7 +62,7 @@ impl Invocation {
         Self { thread, ..self }
     }
 
-    /// Sets the handler argument that the next extractor call applies to.
+    /// Selects the handler argument to extract next.
     #[doc(hidden)]
     pub fn for_argument(&mut self, argument: &BeanArgument) -> &mut Self {
         self.argument = *argument;

@@ -1,4 +1,4 @@
-//! Converts handler return values into outcomes.
+//! Converts a handler's return value into an `Outcome`, which determines how the message is settled.
 
 use corriere_templates::MessageConverter;
 
@@ -62,7 +62,7 @@ pub mod returned {
     #[derive(Clone, Copy, Debug)]
     pub enum Error<const IS_SEND: bool> {}
 
-    /// Marks a reply that is a plain serializable value.
+    /// Marker type for a handler whose reply is a plain serializable value.
     #[derive(Clone, Copy, Debug)]
     pub enum Value {}
 

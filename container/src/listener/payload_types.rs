@@ -16,8 +16,8 @@ pub struct PayloadTypes {
 }
 
 impl PayloadTypes {
-    /// Builds the lists from the handlers' argument types and return types. The `bool` in each pair indicates
-    /// whether the type is a payload or reply. Types paired with `false` are omitted.
+    /// Builds `received` from the handlers' argument types, and `replies` from their return types. The `bool`
+    /// in each pair is `true` if the type is a message body. Other types are omitted.
     #[doc(hidden)]
     #[must_use]
     pub fn select(arguments: &[(bool, PayloadType)], returned: &[(bool, PayloadType)]) -> Self {
@@ -47,7 +47,7 @@ pub struct PayloadProbe<T>(pub PhantomData<T>);
 macro_rules! wrapper {
     ($wrapper:ty $(, $parameter:ident)?) => {
         impl<T $(, $parameter)?> PayloadProbe<$wrapper> {
-            /// Removes one wrapper layer, and returns a probe for the inner type `T`.
+            /// Removes the outermost wrapper type, and returns a `PayloadProbe` for the inner type `T`.
             #[must_use]
             pub fn strip_wrapper(self) -> PayloadProbe<T> {
                 PayloadProbe(PhantomData)
@@ -75,7 +75,7 @@ impl<T: schemars::JsonSchema> PayloadProbe<T> {
 
 /// Fallback methods for [`PayloadProbe`], used when `T` is not a wrapper or has no JSON Schema.
 pub trait PlainPayload<T>: Sized {
-    /// Returns the same probe, because `T` is not a wrapper.
+    /// Returns `self` unchanged, because `T` is not a wrapper type such as `Option` or `Result`.
     #[must_use]
     fn strip_wrapper(self) -> Self {
         self

@@ -1,8 +1,8 @@
 //! Compile-time probes that `#[jms_listener]` uses to test whether a type implements a trait.
 //!
 //! Each probe is an inherent constant with a trait bound. If the bound does not hold, the compiler falls back
-//! to a trait constant of the same name. A probe therefore compiles for any type, and adds no duplicate
-//! compiler error for an unsupported type. Probes inspect types rather than names, so they also work with
+//! to a trait constant of the same name. A probe therefore compiles for any type, so an unsupported type does
+//! not cause a second compiler error here. Probes inspect types rather than names, so they also work with
 //! type aliases.
 
 use std::marker::PhantomData;
@@ -23,23 +23,25 @@ impl<T: FromDelivery<via::Context>> Probe<T> {
     /// Whether the type is extracted from the delivery context.
     pub const IS_CONTEXT: bool = true;
 
-    /// Whether the extractor consumes the payload.
+    /// Whether an argument of this type consumes the message payload.
     pub const IS_PAYLOAD: bool = T::IS_PAYLOAD;
 
-    /// Whether the extractor consumes a batch of messages.
+    /// Whether the argument receives a batch of messages instead of a single message.
     pub const IS_BATCH: bool = T::IS_BATCH;
 
     /// The beans that the extractor requires.
     pub const BEANS: &'static [BeanRequest] = T::BEANS;
 }
 
-/// Fallback for [`Probe`] when the type is not deserializable.
+/// Provides the default `IS_BODY` constant for [`Probe`]. The compiler uses it if the argument type is not a
+/// deserializable payload.
 pub trait NoBody {
     /// Always `false`, because the type cannot be deserialized from the message body.
     const IS_BODY: bool = false;
 }
 
-/// Fallback for [`Probe`] when the type is not extracted from the delivery context.
+/// The fallback constants for [`Probe`], which apply if the argument type is not extracted from the delivery
+/// context.
 pub trait NoContext {
     /// Always `false`, because the type is not extracted from the delivery context.
     const IS_CONTEXT: bool = false;
@@ -57,7 +59,7 @@ pub trait NoContext {
 impl<T> NoBody for Probe<T> {}
 impl<T> NoContext for Probe<T> {}
 
-/// Compile-time probe that classifies a return type.
+/// Detects at compile time whether the return type `T` is a `Result`.
 #[derive(Debug)]
 pub struct Returns<T>(PhantomData<T>);
 
@@ -90,7 +92,8 @@ pub trait PlainReturn {
     /// Whether the return type can carry a reply. Defaults to `true`.
     const REPLIES: bool = true;
 
-    /// Whether the return type contains a nested `Result`. Defaults to `false`.
+    /// Whether the return type is an `Option<Result<T, E>>`, whose error would be mistaken for a reply.
+    /// Defaults to `false`.
     const HIDES_AN_ERROR: bool = false;
 }
 
@@ -100,7 +103,8 @@ impl<T> PlainReturn for Returns<T> {}
 #[derive(Debug)]
 pub enum ArgumentKind<const IS_CONTEXT: bool, const IS_BODY: bool> {}
 
-/// Maps an [`ArgumentKind`] to the marker type for [`FromDelivery`].
+/// Chooses how a handler argument is extracted, by mapping its [`ArgumentKind`] to the `Via` type parameter
+/// of [`FromDelivery`].
 pub trait SelectVia {
     /// The marker type that selects the `FromDelivery` implementation for the argument.
     type Via;
@@ -129,15 +133,16 @@ impl SelectVia for ArgumentKind<false, false> {
 #[derive(Debug)]
 pub enum Neither {}
 
-/// Encodes whether a handler returns a `Result` (see [`Returns`]) as a type, so that a trait can dispatch on
-/// it.
+/// Marker type that records whether a handler returns a `Result` (see [`Returns`]), so that a trait can
+/// dispatch on it.
 #[derive(Debug)]
 pub enum ReturnKind<const IS_RESULT: bool> {}
 
-/// Maps a [`ReturnKind`] to the marker type for [`IntoOutcome`](super::IntoOutcome).
+/// Uses a handler's [`ReturnKind`] to select the marker type that determines which
+/// [`IntoOutcome`](super::IntoOutcome) implementation applies.
 pub trait SelectReturn {
-    /// The marker type for `IntoOutcome`. Its `Reply` parameter is the marker type for
-    /// [`IntoReply`](super::IntoReply).
+    /// The marker type that selects the `IntoOutcome` implementation. The `Reply` parameter selects the
+    /// [`IntoReply`](super::IntoReply) implementation in the same way.
     type Of<Reply>;
 }
 

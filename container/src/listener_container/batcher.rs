@@ -1,4 +1,4 @@
-//! Collects the messages of a batch listener.
+//! Collects messages into batches for a batch listener.
 
 use std::time::Duration;
 
@@ -38,7 +38,8 @@ impl Batcher {
         let _ = tokio::time::timeout(self.linger, receive).await;
     }
 
-    /// Adjusts the size limit after the handler has processed a batch of `length` messages.
+    /// Adjusts the batch size limit after the handler has processed `length` messages. A failure sets the
+    /// limit to half of `length`. A success doubles the limit, up to the configured batch size.
     pub(super) fn record(&mut self, length: usize, has_failed: bool) {
         self.limit =
             if has_failed { (length / 2).max(1) } else { self.size.min(self.limit.saturating_mul(2)) };

@@ -163,8 +163,8 @@ impl Backoff {
         attempts.count
     }
 
-    /// Records a failed attempt and returns its number. Failures during a backoff delay are ignored and
-    /// return `None`, because several workers may report the same outage.
+    /// Records a failed attempt and returns the attempt number, starting at 1. Ignores the failure and
+    /// returns `None` during a backoff delay, because several workers may report the same outage.
     fn count_failure(&self, now: Instant) -> Option<u32> {
         let is_pausing = self.attempts.lock().next_attempt_at.is_some_and(|end| now < end);
         (!is_pausing).then(|| self.begin_attempt(now))

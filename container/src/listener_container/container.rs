@@ -126,8 +126,7 @@ impl ListenerContainer {
         shared.fill();
     }
 
-    /// Returns the settings that the container was created with. The returned settings do not include the
-    /// beans.
+    /// Returns the settings that the container was created with, except that their `beans` field is empty.
     #[must_use]
     pub fn settings(&self) -> &ContainerSettings {
         &self.shared().settings
@@ -217,7 +216,7 @@ impl ListenerContainer {
     /// Resumes receiving after a pause.
     ///
     /// # Errors
-    /// [`ContainerError::Stopped`].
+    /// Returns [`ContainerError::Stopped`] if the container is stopping or has stopped.
     pub fn resume(&self) -> Result<(), ContainerError> {
         self.set_state("resume", ContainerState::Running)
     }
@@ -225,7 +224,9 @@ impl ListenerContainer {
     /// Changes the concurrency. Workers above the new maximum stop after their current message.
     ///
     /// # Errors
-    /// [`ContainerError::Stopped`], [`ContainerError::ConcurrentTopic`].
+    /// Returns [`ContainerError::Stopped`] if the container has stopped, or
+    /// [`ContainerError::ConcurrentTopic`] if the listener consumes from a topic and cannot have more than
+    /// one worker.
     pub fn resize(&self, concurrency: Concurrency) -> Result<(), ContainerError> {
         let shared = self.shared();
         check_bounds(&shared.listener, &shared.settings, concurrency)?;

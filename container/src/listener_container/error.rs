@@ -51,7 +51,7 @@ pub enum ContainerError {
     Conflict {
         /// The listener's id.
         listener: String,
-        /// A description of the invalid combination.
+        /// A description of the features that conflict.
         found: &'static str,
         /// A description of a valid configuration to use instead.
         expected: &'static str,

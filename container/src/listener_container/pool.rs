@@ -121,8 +121,11 @@ impl Pool {
         self.retire(id, self.concurrency.upper())
     }
 
-    /// Removes an idle worker if the pool exceeds its minimum size. If `keep_last_idle` is set, the last idle
-    /// worker is kept so that it can receive new messages.
+    /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
+    /// removed.
+    ///
+    /// If `keep_last_idle` is set and all other workers are busy, the worker is kept so that it can receive
+    /// new messages.
     pub(super) fn retire_idle(&mut self, id: u64, keep_last_idle: bool) -> bool {
         let Summary { workers, busy, .. } = self.summary();
         let is_last_idle = busy > 0 && workers - busy <= 1;

@@ -38,7 +38,7 @@ pub struct ContainerSettings {
     pub prefetch: Option<u32>,
     /// The reply destination for requests without `JMSReplyTo`.
     pub send_to: Option<Destination>,
-    /// The quality of service of replies. Default: persistent, priority 4, no expiry.
+    /// The options with which replies are sent. Default: persistent, priority 4, no expiry.
     pub reply_options: SendOptions,
     /// The resolver for destination names that handlers pass to `Reply::to`. The default resolver treats each
     /// name as a physical destination name.
@@ -59,7 +59,7 @@ pub struct ContainerSettings {
     pub options: ListenerOptions,
     /// The registry that supplies `Bean<T>` arguments.
     pub beans: Arc<Beans>,
-    /// The clock that measures `idle_timeout` and the pauses that middleware requests.
+    /// The clock that measures `idle_timeout`, and how long middleware pauses the listener.
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
     pub observer: Option<Arc<dyn DeliveryObserver>>,
@@ -131,7 +131,8 @@ impl ContainerSettings {
         }
     }
 
-    /// Returns whether a worker can close its consumer to pass prefetched messages to other consumers.
+    /// Returns whether closing a worker's consumer makes its prefetched messages available to other
+    /// consumers. This is the case for queues and shared durable subscriptions.
     pub(crate) fn can_release_prefetch(&self) -> bool {
         !self.destination.is_topic() || matches!(self.subscription, SubscriptionKind::SharedDurable(_))
     }

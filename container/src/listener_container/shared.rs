@@ -42,8 +42,8 @@ pub(super) struct Shared {
     pub(super) reply_warning_given: AtomicBool,
     runtime: Handle,
     pool: Mutex<Pool>,
-    /// The beans and middleware. This reference is cleared at shutdown, so that a remaining container handle
-    /// does not keep the beans alive.
+    /// The beans and middleware. They are released at shutdown, so that a container handle that outlives the
+    /// shutdown does not keep the beans alive.
     chain: Mutex<Arc<Chain>>,
 }
 

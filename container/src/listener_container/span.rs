@@ -48,7 +48,7 @@ pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[
     span
 }
 
-/// Records the result of the invocation.
+/// Records the result of a listener invocation on its tracing span. `failure` is the error text, if any.
 pub(super) fn record(span: &Span, outcome: DeliveryOutcome, failure: Option<&str>, panicked: bool) {
     if span.is_disabled() {
         return;

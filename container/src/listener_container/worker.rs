@@ -26,9 +26,9 @@ const BACKLOG_THRESHOLD: Duration = Duration::from_millis(50);
 /// The default prefetch size of batch listeners and manually acknowledging listeners. They cannot use
 /// adaptive prefetch, because they hold several unacknowledged messages at once.
 const FIXED_PREFETCH: u32 = 10;
-/// A worker returns its buffered messages to the broker when their number exceeds this factor times the
-/// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger a
-/// return.
+/// A worker returns its buffered messages to the broker when it holds more than `SURPLUS_FACTOR` times the
+/// current adaptive prefetch size. The factor is large enough that a single slow message does not trigger
+/// this.
 const SURPLUS_FACTOR: usize = 8;
 /// How often a paused topic listener checks whether its connection is still open.
 const CONNECTION_CHECK_INTERVAL: Duration = Duration::from_millis(100);
@@ -98,7 +98,7 @@ impl Worker {
         }
     }
 
-    /// Receives on `session` until it fails or the worker must stop.
+    /// Receives messages on `session` until an error occurs or the worker must stop.
     async fn receive_loop(&self, session: Session, batcher: &mut Option<Batcher>) -> Next {
         let (chain, clock) = (self.shared.chain(), &self.shared.settings.clock);
         let mut consumer: Option<ActiveConsumer> = None;
@@ -381,8 +381,8 @@ impl Worker {
             && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
     }
 
-    /// Looks for an idle worker, and tries to start a new worker if none is idle. Returns `false` if no
-    /// worker was found or started.
+    /// Returns `true` if the pool has an idle worker. Otherwise tries to start a new worker, and returns
+    /// whether one was started.
     fn find_or_start_worker(&self) -> bool {
         let summary = self.shared.pool().summary();
         summary.busy < summary.workers || self.shared.grow()
@@ -397,8 +397,8 @@ struct ActiveConsumer {
 }
 
 impl ActiveConsumer {
-    /// Returns `true` if the prefetch size is 0 or 1, so that a backlog cannot build up in the prefetch
-    /// buffer. In that case, the pool grows whenever all workers are busy.
+    /// Returns `true` if the prefetch size is 0 or 1, which is too small for the prefetch buffer to reveal a
+    /// backlog. In that case, the container adds a worker whenever all workers are busy.
     fn cannot_detect_backlog(&self) -> bool {
         self.consumer.prefetch() <= 1
     }
@@ -420,8 +420,8 @@ impl Drop for SubscribedGuard {
 #[derive(Debug, Default)]
 struct Backlog {
     since: Option<Instant>,
-    /// The number of other workers in the pool at the last check. An increase means that message groups
-    /// should be rebalanced.
+    /// The number of other workers in the pool at the last check. If the number has grown, message groups
+    /// should be rebalanced across the workers.
     peers: usize,
 }
 
@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_timer_keeps_running_between_handler_calls_until_the_backlog_clears() {
+    fn backlog_duration_accumulates_across_handler_calls_until_the_backlog_clears() {
         let (mut backlog, start) = (Backlog::default(), Instant::now());
         let mut at =
             |has_buffered, millis| backlog.is_sustained(has_buffered, start + Duration::from_millis(millis));

@@ -101,7 +101,7 @@ struct KeyLocks {
 }
 
 impl KeyLocks {
-    /// Locks all keys in one step, so that overlapping batches cannot deadlock.
+    /// Locks all `keys` atomically, so that message batches with overlapping keys cannot deadlock.
     async fn lock(self: &Arc<Self>, keys: Vec<String>) -> KeyGuard {
         loop {
             let unlocked = self.unlocked.notified();

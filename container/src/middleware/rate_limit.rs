@@ -13,7 +13,7 @@ use crate::listener::{Invocation, Outcome};
 /// would push the actual rate below the configured rate.
 const TIMER_TOLERANCE: Duration = Duration::from_millis(10);
 
-/// Rate limiter that starts a listener's messages at evenly spaced times.
+/// Middleware that limits a listener's rate by starting to process at most one message per `interval`.
 pub(crate) struct RateLimit {
     interval: Duration,
     clock: Clock,

@@ -38,7 +38,7 @@ pub(super) struct FaultProvider {
 }
 
 impl FaultProvider {
-    /// Creates the provider for the embedded broker named `broker`.
+    /// Creates a fault-injecting provider for the embedded broker named `broker`, and adds it to `PROVIDERS`.
     pub(super) fn register(broker: &str, clock: Clock) -> Arc<Self> {
         let (failing_sends, connections) = Default::default();
         let provider = Arc::new(Self { broker: broker.to_owned(), clock, failing_sends, connections });

@@ -139,7 +139,7 @@ pub(super) struct Buffer {
     /// The prefetch size (0 for a pull consumer) in the low 32 bits, plus the [`PREFETCH_OVERRIDDEN`] flag.
     prefetch: AtomicU64,
     state: Mutex<BufferState>,
-    /// The cached length of the queue in `state`. The cache avoids locking, because a listener checks the
+    /// A copy of the length of the queue in `state` that can be read without locking. A listener checks the
     /// length several times per message.
     len: AtomicUsize,
     changed: Notify,
@@ -181,8 +181,8 @@ impl Buffer {
         self.wake_all();
     }
 
-    /// Applies a prefetch update from the provider. Ignored if this is a pull consumer or the application has
-    /// overridden the size.
+    /// Changes the prefetch size at the provider's request. Does nothing if this is a pull consumer or the
+    /// application has overridden the size.
     fn adopt_prefetch(&self, prefetch: u32) {
         let adopted = self.prefetch.fetch_update(Ordering::AcqRel, Ordering::Acquire, |current| {
             (current > 0 && current & PREFETCH_OVERRIDDEN == 0).then(|| prefetch.max(1).into())

@@ -91,7 +91,8 @@ impl Consumer {
         self.next("receive_unacked", false, Wait::Forever).await
     }
 
-    /// Waits up to `timeout` for a message without acknowledging it. A zero timeout does not wait.
+    /// Waits up to `timeout` for the next message, but never acknowledges it automatically. If `timeout` is
+    /// zero, this method does not wait.
     ///
     /// # Errors
     /// See [`Consumer::receive`].
@@ -182,8 +183,8 @@ impl Consumer {
         .await
     }
 
-    /// Returns the current prefetch size. A size of 0 means that messages are pulled on demand. Unless the
-    /// application set the size explicitly, the broker's destination policy may override the default.
+    /// Returns the current prefetch size. A size of 0 means that messages are pulled on demand. If the
+    /// application did not set a size, the size may come from the broker's destination policy.
     #[must_use]
     pub fn prefetch(&self) -> u32 {
         self.receiver.buffer.prefetch()

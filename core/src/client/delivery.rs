@@ -87,7 +87,7 @@ impl Delivery {
         }
     }
 
-    /// Returns the message.
+    /// Returns the delivered message, with its headers, properties and body.
     #[must_use]
     pub fn message(&self) -> &Message {
         &self.message

@@ -15,8 +15,7 @@ tokio::task_local! {
 /// the innermost call.
 struct Scope {
     session: Session,
-    /// The outer handler calls in which this call is nested, each identified by the id of its `Handlers`
-    /// value.
+    /// The `Handlers` ids of the outer handler calls that enclose this call.
     enclosing: Vec<u64>,
 }
 

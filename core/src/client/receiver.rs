@@ -101,7 +101,8 @@ impl Receiver {
         }
     }
 
-    /// Sends a drain request and waits until the broker has dispatched the available messages to the buffer.
+    /// Asks the broker to dispatch any available messages (a *drain*), and waits until they are in the
+    /// buffer.
     async fn fetch(&self, session: &SessionInner) -> Result<(), CloseReason> {
         self.grant(session);
         let grants = self.pull.as_deref().map(|pull| pull.lock().grants);
@@ -217,8 +218,9 @@ impl PullState {
         self.granted = self.granted.saturating_sub(messages);
     }
 
-    /// Resets the credit estimate after a drain completes. `grants` is the value that `self.grants` had when
-    /// the drain was requested. It is used to detect credit granted during the drain.
+    /// Resets the credit estimate to `buffered`, the number of buffered messages, after a drain completes.
+    /// `grants` is the value that `self.grants` had when the drain was requested. If the two differ, credit
+    /// was granted during the drain and the estimate is uncertain.
     fn on_drained(&mut self, grants: u64, buffered: usize) {
         self.granted = buffered;
         self.is_uncertain = self.grants != grants;

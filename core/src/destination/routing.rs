@@ -55,7 +55,7 @@ impl Destination {
         })
     }
 
-    /// Returns `true` if the name refers to exactly one queue or topic.
+    /// Returns `true` if this is a single queue or topic, rather than a wildcard or composite destination.
     #[must_use]
     pub fn is_physical(&self) -> bool {
         self.form == Form::Physical
@@ -67,7 +67,8 @@ impl Destination {
         self.form == Form::Composite
     }
 
-    /// Returns `true` if the name, or a member of a composite, has a `*` or `>` segment.
+    /// Returns `true` if the name has a `*` or `>` segment. A composite destination is a wildcard if any of
+    /// its members is.
     #[must_use]
     pub fn is_wildcard(&self) -> bool {
         !self.is_physical() && self.members().any(|member| member.form == Form::Wildcard)
@@ -112,8 +113,8 @@ impl Destination {
     /// Returns the virtual topic whose messages the broker copies to this queue: `VirtualTopic.orders` for
     /// `Consumer.billing.VirtualTopic.orders`.
     ///
-    /// For a wildcard, the result matches the virtual topic of every queue that the wildcard can match.
-    /// Returns `None` for a composite destination.
+    /// If the queue name contains wildcards, the returned topic covers the virtual topics of all matching
+    /// queues. Returns `None` if this destination is composite or is not a consumer queue of a virtual topic.
     #[must_use]
     pub fn virtual_topic(&self) -> Option<Self> {
         if self.kind != DestinationKind::Queue
@@ -158,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn composite_has_a_canonical_name_that_parses_to_the_same_members() {
+    fn canonical_name_of_a_composite_parses_back_to_the_same_destination() {
         for (text, canonical, members) in [
             ("a, b ,topic://c", "queue://a,b,topic://c", "[queue://a, queue://b, topic://c]"),
             ("topic://a,b", "topic://a,queue://b", "[topic://a, queue://b]"),
@@ -172,7 +173,7 @@ mod tests {
     }
 
     #[test]
-    fn covers_and_overlap_agree_with_brute_force_matching() {
+    fn pattern_containment_and_overlap_checks_agree_with_brute_force() {
         let patterns = ["a", "a.b", "a.*", "*.b", "b.*", "*", "*.*", "a.>", "a.*.>", "a.b.>", "*.b.>", ">"];
         let names = ["a", "b", "a.a", "a.b", "b.a", "b.b", "c.b", "a.a.a", "a.b.a", "b.b.a"];
         for (left, right) in patterns.iter().flat_map(|left| patterns.map(|right| (*left, right))) {

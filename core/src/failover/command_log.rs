@@ -9,7 +9,7 @@ use super::link::Outcome;
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{Command, Confirmer, Receipt};
 
-/// The logged commands, in submission order.
+/// The commands that may have to be replayed after a reconnect, in submission order.
 #[derive(Debug, Default)]
 pub(super) struct CommandLog {
     pub(super) entries: BTreeMap<u64, Entry>,
@@ -25,12 +25,13 @@ pub(super) struct Entry {
     fixed_outcome: Option<Outcome>,
     /// When the command started waiting for a reconnect.
     pub(super) waiting_since: Option<Instant>,
-    /// The number of connection failures since a broker last responded to the command.
+    /// The number of times that the connection has failed since a broker last responded to the command.
     pub(super) interruptions: u32,
 }
 
 impl CommandLog {
-    /// Appends a command. Returns its key and the receipt for the caller.
+    /// Appends a command. Returns the command's key in `entries` and the caller's receipt. If `fixed_outcome`
+    /// is set, the receipt reports that outcome instead of the broker's response.
     pub(super) fn push(&mut self, command: Command, fixed_outcome: Option<Outcome>) -> (u64, Receipt) {
         let (confirmer, receipt) = Receipt::pending();
         let confirmer = Some(confirmer);
@@ -67,12 +68,12 @@ impl Entry {
 pub(super) enum Role {
     /// The command opens a resource. It is replayed after every reconnect until the resource is closed.
     Open,
-    /// The command closes a resource. It is not replayed, because the failure has already closed the
-    /// resource.
+    /// The command closes a resource. It is not replayed after a reconnect, because losing the connection has
+    /// already closed the resource.
     Close,
     /// The command, such as an ack, is valid only on the connection that failed. It is not replayed.
     LinkState,
-    /// The command is replayed until a broker responds.
+    /// The command is replayed after each reconnect until a broker responds to it.
     Request,
 }
 

@@ -1,4 +1,4 @@
-//! Chooses a broker and retries with backoff.
+//! Chooses a broker to connect to, and retries failed connection attempts with backoff.
 
 use std::future::pending;
 use std::hash::{BuildHasher, RandomState};

@@ -51,14 +51,16 @@ impl Link {
         Ok((link, Inbox { broker: broker.to_owned(), inputs }))
     }
 
-    /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`.
+    /// Spawns a task that awaits `receipt` and sends the result to this link's `Inbox`. `key` identifies the
+    /// command that the result belongs to.
     pub(super) fn watch(&self, key: u64, receipt: Receipt) {
         let inputs = self.inputs.clone();
         self.runtime.spawn(async move { drop(inputs.send(Input::Outcome(key, receipt.await))) });
     }
 }
 
-/// Forwards a link's deliveries and events to its `Inbox`. Discards them once the link has been replaced.
+/// Forwards the deliveries and events of one broker connection to its `Inbox`. Discards them once that
+/// connection has been replaced.
 #[derive(Debug)]
 struct Sink(UnboundedSender<Input>);
 

@@ -34,7 +34,8 @@ use crate::selector::Selector;
 pub(crate) struct FailoverProvider(pub(crate) FailoverUrl);
 
 impl FailoverProvider {
-    /// Returns the providers of the listed brokers. Skips invalid broker URLs, which `connect` reports.
+    /// Returns a provider for each broker in the failover URL. Invalid broker URLs are skipped here and
+    /// reported by `connect`.
     fn providers(&self) -> impl Iterator<Item = Arc<dyn Provider>> {
         self.0.brokers.iter().filter_map(|broker| link::provider(broker).ok())
     }
@@ -72,7 +73,8 @@ impl Provider for FailoverProvider {
 
 #[derive(Debug)]
 struct FailoverConnection {
-    /// The capabilities of the first broker connected to, without XA. The other brokers are assumed to match.
+    /// The capabilities of the first broker that the client connected to, except that XA is disabled. The
+    /// other brokers are assumed to have the same capabilities.
     capabilities: Capabilities,
     state: Arc<Mutex<State>>,
     task: AbortHandle,

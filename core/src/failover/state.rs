@@ -26,8 +26,8 @@ use crate::provider::{AckKind, Command, Confirmation, Dispatch, Event, ProviderE
 /// The number of connection failures after which a pending request fails instead of being replayed. The limit
 /// prevents an endless loop if the request itself causes the failures.
 const MAX_INTERRUPTIONS: u32 = 12;
-/// The number of logged commands at which new sends are rejected during an outage. A cancelled send stays in
-/// the log, so callers that time out and retry could otherwise exhaust memory.
+/// During an outage, new sends are rejected once the command log holds this many commands. A cancelled send
+/// stays in the log, so without a limit, callers that time out and retry could exhaust memory.
 const MAX_WAITING_COMMANDS: usize = 65_536;
 
 const DONE: Outcome = Ok(Confirmation::Done);
@@ -37,12 +37,13 @@ const ACK_LOST: Outcome = Err(ProviderError::Interrupted {
 
 #[derive(Debug)]
 pub(super) struct State {
-    /// The current link, or `None` during an outage.
+    /// The connection to the current broker, or `None` during an outage.
     link: Option<Link>,
     is_closed: bool,
     log: CommandLog,
     subscriptions: Subscriptions,
-    /// The open transactions that can still commit. A transaction is removed if it loses a send or an ack.
+    /// The open transactions that can still commit. A transaction is removed from the set if one of its sends
+    /// or acks may have been lost, for example because the connection failed.
     intact_transactions: HashSet<TransactionId>,
     address: String,
     timeout: Option<Duration>,
@@ -110,8 +111,9 @@ impl State {
         self.forward(command, fixed_outcome, is_awaited)
     }
 
-    /// Submits a command to the link. During an outage, logs the command if it can be replayed, and otherwise
-    /// completes it immediately.
+    /// Submits a command to the current broker. During an outage, a replayable command waits in the
+    /// `CommandLog`, and any other command completes immediately. If `fixed_outcome` is set, the caller
+    /// receives it instead of the broker's response.
     fn forward(&mut self, command: Command, fixed_outcome: Option<Outcome>, is_awaited: bool) -> Receipt {
         let role = role(&command);
         if role == Role::Close {
@@ -160,8 +162,8 @@ impl State {
         self.log.resolve(decide).iter().for_each(|command| self.forget(command));
     }
 
-    /// Cleans up after an abandoned `command`: removes the subscription that it opened, or marks its
-    /// transaction as unable to commit.
+    /// Cleans up after an abandoned `command`. Removes any subscription that the command opened. If the
+    /// command belongs to a transaction, that transaction can no longer commit.
     fn forget(&mut self, command: &Command) {
         if let Some(subscription) = opened_subscription(command) {
             self.subscriptions.remove(subscription);
@@ -191,7 +193,8 @@ impl State {
         self.intact_transactions.is_empty() && !self.log.entries.values().any(Entry::is_pending)
     }
 
-    /// Returns the highest number of consecutive reconnects after which a replayed command got no response.
+    /// Returns how many times in a row the connection has failed again before the broker responded to a
+    /// replayed command. If the count differs between commands, returns the highest.
     pub(super) fn failures_without_progress(&self) -> u32 {
         self.log.entries.values().map(|entry| entry.interruptions.saturating_sub(1)).max().unwrap_or(0)
     }
@@ -208,8 +211,8 @@ impl State {
         }
     }
 
-    /// Handles the broker's response to a command. Returns an event for the application if a resource could
-    /// not be reopened after a reconnect.
+    /// Handles the broker's response to the command that is stored in the log under `key`. Returns an event
+    /// for the application if the command failed to reopen a resource, such as a consumer, after a reconnect.
     pub(super) fn on_outcome(&mut self, key: u64, outcome: Outcome) -> Option<Event> {
         let mut entry = self.log.entries.remove(&key)?;
         let (was_restored, error) = (!entry.is_pending(), outcome.as_ref().err().cloned());
@@ -231,9 +234,9 @@ impl State {
         None
     }
 
-    /// Drops the link and completes the commands that cannot be replayed. Returns the events for the
-    /// application. `is_planned` means that the link still works and the client is switching to a priority
-    /// broker.
+    /// Drops the current broker connection and completes the commands that cannot be replayed. Returns the
+    /// events to report to the application. `is_planned` means that the connection still works and the client
+    /// is switching to a priority broker.
     pub(super) fn interrupt(&mut self, is_planned: bool) -> Vec<Event> {
         if let Some(link) = self.link.take().filter(|_| is_planned) {
             drop(link.connection.submit(Command::Close));
@@ -268,7 +271,7 @@ impl State {
         events
     }
 
-    /// Fails the commands that have waited too long for a link.
+    /// Fails the commands that have timed out while waiting for a connection to a broker.
     pub(super) fn expire_commands(&mut self) {
         let (now, timeout, url) = (Instant::now(), self.timeout, self.address.clone());
         self.resolve(|entry| {

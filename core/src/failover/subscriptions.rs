@@ -21,17 +21,18 @@ pub(super) struct Subscriptions {
 struct Subscription {
     /// The flow control settings, including changes since the subscription was opened.
     flow: Credit,
-    /// The explicit credit that the broker has not used yet.
+    /// The credit granted with `Command::GrantCredit` that the broker has not used yet.
     credit: u32,
     /// Whether the broker keeps the subscription's messages when the link fails.
     survives_link: bool,
     /// The subscription's current [epoch](Dispatch::epoch), as the application sees it.
     epoch: u32,
-    /// The value of `epoch` at the last reconnect. Added to the broker's epochs, which restart at 0.
+    /// The value of `epoch` at the last reconnect. The broker's epochs restart at 0 after a reconnect, so
+    /// this offset is added to the epoch of each dispatch.
     epoch_offset: u32,
 }
 
-/// The result of translating an acknowledgement.
+/// The result of mapping an acknowledgement's delivery numbers to those of the current broker connection.
 pub(super) struct AckTranslation {
     /// Whether the acknowledgement must be sent to the current broker.
     pub(super) is_relevant: bool,
@@ -41,7 +42,8 @@ pub(super) struct AckTranslation {
 }
 
 impl Subscriptions {
-    /// Updates the subscription state for `command`, and translates its delivery number for the current link.
+    /// Updates the subscription state for `command`. If the command carries a delivery number, translates it
+    /// to the numbering of the current broker connection.
     pub(super) fn on_command(&mut self, command: &mut Command) {
         match command {
             Command::OpenSubscription(subscribe) => {
@@ -74,7 +76,8 @@ impl Subscriptions {
         }
     }
 
-    /// Translates the range of `ack` to the current link's delivery numbers, which excludes stale deliveries.
+    /// Converts the range of `ack` to the delivery numbers of the current broker connection. Deliveries from
+    /// before the last reconnect are dropped from the range.
     pub(super) fn translate(&mut self, ack: &mut Ack) -> AckTranslation {
         let open = self.open.get_mut(&ack.subscription);
         let is_release = matches!(ack.kind, AckKind::Redelivered { .. });
@@ -104,8 +107,8 @@ impl Subscriptions {
     }
 
     /// Marks all deliveries as stale, and returns the subscriptions that must discard their prefetched
-    /// messages. Pull consumers are excluded, because a `receive` call has already spent its credit on the
-    /// buffered message.
+    /// messages. Pull consumers are excluded: a `receive` call has already spent its credit on the buffered
+    /// message, so it would not get a replacement.
     pub(super) fn interrupt(&mut self) -> Vec<SubscriptionId> {
         self.offset = self.highest_number;
         let requeued =
@@ -113,8 +116,9 @@ impl Subscriptions {
         requeued.map(|(id, _)| *id).collect()
     }
 
-    /// Updates `subscribe` for replay after a reconnect. Returns a `GrantCredit` command if the subscription
-    /// has unused credit.
+    /// Updates a `Subscribe` command with the subscription's current credit setting, so that the command can
+    /// be replayed after a reconnect. Also returns a `GrantCredit` command if the subscription has unused
+    /// credit.
     pub(super) fn restore(&mut self, subscribe: &mut Subscribe) -> Option<Command> {
         let open = self.open.get_mut(&subscribe.subscription)?;
         open.epoch_offset = open.epoch;

@@ -16,7 +16,8 @@ use crate::provider::{DeliverySink, Event, ProviderError};
 
 /// How often the timeouts of waiting commands are checked during an outage.
 const TIMEOUT_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The maximum time to wait for pending requests and open transactions before switching to a priority broker.
+/// The maximum time to wait for pending requests and open transactions to finish before switching to a
+/// preferred (priority) broker that has become reachable.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) struct Supervisor {
@@ -75,7 +76,8 @@ impl Supervisor {
         }
     }
 
-    /// Opens the next link. Returns `None` if the application closes the connection or the attempts run out.
+    /// Opens a new connection after the connection to the broker `failed` was lost. Returns `None` if the
+    /// application closes the connection first, or if all reconnect attempts fail.
     async fn reconnect(&self, failed: &str) -> Option<(Link, Inbox)> {
         let failures = self.state.lock().failures_without_progress();
         let mut reconnect = pin!(self.connector.reconnect(failed, failures));

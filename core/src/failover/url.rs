@@ -22,7 +22,7 @@ pub(crate) struct FailoverUrl {
     pub(super) maximum_attempts: Option<u32>,
     /// The maximum number of attempts for the initial connection. If `None`, `maximum_attempts` applies.
     pub(super) startup_attempts: Option<u32>,
-    /// The number of failed attempts between logged warnings, or 0 for no warnings.
+    /// The number of failed connection attempts between logged warnings, or 0 for no warnings.
     pub(super) warning_attempts: u32,
     pub(super) randomize: bool,
     priority_backup: bool,

@@ -41,8 +41,8 @@ pub const GROUP_FIRST: &str = "JMSXGroupFirstForConsumer";
 /// Name of the boolean property that a publisher sets to make a message its topic's retained message. If the
 /// body is empty, the broker deletes the topic's retained message instead.
 pub const RETAIN: &str = "ActiveMQ.Retain";
-/// Name of the boolean property that replaces [`RETAIN`] when the broker replays the message to a retroactive
-/// consumer.
+/// Name of the boolean property that marks a retained message when the broker replays it to a retroactive
+/// consumer. It replaces the publisher's [`RETAIN`] property.
 pub const RETAINED: &str = "ActiveMQ.Retained";
 /// Name of the `long` property that holds `JMSDeliveryTime`, in milliseconds since 1970. The broker does not
 /// deliver the message before that time.
@@ -50,8 +50,9 @@ pub const DELIVERY_TIME: &str = "_AMQ_SCHED_DELIVERY";
 /// Name of the string property that holds an application-assigned id for duplicate detection. The broker
 /// drops a message if its destination has recently received the same id.
 pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
-/// Name of the property that the broker checks instead of [`DUPLICATE_ID`] if a message is
-/// [bridged](Message::is_bridged). It is ignored if an application resends the message.
+/// Name of the property that the broker uses for duplicate detection, instead of [`DUPLICATE_ID`], if a
+/// message is [bridged](Message::is_bridged). The broker ignores the property if an application resends the
+/// message.
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
 /// Name of the property in which a bridge records the [original id](Message::original_id) of a message.
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
@@ -203,8 +204,8 @@ impl Message {
     }
 
     /// Returns the id assigned by the original producer, or `None` if the message has no id. Unlike
-    /// `JMSMessageID`, it does not change when a bridge forwards the message, so it can detect duplicates
-    /// across brokers.
+    /// `JMSMessageID`, this id does not change when a bridge forwards the message, so you can use it to
+    /// detect duplicates across brokers.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
         match self.properties().get(BRIDGE_ORIGINAL_ID).and_then(Value::as_str) {

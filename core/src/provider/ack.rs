@@ -13,7 +13,7 @@ use crate::id::{SubscriptionId, TransactionId};
 pub struct Ack {
     /// The subscription that received the deliveries.
     pub subscription: SubscriptionId,
-    /// The number of the first delivery that this ack covers.
+    /// The sequence number of the first delivery that this ack covers.
     pub first: u64,
     /// The number of the last delivery that this ack covers (inclusive).
     pub last: u64,
@@ -54,8 +54,8 @@ pub enum AckKind {
     Unmatched,
     /// The consumer skipped the message because it had expired (OpenWire ack type 6).
     ///
-    /// A message without an expiration time cannot expire, so the provider requeues such a message with its
-    /// delivery count unchanged.
+    /// If the message in fact has no expiration time, the provider requeues it with its delivery count
+    /// unchanged.
     Expired,
     /// Reports that the message could not be delivered because encoding or decoding it failed.
     ///

@@ -15,8 +15,8 @@ use crate::selector::Selector;
 /// with [`Command::MarkDelivered`] or [`Command::MarkWritten`].
 pub const MAX_PREFETCH_BYTES: u64 = 2 * 1024 * 1024;
 
-/// The number of delivered bytes after which a client sends `MarkDelivered`, so that dispatch does not pause
-/// at `MAX_PREFETCH_BYTES`.
+/// A client sends `MarkDelivered` once it has passed this many bytes of messages to the application without
+/// reporting them. This keeps the provider from pausing dispatch at `MAX_PREFETCH_BYTES`.
 pub const PREFETCH_REPORT_BYTES: u64 = MAX_PREFETCH_BYTES / 4;
 
 /// A request on a connection. Each variant documents when its [`Receipt`](super::Receipt) completes.
@@ -62,7 +62,7 @@ pub enum Command {
     CloseSubscription {
         /// The subscription to close.
         subscription: SubscriptionId,
-        /// The number of the last delivery that the application received, or 0 if none.
+        /// The sequence number of the last delivery that the application received, or 0 if it received none.
         last_delivered: u64,
     },
     /// Closes a subscription and requeues its unsettled messages. The messages are requeued atomically, so
@@ -97,7 +97,7 @@ pub enum Command {
     Requeue {
         /// The subscription that received the message.
         subscription: SubscriptionId,
-        /// The delivery number.
+        /// The delivery number of the message to requeue.
         number: u64,
         /// The reason why processing failed. If set, the redelivery policy applies. If `None`, the message is
         /// available immediately and its delivery count is unchanged.
@@ -118,15 +118,17 @@ pub enum Command {
         /// deliveries.
         number: u64,
     },
-    /// Records that an acceptor wrote deliveries to the network. They no longer count towards
-    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out. Acceptors submit this for third-party
-    /// clients, which may delay their acks until they have received a certain number of messages and would
-    /// otherwise stall.
+    /// Records that an acceptor wrote deliveries to the network. These deliveries no longer count towards
+    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out.
+    ///
+    /// Acceptors submit this command for third-party clients. Such a client may delay its acks until it has
+    /// received a certain number of messages, so it would stall if the byte limit stopped dispatch first.
     MarkWritten {
         /// The subscription that the messages were dispatched to. The command is ignored if it does not
         /// exist.
         subscription: SubscriptionId,
-        /// The delivery number. All earlier deliveries are marked too.
+        /// The delivery number of the last message that was written. The command also applies to all earlier
+        /// deliveries.
         number: u64,
     },
     /// Adds credit to a subscription that uses [`Credit::Explicit`].
@@ -152,11 +154,13 @@ pub enum Command {
         subscription: SubscriptionId,
         /// The new prefetch size. See [`Credit::Window`].
         prefetch: u32,
-        /// See [`Credit::Window`].
+        /// The maximum number of unsettled messages allowed beyond `prefetch`, or `None` for no limit. See
+        /// [`Credit::Window`].
         extension: Option<u32>,
     },
-    /// Begins a transaction on this connection. If an XA branch exists and is not prepared, the connection
-    /// joins or resumes it. Each `Begin` of an XA branch needs its own [`Command::End`].
+    /// Begins a transaction on this connection. If the id refers to an existing XA branch that is not yet
+    /// prepared, the connection joins or resumes that branch. Each `Begin` of an XA branch needs its own
+    /// [`Command::End`].
     Begin {
         /// A client-assigned transaction id.
         transaction: TransactionId,
@@ -173,7 +177,7 @@ pub enum Command {
     },
     /// Dissociates an XA transaction from this connection.
     End {
-        /// The transaction to dissociate.
+        /// The XA transaction to dissociate from the connection.
         transaction: TransactionId,
     },
     /// Prepares an XA transaction (phase one of a two-phase commit). Completes with the provider's vote once
@@ -204,7 +208,8 @@ pub enum Command {
         /// The transaction to forget.
         transaction: TransactionId,
     },
-    /// Requests the ids of all prepared or heuristically completed XA branches. The receipt returns them.
+    /// Requests the ids of all prepared or heuristically completed XA branches. The command's `Receipt`
+    /// resolves to these ids.
     Recover,
     /// Opens a browser on a snapshot of a queue. Completes when the snapshot has been taken.
     ///

@@ -4,7 +4,8 @@ use super::{Command, Confirmation, ProviderError};
 use crate::id::TransactionId;
 use crate::xa::XaCode;
 
-/// A request that can complete an XA branch. This includes a prepare, which completes a read-only branch.
+/// A request that can complete an XA branch. `Prepare` is included because a read-only branch is complete as
+/// soon as it is prepared.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum BranchRequest {
     /// The first phase of a two-phase commit.
@@ -13,7 +14,7 @@ pub enum BranchRequest {
     Commit,
     /// A commit without a preceding prepare.
     CommitOnePhase,
-    /// A rollback.
+    /// A rollback of the branch, whether or not it has been prepared.
     Rollback,
 }
 

@@ -20,7 +20,7 @@ pub struct ConnectOptions {
     pub user: Option<Arc<str>>,
     /// The password.
     pub password: Option<Password>,
-    /// The certificates for a connection that uses TLS.
+    /// The PEM files to use if the connection uses TLS.
     pub tls: TlsFiles,
     /// How long to wait for a remote broker's response when closing the connection. `None` selects the
     /// provider's default.

@@ -177,8 +177,8 @@ pub enum ProviderError {
         /// The store's description of the limit that was reached.
         reason: String,
     },
-    /// A send was rejected because of a per-destination limit, or because of any resource limit on a remote
-    /// broker.
+    /// A send was rejected because a destination reached one of its limits. With a remote broker, this
+    /// variant also covers all other resource limits.
     #[error("broker resources exhausted while sending {message_id} to {destination}: {reason}")]
     ResourceExhausted {
         /// The id of the rejected message.
@@ -234,8 +234,8 @@ fn describe_subscription(name: &str, client_id: &str) -> String {
 }
 
 impl ProviderError {
-    /// The value of `exception` in a [`Self::Remote`] error if the client could not encode the request, for
-    /// example because it exceeds the broker's maximum frame size.
+    /// The value of `exception` in a [`Self::Remote`] error that the client raised itself because it could
+    /// not encode the request. For example, the request may exceed the broker's maximum frame size.
     pub const CLIENT_SIDE: &'static str = "client-side error";
 
     /// Returns `true` if the error means that the connection and all its resources are closed.

@@ -30,7 +30,8 @@ pub const DELIVERIES: &str = "scheduledDeliveries";
 
 /// The common prefix of ActiveMQ's scheduling properties.
 const PREFIX: &str = "AMQ_SCHEDULED_";
-/// The maximum number of repeats if a schedule has no period, in which case all deliveries happen at once.
+/// The maximum repeat count for a schedule that has no period. Such a schedule delivers all of its repeats at
+/// once.
 const MAX_IMMEDIATE_REPEATS: u32 = 1_000;
 
 /// The times at which the broker delivers a message.
@@ -100,7 +101,8 @@ impl Schedule {
         self.cron.is_some() || self.repeats > 0
     }
 
-    /// Returns whether the schedule consists only of a JMS delivery time.
+    /// Returns whether the schedule specifies only a JMS delivery time, with no additional delay and no
+    /// repetition.
     #[must_use]
     pub fn is_delivery_time(&self) -> bool {
         self.start.is_some() && self.delay.is_none() && !self.is_recurring()

@@ -16,7 +16,8 @@ const END_TIME: &str = "ACTION_END_TIME";
 const DESTINATION: &str = "AMQ_SCHEDULER_DESTINATION";
 const ALL_TIMES: RangeInclusive<Timestamp> = Timestamp(0)..=Timestamp(u64::MAX);
 
-/// A request to list or cancel scheduled messages. Sending it completes once the broker has executed it.
+/// A request to list or cancel scheduled messages. A send of this request completes once the broker has
+/// executed the request.
 #[derive(Clone, Debug, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct SchedulerRequest {
@@ -35,12 +36,13 @@ pub enum SchedulerAction {
     Browse(Destination),
     /// Cancels the message with the given [job id](JOB_ID).
     Remove(String),
-    /// Cancels all selected messages.
+    /// Cancels all scheduled messages that the request selects.
     RemoveAll,
 }
 
 impl SchedulerRequest {
-    /// Creates a request for the messages of `destination`, regardless of when they are due.
+    /// Creates a request that selects the scheduled messages for `destination`, regardless of when they are
+    /// due. `None` selects the messages for all destinations.
     #[must_use]
     pub fn new(action: SchedulerAction, destination: Option<Destination>) -> Self {
         Self { action, destination, due: ALL_TIMES }

@@ -112,7 +112,7 @@ enum Scalar<'a> {
 }
 
 impl Scalar<'_> {
-    /// Interprets a string as a boolean or a number.
+    /// Parses a string as a number or a boolean. Returns `Opaque` if it is neither.
     fn convert(text: &str) -> Self {
         let number = text.parse().map(Number::Long).or_else(|_| text.parse().map(Number::Double));
         number.map(Self::Number).or_else(|_| text.parse().map(Self::Boolean)).unwrap_or(Self::Opaque)
@@ -122,7 +122,7 @@ impl Scalar<'_> {
 /// The rule for comparing a string with a value of another type.
 #[derive(Clone, Copy, PartialEq)]
 pub(super) enum Typing {
-    /// The comparison is false, as JMS specifies.
+    /// Comparing a string with a value of another type yields `false`, as JMS specifies.
     Strict,
     /// The string is parsed as a number or a boolean before the comparison.
     ConvertStrings,

@@ -255,7 +255,7 @@ proptest! {
 }
 
 #[test]
-fn converting_selector_compares_strings_with_numbers_and_booleans() {
+fn string_conversion_lets_a_selector_compare_strings_with_numbers_and_booleans() {
     let matches = |source| Selector::parse_converting(source).unwrap().unwrap().matches(&message());
     assert!(matches("s = 5 AND 4.5 < s AND s BETWEEN 1 AND 10 AND t = 'true' AND s = '5'"));
     assert!(!matches("s = '5.0' OR JMSXGroupID <> 1 OR s = TRUE"));

@@ -1,4 +1,5 @@
-//! An order-to-email pipeline. The listeners do not depend on the protocol that a client uses.
+//! Listeners that turn orders into e-mails. They work the same way whichever protocol a client uses to send
+//! its orders.
 
 use corriere::prelude::*;
 

@@ -1,4 +1,4 @@
-//! One send reaches three queues and a topic.
+//! Demonstrates composite destinations: a single send reaches three queues and a topic.
 
 use anyhow::Result;
 use corriere::core::{Destination, Session};

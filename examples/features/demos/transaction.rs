@@ -1,4 +1,4 @@
-//! Transacted sends become visible at the commit, and a rollback discards them.
+//! Shows that transacted sends become visible on commit and are discarded on rollback.
 
 use anyhow::Result;
 use corriere::core::{AcknowledgeMode, Destination, Session};

@@ -325,7 +325,7 @@ pub(super) fn constant_name(id: &str) -> String {
 }
 
 /// Returns whether `item` has the key `queue`, `topic` or `destination`. Spring's `destination` key is not
-/// supported, but that error is reported separately.
+/// supported, but it counts here because using it is reported as a separate error.
 fn is_destination(item: &NestedMeta) -> bool {
     let NestedMeta::Meta(meta) = item else { return false };
     ["queue", "topic", "destination"].iter().any(|key| meta.path().is_ident(key))

@@ -74,7 +74,8 @@ impl Function {
         })
     }
 
-    /// Returns the types of the arguments that could be the payload.
+    /// Returns the types of the arguments that are extracted with `FromDelivery`. The payload argument, if
+    /// any, is among them.
     pub(super) fn extractors(&self) -> impl Iterator<Item = &Type> {
         let extractors = self.arguments.iter().filter(|(_, source)| matches!(source, Source::Extractor));
         extractors.map(|(argument, _)| &argument.ty)

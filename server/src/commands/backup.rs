@@ -41,7 +41,7 @@ impl Export {
 }
 
 /// Writes the export to a temporary file and then renames it to `path`, so that a failed export never
-/// replaces an earlier backup.
+/// replaces an earlier backup. Returns the number of exported messages.
 fn save(export: impl Read, path: &Path) -> Result<u64> {
     let path = std::path::absolute(path)?;
     let mut temporary = NamedTempFile::new_in(path.parent().unwrap_or(&path))?;

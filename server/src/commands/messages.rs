@@ -17,7 +17,7 @@ use super::Incomplete;
 use crate::api::{Api, Endpoint, encode, query, queue_path};
 use crate::terminal::{Terminal, progress};
 
-/// The maximum number of messages in one request.
+/// The maximum number of messages to send or receive in one admin API request.
 const BATCH_MESSAGES: u64 = 500;
 /// The size threshold for a batch, in bytes. A batch is sent as soon as its message bodies reach this total
 /// size.

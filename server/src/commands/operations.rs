@@ -95,7 +95,8 @@ impl Move {
     }
 }
 
-/// Posts an operation to `path` and prints its result.
+/// Posts an operation to `path` and prints its result. `verb` is the past-tense verb that starts the printed
+/// summary.
 pub(super) fn execute(
     api: &Api,
     path: &str,

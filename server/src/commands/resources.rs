@@ -16,7 +16,8 @@ use crate::terminal::Terminal;
 pub(crate) trait Resource: Args {
     type Info: Serialize + DeserializeOwned;
     const HEADER: &[&str];
-    /// The phrase in the confirmation prompt that describes the side effect of deleting the resource.
+    /// The side effect of deleting the resource. It completes the confirmation prompt "delete KIND NAME and
+    /// ...".
     const CONSEQUENCE: &str = "discard its messages";
 
     fn row(info: &Self::Info) -> Vec<String>;

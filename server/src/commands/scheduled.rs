@@ -1,4 +1,4 @@
-//! `corriere scheduled`.
+//! The `corriere scheduled` command, which manages scheduled messages.
 
 use anyhow::Result;
 use corriere::core::schedule::{DELIVERIES, NEXT_TIME};

@@ -99,7 +99,7 @@ fn shell_completion_script_lists_the_subcommands() {
 }
 
 #[test]
-fn groups_can_be_separated_by_commas() {
+fn user_add_accepts_a_comma_separated_list_of_groups() {
     let directory = tempdir().unwrap();
     finish(&mut corriere(directory.path(), "user add ada --group shop,monitors"), "secret\n", 0);
     let users = finish(&mut corriere(directory.path(), "user list --json"), "", 0);

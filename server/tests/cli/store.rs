@@ -78,7 +78,7 @@ fn corrupt_store_is_detected_and_repaired() {
 /// This test is only meaningful when run as a non-root user, because root can write to read-only files.
 #[cfg(unix)]
 #[test]
-fn all_commands_work_on_read_only_store() {
+fn store_commands_succeed_on_a_read_only_data_directory() {
     use std::fs::{Permissions, read_dir, set_permissions};
     use std::os::unix::fs::PermissionsExt;
 

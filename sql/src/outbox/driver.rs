@@ -1,4 +1,4 @@
-//! Runs portable statements on a connection of any `sqlx` driver.
+//! Executes SQL statements through a common interface for all supported `sqlx` drivers.
 
 use futures_util::future::BoxFuture;
 use sqlx::Database;

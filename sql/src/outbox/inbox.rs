@@ -1,4 +1,5 @@
-//! The database transaction of one handler call.
+//! The `Inbox` handler argument, which runs each handler call in a database transaction and skips duplicate
+//! messages.
 
 use std::fmt::Debug;
 use std::ops::{Deref, DerefMut};
@@ -52,7 +53,7 @@ pub enum InboxError {
         "the inbox requires a `JMSMessageID` or a `corriereMessageKey` property, but the message has neither"
     )]
     MissingKey,
-    /// The handler moved the argument to a task that is still running.
+    /// The handler moved its `Inbox` argument into a task that was still running when the handler returned.
     #[error("the `Inbox` argument is still in use after the handler returned")]
     StillInUse,
     /// The transaction ended while the handler was running, for example because of a deadlock.
@@ -71,8 +72,9 @@ pub trait InboxTransaction: Debug + Send + Sync {
 }
 
 impl<DB: Driver> Inbox<DB> {
-    /// Begins a transaction that records the keys of `messages`. If another transaction is processing the same
-    /// key, the primary key makes this call wait for the outcome of that transaction.
+    /// Begins a transaction that records the idempotency keys of `messages`. If another transaction has
+    /// already inserted one of the keys, the table's primary key constraint blocks this call until that
+    /// transaction ends.
     #[doc(hidden)]
     pub async fn begin(
         pool: &Pool<DB>,

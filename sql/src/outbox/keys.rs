@@ -4,19 +4,20 @@ use corriere_core::Message;
 use corriere_core::message::GROUP_ID;
 use sha2::{Digest, Sha256};
 
-/// The message property that holds the stable key of an outbox row. A row that is published twice has a new
-/// `JMSMessageID` each time, but the same key.
+/// The name of the message property that holds an outbox row's key. If a row is published twice, the two
+/// messages have different `JMSMessageID`s but the same key.
 pub const MESSAGE_KEY: &str = "corriereMessageKey";
 
 const MAX_KEY_BYTES: usize = 255;
 
-/// Returns the deduplication key of `message`: its `MESSAGE_KEY` property, or else its original id.
+/// Returns the deduplication key of `message`. The key combines the destination with the `MESSAGE_KEY`
+/// property, or with `Message::original_id` if that property is not set.
 pub(super) fn inbox_key(message: &Message) -> Option<String> {
     property(message, MESSAGE_KEY).or_else(|| message.original_id()).map(|key| scoped(message, &key))
 }
 
-/// Returns the key shared by the messages that must be published in order. It is empty for an ungrouped
-/// message.
+/// Returns the key that identifies the message's group (`JMSXGroupID`), or an empty string if the message has
+/// no group. Messages in the same group must be published in order.
 pub(super) fn group_key(message: &Message) -> String {
     property(message, GROUP_ID).map(|group| scoped(message, &group)).unwrap_or_default()
 }
@@ -25,7 +26,8 @@ pub(super) fn destination(message: &Message) -> String {
     message.headers().destination.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 
-/// Returns `text`, or its hash if a key column cannot hold it.
+/// Returns `text` unchanged if it can be stored in a key column. Returns its SHA-256 hash if it is too long
+/// or contains a NUL character.
 pub(super) fn bounded(text: String) -> String {
     if text.len() <= MAX_KEY_BYTES && !text.contains('\0') {
         return text;
@@ -33,7 +35,8 @@ pub(super) fn bounded(text: String) -> String {
     format!("{:02x?}", &Sha256::digest(text)[..]).replace(", ", "")
 }
 
-/// Prefixes `key` with the destination, so that copies from different destinations get distinct keys.
+/// Prefixes `key` with the message's destination, so that copies of a message on different destinations get
+/// distinct keys.
 fn scoped(message: &Message, key: &str) -> String {
     bounded(format!("{} {key}", destination(message)))
 }

@@ -43,11 +43,13 @@ pub struct Outbox {
 }
 
 impl Outbox {
-    /// Creates or upgrades the outbox and inbox tables, and starts a relay that publishes through `factory`.
-    /// The relay has two database connections of its own, so that a busy application cannot starve it.
+    /// Creates or upgrades the outbox and inbox tables, and starts the relay, a background task that
+    /// publishes the outbox's messages through `factory`. The relay has two database connections of its own,
+    /// so that a busy application cannot starve it.
     ///
     /// # Errors
-    /// Fails if the database is unreachable, a privilege is missing, or the schema is from a later release.
+    /// Fails if the database is unreachable, a privilege is missing, or the schema was created by a newer
+    /// version of Corriere.
     pub async fn start(
         source: DataSource,
         factory: ConnectionFactory,
@@ -85,7 +87,7 @@ impl Outbox {
         self.relay.wakeup.notify_one();
     }
 
-    /// Queries the current backlog.
+    /// Queries the database for the backlog of messages that have not been published yet.
     ///
     /// # Errors
     /// Fails if the database is unavailable.

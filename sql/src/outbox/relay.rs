@@ -1,4 +1,5 @@
-//! The background tasks of an outbox: publishing rows, measuring the lag and deleting old inbox keys.
+//! The outbox's background tasks, which publish pending messages, measure the publishing lag and delete old
+//! inbox keys.
 
 use std::error::Error as StdError;
 use std::sync::Arc;
@@ -15,8 +16,9 @@ use super::tables::{OutboxStatus, Tables};
 use crate::data_source::DataSource;
 
 const RETRY_INTERVAL: Duration = Duration::from_secs(1);
-/// If a destination rejects this many sends in one batch, the relay skips it for one lease duration. The rows
-/// for a full destination would otherwise fill every batch and starve the other destinations.
+/// If a destination rejects this many sends in one batch, the relay stops sending to that destination for the
+/// duration of one lease. The rows for a full destination would otherwise fill every batch and starve the
+/// other destinations.
 const REJECTIONS_TO_SUSPEND: usize = 10;
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
 /// The time after which a database or a broker that does not respond is considered unavailable.
@@ -27,7 +29,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 pub struct OutboxOptions {
     /// How often an idle relay checks for committed rows.
     pub poll_interval: Duration,
-    /// How long other instances wait before they take over the batch of a relay that crashed.
+    /// How long other application instances wait before they take over the messages that a crashed relay was
+    /// sending.
     pub lease: Duration,
     /// How long the inbox remembers the key of a processed message.
     pub inbox_retention: Duration,

@@ -82,7 +82,7 @@ async fn store<DB: Driver>(
     Ok(id)
 }
 
-/// Inserts a message whose headers have been set.
+/// Inserts `message` into the outbox table. The caller must already have set its headers.
 pub(super) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,

@@ -32,7 +32,8 @@ pub(super) const SCHEMA: Schema = Schema {
 const MAX_BATCH_ROWS: usize = 1_000;
 const MAX_BATCH_BYTES: usize = 16 << 20;
 
-/// Selects the rows that can be published now. A row that is waiting for a retry blocks only its own group.
+/// The SQL fragment that selects the rows that can be published now. A row that is waiting for a retry blocks
+/// only the rows in the same message group.
 const DUE_ROWS: &str = "FROM corriere_outbox o WHERE retry_at <= {now} AND (message_group = '' OR NOT EXISTS \
     (SELECT 1 FROM corriere_outbox b WHERE b.message_group = o.message_group AND b.retry_at > {now}))";
 
@@ -200,8 +201,8 @@ impl Tables {
     }
 }
 
-/// Returns the `LIMIT` for selecting a batch, given the average message size. With a fixed limit, the
-/// database would repeatedly send large rows that do not fit in the batch and are discarded.
+/// Returns the SQL `LIMIT` for selecting a batch, given the average message size in bytes. A fixed limit
+/// would make the relay repeatedly fetch large rows, only to discard those that do not fit in the batch.
 fn row_limit(average_size: usize) -> usize {
     // Rounding keeps the number of distinct prepared statements small.
     (MAX_BATCH_BYTES / average_size.max(1)).next_power_of_two().min(MAX_BATCH_ROWS)

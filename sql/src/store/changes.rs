@@ -1,7 +1,7 @@
-//! Row changes that have not reached the database, and their encoding in the local journal.
+//! Row changes that have not been written to the database yet, and their encoding in the local journal.
 //!
-//! Changes are grouped into consecutively numbered *revisions*. A revision contains whole write batches, and both
-//! a database transaction and a journal record contain whole revisions.
+//! Changes are grouped into consecutively numbered *revisions*. A write batch is never split across
+//! revisions, and a revision is never split across database transactions or journal records.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry as MapEntry;
@@ -20,7 +20,7 @@ const END_OF_REVISION: u8 = 4;
 pub(super) enum Change {
     /// Writes a row that is not in the database.
     Insert(Row),
-    /// Writes a row that may be in the database.
+    /// Writes a row, replacing any existing row that has the same key.
     Replace(Row),
     /// Deletes a row. A row of [`Table::Bodies`] is deleted only if no message refers to it.
     Delete,
@@ -62,8 +62,10 @@ impl Changes {
         }
     }
 
-    /// Returns whether the `Bodies` row `id` is a pending insert that a message still refers to. One lookup
-    /// is enough, because all copies of a message are inserted with the body and have consecutive ids.
+    /// Returns whether the `Bodies` row `id` is waiting to be inserted and a message still refers to it.
+    ///
+    /// Only the first pending `Messages` row at or after the body's id needs checking, because all copies of
+    /// a message are inserted together with the body and have consecutive ids.
     fn is_new_body_in_use(&self, id: u64) -> bool {
         let Some(Change::Insert(part)) = self.of(Table::Bodies).get(&id) else { return false };
         let [body] = part.required();
@@ -77,7 +79,7 @@ impl Changes {
 pub(super) struct ChangeBuffer {
     pub(super) changes: Changes,
     pub(super) record: Option<Vec<u8>>,
-    /// The last complete revision.
+    /// The number of the last complete revision (a group of changes that is written atomically).
     pub(super) revision: u64,
 }
 

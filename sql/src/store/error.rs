@@ -21,7 +21,7 @@ pub enum SqlStoreError {
     LeaseHeld {
         /// The database URL without credentials and options.
         database: String,
-        /// A description of the other broker.
+        /// A description of the broker that holds the lease.
         holder: String,
     },
     /// Another broker has taken over the database, or may have done so.
@@ -57,7 +57,8 @@ impl SqlStoreError {
     pub fn is_transient(&self) -> bool {
         const SQLITE_BUSY: u16 = 5;
         const SQLITE_FULL: u16 = 13;
-        /// The SQLSTATE classes for invalid data, constraints, credentials, missing objects and privileges.
+        /// The SQLSTATE classes of errors that a retry cannot fix: invalid data, constraint violations,
+        /// invalid credentials, missing objects and missing privileges.
         const PERMANENT_CLASSES: [&str; 5] = ["22", "23", "28", "3D", "42"];
         let Self::Database(SqlError::Database { source, .. }) = self else { return false };
         match source {

@@ -30,7 +30,7 @@ pub(super) struct Index {
     pub(super) buffer: ChangeBuffer,
     pub(super) producers: Producers,
     pub(super) transactions: HashMap<StoreTransaction, Transaction>,
-    /// The deleted queues and subscriptions whose messages are still to be deleted.
+    /// The ids of deleted queues and subscriptions that still have messages in the database.
     pub(super) removed_queues: BTreeSet<u64>,
     pub(super) last_message: u64,
     /// The highest row key assigned to a queue or a prepared transaction. Keys are never reused.
@@ -45,7 +45,7 @@ pub(super) struct Index {
 #[derive(Debug, Default)]
 pub(super) struct Transaction {
     pub(super) operations: Vec<Staged>,
-    /// The transaction's keys in [`Table::Prepared`].
+    /// The keys of this transaction's rows in [`Table::Prepared`].
     pub(super) rows: Vec<u64>,
     /// The error of a rejected operation, which prevents the transaction from committing.
     failure: Option<StoreError>,
@@ -114,7 +114,7 @@ impl Index {
         Err(error)
     }
 
-    /// Validates an operation up front, because an error from the database would stop the whole store.
+    /// Validates an operation before it reaches the database, where an error would stop the whole store.
     fn check(&self, operation: &StoreOperation) -> Result<(), StoreError> {
         let limit = |subject, bytes, limit| {
             let error = || format!("the {subject} has {bytes} bytes, but the SQL store's limit is {limit}");
@@ -262,7 +262,7 @@ impl Index {
         self.entries.insert(entry.id(), entry);
     }
 
-    /// Returns a committed message whose queue exists.
+    /// Returns the entry for message `id`, unless the message is uncommitted or its queue no longer exists.
     fn visible(&self, id: u64) -> Option<Entry> {
         self.entries
             .get(&id)
@@ -277,8 +277,9 @@ impl Index {
         }
     }
 
-    /// Counts a delivery that a crash interrupted as failed. If the delivery count is 0, the message was only
-    /// dispatched, and is flagged as possibly delivered instead.
+    /// Records that a crash interrupted a delivery, which counts as a failed delivery. If `attempt.delivery`
+    /// is 0, the message is known only to have been dispatched, so it is flagged as possibly delivered
+    /// instead.
     pub(super) fn interrupt(&mut self, attempt: Attempt) {
         self.update(attempt.stored.0, |state| {
             state.failed_deliveries = state.failed_deliveries.max(attempt.delivery);

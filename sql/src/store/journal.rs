@@ -32,7 +32,8 @@ pub(super) struct Journal {
     /// A random, non-zero id that identifies this journal.
     pub(super) id: u64,
     pub(super) directory: PathBuf,
-    /// The deliveries in progress. They are kept outside the log because they need no fsync.
+    /// The file that records the deliveries in progress. It is separate from the journal's log because these
+    /// records need no fsync.
     pub(super) deliveries: AttemptsFile,
     /// The deliveries that were in progress when the previous process stopped.
     pub(super) interrupted: Vec<Attempt>,
@@ -43,7 +44,8 @@ pub(super) struct Journal {
 
 #[derive(Debug)]
 struct Records {
-    /// For each record in the journal, its last revision (0 if recovered at startup) and its id.
+    /// A `(revision, id)` pair for each record in the journal. The revision is the latest that the record
+    /// contains, or 0 if the record was recovered at startup.
     stored: VecDeque<(u64, StoredId)>,
     last_id: StoredId,
 }
@@ -113,7 +115,8 @@ impl Journal {
         Ok(())
     }
 
-    /// Appends a record that ends with `revision`. The previous append must have completed.
+    /// Appends a record of encoded row changes. `revision` is the last revision that the record contains. The
+    /// previous append must have completed.
     pub(super) fn append(
         &self,
         revision: u64,
@@ -134,7 +137,8 @@ impl Journal {
         self.store.write(WriteBatch { operations, is_awaited: true, resumes_appends: true }, completion);
     }
 
-    /// Removes the records up to `revision`. The removal need not be durable: replay skips old revisions.
+    /// Removes the records up to and including `revision`. The removal need not be durable, because replay
+    /// skips revisions that the database already has.
     pub(super) fn truncate(&self, revision: u64) {
         let mut records = self.records.lock();
         let count = records.stored.partition_point(|(last, _)| *last <= revision);

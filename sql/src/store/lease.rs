@@ -22,15 +22,16 @@ const MIN_ACQUIRE_TIMEOUT: Duration = Duration::from_secs(30);
 #[derive(Debug)]
 pub(super) struct Lease {
     pub(super) session: Session,
-    /// The last revision that is known to be committed.
+    /// The last database revision that is known to be committed. Each `commit` stores its revision in the
+    /// lease row, so that a retry can tell whether the first attempt succeeded.
     pub(super) revision: u64,
     token: u64,
     duration: Duration,
 }
 
 impl Lease {
-    /// Acquires the lease. If the lease is held, waits until it expires or until its holder proves to be alive
-    /// by renewing it.
+    /// Acquires the lease. If another broker holds the lease, waits for it to expire. Fails with `LeaseHeld`
+    /// if that broker renews the lease in the meantime.
     pub(super) async fn acquire(options: &SqlStoreOptions, journal: Option<&Journal>) -> Result<Self> {
         let (source, duration) = (&options.source, options.lease_duration);
         let mut session = Session::new(source, "write to", MIN_ACQUIRE_TIMEOUT.max(2 * duration));
@@ -120,7 +121,7 @@ impl Lease {
     }
 }
 
-/// Runs the statements in `prefix` and then reads the lease.
+/// Runs the SQL statements in `prefix`, then returns the lease row from `corriere_store`.
 async fn read(session: &mut Session, prefix: &str) -> Result<Row> {
     let row = session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop();
     row.ok_or_else(|| session.inconsistent("has no row in table `corriere_store`"))
@@ -137,8 +138,9 @@ async fn check_privileges(session: &mut Session) -> Result<()> {
     session.query(&(probes.concat() + "UPDATE corriere_store SET id = id WHERE 1 = 0")).await.map(drop)
 }
 
-/// Checks that the local journal belongs to this database. `expected` is the journal id that the database has
-/// recorded. It is 0 unless a journaled broker stopped without a final checkpoint.
+/// Checks that the local journal belongs to this database. `expected` is the journal id recorded in the
+/// database. That id is 0 unless a broker with a local journal stopped before it had written all its changes
+/// to the database.
 fn check_journal(session: &Session, expected: u64, journal: Option<&Journal>) -> Result<()> {
     match journal {
         Some(journal) if journal.id == expected => Ok(()),

@@ -20,8 +20,9 @@ pub struct SqlStoreOptions {
     /// A description of this broker. It appears in the errors and logs of other brokers that find the lease
     /// taken. Default: the process id and the host name.
     pub holder: String,
-    /// How long the lease stays valid after each renewal, from 1 s to 1 h. Once it expires, another broker
-    /// may take over. Also the timeout for each statement that writes to PostgreSQL or MySQL. Default: 10 s.
+    /// How long this broker's lease on the database stays valid after each renewal, from 1 s to 1 h. Once the
+    /// lease expires, another broker may take over. This value is also the timeout for each statement that
+    /// writes to PostgreSQL or MySQL. Default: 10 s.
     pub lease_duration: Duration,
     /// Whether other brokers are waiting to take over. If `true`, the store fails when it cannot reach the
     /// database for `lease_duration`, so that clients fail over. If `false` (the default), the store keeps

@@ -1,8 +1,11 @@
 //! The store's write path, and the state that the broker's threads share with the store's tasks.
 //!
-//! The submitting thread applies a batch to the [`Index`]. The batch completes when its revision is durable,
-//! either in the database or in the local journal. The database and the journal each have at most one write
-//! in flight, which contains all revisions since their previous write (group commit).
+//! The submitting thread applies a write batch to the [`Index`]. The resulting row changes are grouped into
+//! numbered *revisions*. A batch completes when its revision is durable, either in the database or in the
+//! local journal.
+//!
+//! The database and the journal each have at most one write in flight. Each write contains all revisions
+//! since the previous write (group commit).
 
 use std::collections::{BTreeMap, VecDeque};
 use std::mem::{replace, take};
@@ -26,7 +29,8 @@ use super::tables::{Row, Table};
 
 /// The amount of new journal data that triggers a checkpoint to the database.
 const CHECKPOINT_BYTES: usize = 32 << 20;
-/// The amount of new journal data at which writes wait for the database, which bounds the store's memory.
+/// The maximum amount of data written to the journal since the last checkpoint started. At this limit, writes
+/// wait for the database, which bounds the store's memory use.
 const MAX_JOURNALED_BYTES: usize = 2 * CHECKPOINT_BYTES;
 /// How long a batch may be delayed for group commit if no client is waiting for it.
 const LINGER: Duration = Duration::from_millis(5);
@@ -41,9 +45,11 @@ pub(super) struct Pipeline {
     /// Cancelled when the store has failed or closed.
     pub(super) stopped: CancellationToken,
     wake_linger: Notify,
-    /// Wakes `record_deliveries` after a database commit, or when the store goes offline or stops.
+    /// Wakes the threads that are blocked in `record_deliveries`. Signalled after a database commit, and when
+    /// the store goes offline or stops.
     progress: Condvar,
-    /// Keeps completions in order when the journal and the database finish writes at the same time.
+    /// Held while running completion callbacks, so that they run in order even if the journal and the
+    /// database finish writes at the same time.
     completing: Mutex<()>,
 }
 
@@ -52,27 +58,29 @@ pub(super) struct State {
     pub(super) index: Index,
     /// The changes in the database transaction that is in flight.
     pub(super) committing: Arc<Changes>,
-    /// The batches that cannot be applied until the reader task has loaded the uncached messages that they
-    /// affect. Later batches queue behind them to preserve the order.
+    /// Write batches that are waiting for the reader task to load the uncached messages that they affect.
+    /// Later batches also wait here, so that batches are applied in order.
     pub(super) stalled: VecDeque<(WriteBatch, Option<Completion>)>,
     pub(super) loads: VecDeque<(Vec<StoredId>, LoadCallback)>,
     pub(super) scans: VecDeque<(ScanRange, ScanCallback)>,
     /// The error for new requests, once the store is closing or has stopped.
     pub(super) rejection: Option<StoreError>,
-    /// The completions of applied batches that are not yet durable, each with its revision and result.
+    /// The batches that have been applied to the index but are not yet durable, as `(revision to wait for,
+    /// completion callback, result to report)`.
     waiters: VecDeque<(u64, Completion, Result<(), StoreError>)>,
-    /// The callers of [`Pipeline::checkpoint`], each with the revision that it waits for.
+    /// The pending [`Pipeline::checkpoint`] calls. Each call waits until the database has committed the
+    /// paired revision.
     checkpoints: Vec<(u64, oneshot::Sender<()>)>,
-    /// The last revision in the database.
+    /// The latest revision (numbered group of changes) that has been committed to the database.
     committed: u64,
-    /// Whether the current revision must be written as soon as possible.
+    /// Whether the latest changes to the index must be made durable as soon as possible.
     is_due: bool,
     is_offline: bool,
     is_appending: bool,
-    /// The size of the journal records since the start of the last checkpoint.
+    /// The total size of the records written to the journal since the last checkpoint started.
     journaled_bytes: usize,
-    /// The last revision that the journal rejected because it was full. Replay cannot skip a revision, so
-    /// journal writes pause until the database has committed this one.
+    /// The last revision that could not be written because the journal was full. Journal writes pause until
+    /// the database has committed this revision, because replay cannot skip a missing revision.
     unjournaled: u64,
 }
 
@@ -101,7 +109,8 @@ impl Pipeline {
         pipeline
     }
 
-    /// Applies a batch. Calls `completion` when it is durable, or immediately if `must_wait` is `false`.
+    /// Submits a batch for writing. Calls `completion` when the batch is durable, or immediately if
+    /// `must_wait` is `false`.
     pub(super) fn submit(self: &Arc<Self>, batch: WriteBatch, completion: Completion, must_wait: bool) {
         let mut state = self.state.lock();
         if let Some(error) = state.rejection.clone() {
@@ -124,7 +133,8 @@ impl Pipeline {
         Completion::complete_all(completion.map(|completion| (completion, Ok(()))));
     }
 
-    /// Applies the first `count` stalled batches, given the `entries` that they affect.
+    /// Applies the first `count` batches that were waiting for messages to be loaded from the database.
+    /// `entries` holds the loaded messages.
     pub(super) fn resume(self: &Arc<Self>, count: usize, entries: BTreeMap<u64, Entry>) {
         let mut state = self.state.lock();
         state.index.cache(entries);
@@ -194,8 +204,8 @@ impl Pipeline {
         Completion::complete_all(done);
     }
 
-    /// Writes rows of [`Table::Deliveries`] and blocks until they are committed. Returns early during a
-    /// database outage, because blocking the broker would also keep it from timing out blocked sends.
+    /// Writes rows to [`Table::Deliveries`] and blocks until they are committed. Returns early during a
+    /// database outage, because the broker cannot time out blocked sends while it waits in this call.
     pub(super) fn record_deliveries(&self, rows: impl IntoIterator<Item = (u64, Row)>) {
         let mut state = self.state.lock();
         for (id, row) in rows {
@@ -208,7 +218,7 @@ impl Pipeline {
             .wait_while(&mut state, |it| it.committed < revision && !it.is_offline && it.rejection.is_none());
     }
 
-    /// Waits until the database has all changes so far.
+    /// Waits until all changes made so far have been committed to the database.
     pub(super) async fn checkpoint(&self) -> Result<()> {
         let (sender, committed) = oneshot::channel();
         {
@@ -239,7 +249,8 @@ impl Pipeline {
             || (has_interval_elapsed && state.journaled_bytes > 0 && !state.index.buffer.changes.is_empty())
     }
 
-    /// Returns the changes for the next database transaction, and the revision that they lead to.
+    /// Takes the buffered changes for the next database transaction. Also returns the revision that the
+    /// database will have once they are committed.
     pub(super) fn begin_commit(self: &Arc<Self>) -> (Arc<Changes>, u64) {
         let mut state = self.state.lock();
         let revision = state.index.end_revision();
@@ -264,8 +275,8 @@ impl Pipeline {
         self.complete_through(revision);
     }
 
-    /// Reports an outage to the broker, unless the journal can still confirm writes. The broker then blocks new
-    /// sends until their timeout, as it does for a full disk.
+    /// Reports a database outage to the broker, which then blocks new sends as it does when a disk is full.
+    /// Does nothing while the local journal can still confirm writes.
     pub(super) fn set_offline(&self, error: &SqlStoreError) {
         let mut state = self.state.lock();
         let is_blocked = self.journal.is_none() || state.is_journal_paused() || !state.stalled.is_empty();

@@ -17,7 +17,8 @@ pub(super) struct Producers {
     known: LinkedHashMap<Arc<str>, Producer>,
     /// A logical clock that advances with every message.
     clock: u64,
-    /// The value of `clock` at the end of the last revision.
+    /// The value of `clock` at the last call to `write_changes`. Producers that were active since then have
+    /// unwritten changes.
     written: u64,
 }
 

@@ -1,7 +1,7 @@
 //! The task that loads and scans messages.
 //!
-//! Changes move from memory to the database and never back. A read therefore looks in memory first, and cannot
-//! miss a change that is committed while the read is in progress.
+//! A change is held in memory until it has been committed to the database. A read checks memory first and the
+//! database second, so it cannot miss a change that is committed while the read is in progress.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -67,7 +67,9 @@ impl<'a> Reader<'a> {
         }
     }
 
-    /// Serves all stalled write batches, one load and one scan. If a read fails, its request stays queued.
+    /// Performs one round of database reads. First loads the messages that the stalled write batches are
+    /// waiting for, then serves one load request and one scan request. If a read fails, its request stays
+    /// queued.
     async fn serve(&mut self) -> Result<()> {
         let state = &self.pipeline.state;
         let (stalled, missing, load, scan) = {

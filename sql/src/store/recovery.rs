@@ -20,10 +20,12 @@ use super::tables::{Row, Table};
 const ALL_ROWS: &str = "1 = 1";
 /// The number of sequence numbers that a [`PageSummary`] covers.
 const PAGE_SPAN: u64 = 1_024;
-/// The SQL condition for messages that the broker pages in on demand: committed and without delivery state.
+/// The SQL condition that matches the messages that the broker loads on demand instead of at startup. These
+/// messages are committed and have no delivery state, such as a failure count or a delay.
 const IS_PAGED: &str = "seq > 0 AND failures = 0 AND flags = 0 AND delayed_at = 0 AND not_before IS NULL";
 
-/// Recovers the store. The writer must be running, to commit changes and to renew the lease.
+/// Recovers the store. The writer must already be running, because it commits the changes made during
+/// recovery and renews the lease.
 pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
     let pipeline = reader.pipeline;
     if let Some(journal) = &pipeline.journal {
@@ -105,7 +107,8 @@ struct Backlog {
 }
 
 impl Backlog {
-    /// Adds `message` to the individually recovered messages, and subtracts it from its page summary, if any.
+    /// Adds `message` to `messages`. If a summary in `pages` already counts the message, decrements that
+    /// count so that the message is not counted twice.
     fn list(&mut self, message: RecoveredMessage) {
         if message.state == DeliveryState::default() {
             let pages = self.pages.iter_mut().filter(|page| page.priority == message.priority);
@@ -115,7 +118,8 @@ impl Backlog {
     }
 }
 
-/// Builds the broker's view of the store. Also deletes the messages of unfinished transactions and deleted queues.
+/// Builds the recovered state that the store returns to the broker. Also deletes the messages of deleted
+/// queues and of transactions that were neither committed nor prepared.
 fn assemble(
     index: &mut Index,
     listed: &BTreeMap<u64, Row>,

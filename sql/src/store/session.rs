@@ -18,12 +18,12 @@ use crate::dialect::Dialect;
 
 /// The pause between attempts to reach the database.
 pub(super) const RETRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The maximum number of rows in a statement that contains only integers.
+/// The maximum number of rows in one SQL statement whose values are all integers.
 pub(super) const MAX_ROWS: usize = 1_000;
-/// The maximum number of rows in a prepared statement. Each row count needs its own statement, and the driver
-/// caches 100 statements.
+/// The maximum number of rows that one prepared statement inserts. Each distinct row count needs its own
+/// prepared statement, and the driver caches only 100 statements.
 const MAX_PREPARED_ROWS: usize = 32;
-/// The size after which no more rows are added to a statement or script.
+/// Once an SQL statement or script reaches this size, no more rows are added to it.
 const TARGET_STATEMENT_BYTES: usize = 256 << 10;
 
 /// The PostgreSQL connection settings. Sequential scans are disabled, because the planner's statistics for
@@ -122,10 +122,10 @@ impl Session {
         Ok(rows.into_iter().map(|mut row| (row.values.remove(0).unwrap_or_default(), row)).collect())
     }
 
-    /// Writes `changes` in the open transaction, followed by the statements in `ending`.
+    /// Writes `changes` in the open transaction, then runs the SQL statements in `ending`.
     ///
-    /// Names and message contents are always bound as parameters. The other statements contain only integers,
-    /// so they are combined into scripts to save round trips.
+    /// Names and message contents are always bound as parameters. Statements whose values are all integers
+    /// need no parameters, so they are combined into scripts to save round trips.
     pub(super) async fn write(&mut self, changes: &Changes, ending: &str) -> Result<()> {
         let mut script = String::new();
         for table in Table::ALL {
@@ -183,7 +183,7 @@ impl Session {
     }
 }
 
-/// Returns the condition that selects the rows with the keys `ids`.
+/// Returns the SQL condition `id IN (...)` for `ids`.
 pub(super) fn has_id(ids: &[u64]) -> String {
     format!("id IN ({})", Vec::from_iter(ids.iter().map(|id| id.cast_signed().to_string())).join(","))
 }

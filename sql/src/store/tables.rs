@@ -37,12 +37,13 @@ pub(super) const SCHEMA: Schema = Schema {
     ]],
 };
 
-/// A table of the store. The discriminants are part of the local journal's format.
+/// A database table of the SQL store. Do not reorder the variants: their discriminants are written to the
+/// local journal.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Table {
     /// One row for each message in a queue or durable subscription.
     Messages,
-    /// The encoded messages. The copies of a topic message share their rows.
+    /// The encoded messages. A topic message is stored once and shared by all subscriptions that hold it.
     Bodies,
     /// Queues and durable subscriptions.
     Queues,
@@ -50,14 +51,16 @@ pub(super) enum Table {
     Producers,
     /// The operations of prepared XA transactions.
     Prepared,
-    /// The dispatches and delivery attempts in progress, which recovery uses to detect redeliveries.
+    /// Records of dispatched messages and of delivery attempts in progress. Recovery uses them to detect
+    /// redeliveries.
     Deliveries,
     /// A single row with the highest ids that have been used.
     Counters,
 }
 
 impl Table {
-    /// All tables, in the order in which they are written. A body can be deleted only after its messages.
+    /// All tables, in the order in which they are written. `Messages` precedes `Bodies`, because a body can
+    /// be deleted only after the messages that refer to it.
     pub(super) const ALL: [Self; 7] = [
         Self::Messages,
         Self::Bodies,
@@ -104,9 +107,10 @@ impl Table {
 /// The contents of a row, without its key.
 #[derive(Clone, Debug, Default)]
 pub(super) struct Row {
-    /// The integer columns. A `BIGINT` holds the bits of each value, so values above `i64::MAX` look negative.
+    /// The integer columns. Each `u64` is stored bit for bit in a signed `BIGINT`, so values above `i64::MAX`
+    /// appear negative in the database.
     pub(super) values: Vec<Option<u64>>,
-    /// The binary column, which is empty if the table has none.
+    /// The value of the binary column. Empty if the table has no binary column.
     pub(super) data: Bytes,
 }
 
@@ -115,12 +119,12 @@ impl Row {
         Self { values: required.iter().copied().map(Some).chain(nullable.iter().copied()).collect(), data }
     }
 
-    /// Returns the first `N` columns, which must be `NOT NULL`.
+    /// Returns the values of the first `N` integer columns, which must be `NOT NULL`.
     pub(super) fn required<const N: usize>(&self) -> [u64; N] {
         std::array::from_fn(|column| self.values.get(column).copied().flatten().unwrap_or_default())
     }
 
-    /// Returns the last `N` integer columns.
+    /// Returns the values of the last `N` integer columns, which are the nullable ones.
     pub(super) fn nullable<const N: usize>(&self) -> [Option<u64>; N] {
         self.values.last_chunk().copied().unwrap_or([None; N])
     }

@@ -1,5 +1,8 @@
-//! The store's thread. It has its own tokio runtime, because the broker blocks on the store at startup and at
-//! shutdown, and because a busy application must not delay the renewal of the lease.
+//! The SQL store's background thread.
+//!
+//! The thread has its own tokio runtime, for two reasons. The broker blocks while it waits for the store at
+//! startup and shutdown, which could stall a shared runtime. Also, a busy application must not delay the
+//! renewal of the database lease.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -20,7 +23,7 @@ use super::tables::SCHEMA;
 use super::writer::Writer;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for the queries that summarize the whole backlog.
+/// The timeout for recovery queries. It is long because these queries summarize the whole backlog.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Worker {

@@ -35,7 +35,7 @@ impl<'a> Writer<'a> {
         Self { pipeline, options, lease, renewed_at: Instant::now(), removed_queues: BTreeSet::new() }
     }
 
-    /// Runs until the store fails.
+    /// Commits changes and renews the lease in a loop. Returns only if the store fails.
     pub(super) async fn run<T>(mut self) -> Result<T> {
         let renewal_interval = self.options.lease_duration / RENEWALS_PER_LEASE;
         let checkpoint_interval =
@@ -90,8 +90,8 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Deletes some messages of a deleted queue in the next transaction. Deleting a long backlog with a single
-    /// statement would stall all other writes.
+    /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database transaction.
+    /// Deleting a long backlog with a single statement would stall all other writes.
     async fn purge(&mut self) -> Result<()> {
         let Some(queue) = self.removed_queues.first() else { return Ok(()) };
         let condition = format!("queue_id = {queue} AND seq > 0 LIMIT {MAX_ROWS}");

@@ -115,7 +115,8 @@ impl ConversionError {
         }
     }
 
-    /// Adds the path of the field that could not be deserialised to a deserialisation error.
+    /// Sets the path of the field that could not be deserialised. Has no effect unless this is a
+    /// deserialisation error.
     #[must_use]
     pub fn at(mut self, location: impl fmt::Display) -> Self {
         if let Self::Read { path, .. } = &mut self {

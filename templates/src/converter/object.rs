@@ -19,7 +19,7 @@ use super::{ConversionError, MessageConverter, Visit};
 pub struct ObjectConverter;
 
 impl ObjectConverter {
-    /// Creates an object converter.
+    /// Creates a converter that stores values as JSON in object messages.
     #[must_use]
     pub fn new() -> Self {
         Self

@@ -19,7 +19,8 @@ pub(super) fn serialized_name<T: Serialize + ?Sized>(value: &T) -> Option<&'stat
     name.get()
 }
 
-/// Calls `visit` with a `Probe` and returns the serde type name that the probe recorded, if any.
+/// Calls `visit` with a stub deserializer (`Probe`), and returns the first serde type name that the stub
+/// sees, if any.
 pub(super) fn deserialized_name(visit: impl FnOnce(Probe<'_>)) -> Option<&'static str> {
     let name = Cell::new(None);
     visit(Probe(&name));

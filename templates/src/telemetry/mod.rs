@@ -25,8 +25,8 @@ pub fn span_destination(destination: &Destination) -> &str {
     if destination.is_temporary() { TEMPORARY } else { destination.name() }
 }
 
-/// The span and the timer of one send. If the send is cancelled, the span ends without a result and no metric
-/// is recorded.
+/// The tracing span and metrics timer for one send. If the send is cancelled, the span ends without a result
+/// and no metric is recorded.
 #[derive(Debug)]
 pub struct SendObservation {
     span: Span,

@@ -219,7 +219,8 @@ impl<'a, D> SendBuilder<'a, D> {
         lease.settle(outcome).await
     }
 
-    /// Builds the complete message, including its id and trace context, for storage in an outbox.
+    /// Builds the complete message, including its id and trace context, without sending it. The caller stores
+    /// the message in an outbox.
     #[doc(hidden)]
     pub fn stage(
         mut self,

@@ -56,7 +56,7 @@ struct State {
 /// The kind of operation for which a session is borrowed from the pool.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Purpose {
-    /// A single send. Concurrent sends outside handlers are limited by the pool size.
+    /// A single send. Outside message handlers, the pool size limits the number of concurrent sends.
     Send,
     /// A receive. It is exempt from the pool size limit, because it may wait indefinitely.
     Receive,
@@ -224,8 +224,9 @@ impl SessionPool {
         Ok(Lease { session, slot: Some(slot) })
     }
 
-    /// Returns the running handler's session if it can be used for a non-transacted send. The broker
-    /// recognizes a handler's sends by their session and lets them exceed its limits to avoid deadlock.
+    /// Returns the session of the running message handler, if it can be used for a non-transacted send. The
+    /// broker lets sends on that session exceed its limits, because a blocked handler could never acknowledge
+    /// its message and free space.
     fn handler_session(&self) -> Option<Session> {
         Session::current().filter(|session| {
             self.mode == AcknowledgeMode::Auto
@@ -236,8 +237,10 @@ impl SessionPool {
         })
     }
 
-    /// Returns the calling task's session if the template can join its transaction. The session must come from
-    /// this pool's connection factory. It must be transacted, or be collecting sends for an outbox.
+    /// Returns the calling task's current session if the template can join that session's transaction.
+    ///
+    /// The session must come from this pool's connection factory. It must also be transacted or, unless
+    /// `purpose` is a receive, be collecting sends for a transactional outbox.
     fn joinable_session(&self, purpose: Purpose) -> Option<Session> {
         let session = Session::current().filter(|session| {
             session.is_transacted() || (purpose != Purpose::Receive && session.is_capturing())
@@ -303,8 +306,9 @@ impl SessionPool {
         }
     }
 
-    /// Discards the pool's connection if `error` shows that the connection was lost. The error is checked
-    /// because `is_open` may not reflect the loss yet. Calls in progress keep their existing sessions.
+    /// Discards the pool's connection if `error` shows that the connection was lost, which `is_open` may not
+    /// reflect yet. Does nothing if the connection identified by `generation` has already been replaced.
+    /// Calls in progress keep their existing sessions.
     fn discard_if_lost(&self, generation: u64, error: &Error) {
         let mut state = self.state.lock();
         if matches!(error, Error::Provider(error) if error.ends_connection())

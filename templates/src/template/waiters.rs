@@ -27,7 +27,7 @@ struct State {
     /// yet.
     sending: BTreeSet<u64>,
     /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply is paired
-    /// with the sequence number of the newest call at the time the reply arrived.
+    /// with the value that `last_call` had when the reply arrived.
     unmatched: VecDeque<(u64, Message)>,
 }
 
@@ -89,8 +89,8 @@ impl State {
         }
     }
 
-    /// Discards the unmatched replies that can no longer match a request because they arrived before every
-    /// in-flight send began.
+    /// Discards the unmatched replies that arrived before the oldest in-flight send began. They cannot be
+    /// replies to any request that is still being sent.
     fn discard_late_replies(&mut self) {
         let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
         let count = self.unmatched.partition_point(|(last_call, _)| *last_call < oldest);
@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn early_replies_are_matched_and_late_replies_are_discarded() {
+    fn reply_that_arrives_before_the_request_id_is_known_is_still_matched() {
         let waiters = Waiters::new();
         let (mut registration, mut receiver) = waiters.register();
         for id in ["ID:producer:1", "ID:producer:2"] {

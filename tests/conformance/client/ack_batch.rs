@@ -38,7 +38,8 @@ impl Fixture {
         Self { broker, connection, session, consumer, destination }
     }
 
-    /// Starts a `DupsOk` topic consumer with a prefetch of 10.
+    /// Starts a `DupsOk` topic consumer with a prefetch of 10. `messages` is the number of messages to
+    /// publish.
     async fn dups_ok(messages: usize) -> Self {
         Self::start("jms.prefetchPolicy.all=10", DupsOk, topic(), messages).await
     }
@@ -117,7 +118,7 @@ async fn optimized_acks_are_flushed_at_65_percent_of_prefetch() {
 }
 
 #[tokio::test]
-async fn client_sends_only_a_batched_ack_for_first_time_deliveries() {
+async fn first_deliveries_produce_one_batched_ack_and_no_other_command() {
     for (fixture, ack) in
         [(Fixture::optimized(7).await, "STANDARD 1-7"), (Fixture::dups_ok(7).await, "STANDARD 1-5")]
     {

@@ -293,8 +293,8 @@ fn ack_mode(case: Case) -> AckMode {
     }
 }
 
-/// Consumes nine messages and reports which acks the client sent. The first string lists the automatic acks.
-/// The second lists the acks triggered by an explicit acknowledge or commit.
+/// Consumes nine messages and returns two summaries of the acks that the client sent. The first lists the
+/// automatic acks. The second lists the acks triggered by an explicit `acknowledge` or `commit` call.
 async fn observe_acks(case: Case) -> (String, String) {
     let fixture = Fixture::start(case, false).await;
     fixture.handle_nine().await;
@@ -317,8 +317,8 @@ async fn observe_acks(case: Case) -> (String, String) {
     (automatic_acks, if is_explicit { summarize(&acks) } else { "–".to_owned() })
 }
 
-/// Formats the acks of nine messages in the notation of `docs/acknowledgement.md`. Repeating patterns are
-/// abbreviated.
+/// Formats the acks that a test case sent for its nine messages, in the notation of
+/// `docs/acknowledgement.md`. A pattern that repeats for every message is abbreviated, as in `STANDARD each`.
 fn summarize(acks: &[String]) -> String {
     let each = |commands: &dyn Fn(usize) -> Vec<String>| (1..=9).flat_map(commands).eq(acks.iter().cloned());
     match acks {

@@ -23,7 +23,8 @@ async fn fail_next(consumer: &Consumer) -> Option<DeliverySummary> {
     Some(DeliverySummary::of(&delivery))
 }
 
-/// Starts a broker whose queue `q` holds 100 poison messages followed by a good one.
+/// Starts a broker whose queue `q` holds 100 poison messages followed by a good one. The arguments set the
+/// redelivery policy: `maximum` redeliveries, the backoff `factor` and a `cap` on the delay.
 async fn broker_with_poison(
     maximum: u32,
     factor: f64,

@@ -153,7 +153,7 @@ async fn closing_the_connection_from_a_listener_waits_for_other_listeners() {
 }
 
 #[tokio::test]
-async fn listener_can_stop_connection() {
+async fn listener_can_stop_its_own_connection() {
     let fixture = Fixture::start().await;
     let connection = fixture.connection();
     fixture

@@ -36,14 +36,14 @@ async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
 ///
 /// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn expiry_frees_the_prefetch_window_when_expired_and_live_messages_alternate() {
+async fn expired_messages_free_the_prefetch_window_even_if_interleaved_with_live_messages() {
     for mode in [Client, Transacted] {
         check_expiry_in_buffer(mode, |number| number % 2 == 0).await;
     }
 }
 
-/// Prefetches a mix of expiring and non-expiring messages and lets 100 of them expire. Then checks that 200
-/// more messages are delivered.
+/// Prefetches a mix of expiring and non-expiring messages and lets 100 of them expire. Then checks that the
+/// consumer skips the expired messages and can still receive 200 new ones.
 async fn check_expiry_in_buffer(mode: AcknowledgeMode, never_expires: impl Fn(usize) -> bool) {
     let broker = TestBroker::start();
     let q = queue("q");
@@ -134,7 +134,7 @@ async fn listener_skips_expired_messages() {
 
 /// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn messages_that_only_the_client_considers_expired_do_not_stay_in_flight() {
+async fn messages_do_not_stay_in_flight_if_they_expire_only_by_the_client_clock() {
     let broker = TestBroker::start();
     let q = queue("q");
     let ahead = Clock::manual(broker.clock.now().saturating_add(30 * SECOND));
@@ -154,7 +154,7 @@ async fn messages_that_only_the_client_considers_expired_do_not_stay_in_flight()
 }
 
 #[tokio::test]
-async fn ttl_sets_expiration_without_overflow() {
+async fn expiration_is_computed_from_the_time_to_live_without_overflowing() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;

@@ -16,7 +16,7 @@ async fn receive_deliveries(consumer: &Consumer, count: usize) -> Vec<Delivery> 
 
 /// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn only_unacked_messages_are_redelivered_in_order_after_close() {
+async fn closing_the_session_redelivers_only_unacked_messages_in_their_original_order() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 10).await;

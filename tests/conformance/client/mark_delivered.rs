@@ -117,7 +117,7 @@ async fn redelivered_message_is_marked_delivered_before_the_listener_runs() {
 }
 
 #[tokio::test]
-async fn first_deliveries_are_marked_delivered_only_if_the_prefetch_window_must_grow() {
+async fn client_reports_first_deliveries_to_the_broker_only_to_extend_the_prefetch_window() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 10).await;

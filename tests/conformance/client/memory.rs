@@ -154,7 +154,7 @@ async fn blocked_oversized_send_does_not_block_other_producers() {
 }
 
 #[tokio::test]
-async fn memory_full_error_includes_dlq_usage_and_is_logged_once() {
+async fn memory_full_error_lists_the_dlq_and_is_logged_only_once() {
     let (log, _guard) = Log::capture();
     let broker = small_broker();
     let q = queue("q");

@@ -60,7 +60,7 @@ async fn receive_times_out_exactly_at_deadline() {
 
 /// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn maximum_timeout_does_not_overflow() {
+async fn receive_with_the_maximum_timeout_does_not_overflow() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;
@@ -191,7 +191,7 @@ async fn stream_yields_messages_in_order_until_the_consumer_is_closed() {
 }
 
 #[tokio::test]
-async fn stream_keeps_returning_none_after_a_close_or_an_error() {
+async fn stream_keeps_returning_none_after_it_is_closed_or_fails() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
     let closed = session.create_consumer(&queue("q")).await.unwrap();

@@ -291,7 +291,7 @@ async fn cancelled_commit_is_atomic_and_session_stays_usable() {
 }
 
 #[tokio::test]
-async fn cancelling_a_send_during_a_commit_causes_only_the_next_transaction_to_fail() {
+async fn send_cancelled_during_a_commit_fails_the_next_transaction_but_not_the_current_one() {
     let broker =
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 3_000, ..broker_config() });
     let (q, filler) = (queue("q"), queue("filler"));
@@ -326,7 +326,7 @@ async fn cancelling_a_send_during_a_commit_causes_only_the_next_transaction_to_f
 }
 
 #[tokio::test]
-async fn dead_lettering_or_discarding_a_message_redelivers_the_rest_of_the_transaction() {
+async fn other_messages_of_a_transaction_are_redelivered_if_one_is_dead_lettered_or_discarded() {
     let cause = || Cause::failure("E1");
     for (release, settled, dead) in [(Release::DeadLetter { cause: cause() }, 0, 1), (Release::Discard, 1, 0)]
     {
@@ -390,7 +390,7 @@ async fn topic_sends_are_published_on_commit() {
 }
 
 #[tokio::test]
-async fn cancelling_a_suspended_send_marks_the_transaction_as_rollback_only() {
+async fn cancelling_a_send_in_progress_marks_the_transaction_as_rollback_only() {
     let broker = TestBroker::start();
     let session = broker.session(Transacted).await;
     let producer = session.create_producer(Some(&queue("q"))).await.unwrap();

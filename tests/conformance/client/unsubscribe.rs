@@ -122,7 +122,7 @@ async fn unsubscribe_fails_while_a_transaction_is_open() {
 
 /// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn durable_operations_fail_without_a_client_id_but_the_session_stays_usable() {
+async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_the_session_usable() {
     let broker = TestBroker::start();
     let session = broker.session(Auto).await;
     for error in [

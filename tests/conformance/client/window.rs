@@ -8,7 +8,7 @@ use crate::support::{
 
 /// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn prefetch_window_grows_by_at_most_half_in_client_ack_mode() {
+async fn prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_mode() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 20).await;

@@ -119,7 +119,7 @@ async fn send_to_topics(session: &Session, count: usize) {
 }
 
 /// Fills a queue and its producer window, then checks that another queue still accepts messages and that the
-/// blocked messages are not lost.
+/// blocked messages are not lost. Before that, the session sends to `earlier_destinations` unrelated topics.
 async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
     let config = BrokerConfig { memory_limit: 400_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
@@ -153,7 +153,7 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
 }
 
 #[tokio::test]
-async fn template_returns_the_broker_error_for_async_sends_batches_and_requests() {
+async fn template_reports_a_rejected_message_from_send_async_send_batch_and_send_and_receive() {
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();

@@ -152,7 +152,7 @@ async fn transaction_that_spans_a_reconnect_is_rolled_back() {
 
 #[tokio::test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn client_recovers_from_a_lost_connection_to_activemq() {
+async fn client_recovers_after_losing_its_activemq_connection() {
     resources_are_restored(&Peer::activemq()).await;
     stale_deliveries_settle_nothing(&Peer::activemq()).await;
     interrupted_transaction_rolls_back(&Peer::activemq()).await;

@@ -233,9 +233,9 @@ async fn partially_received_message_is_requeued_intact() {
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-/// Also covers a message just under the frame limit. Dispatching a message takes a larger frame than sending
-/// it, so the broker can accept a message that it cannot dispatch. The broker must dead-letter such a message
-/// intact.
+/// Also checks a message that is just under the frame size limit. A dispatch frame is larger than the
+/// corresponding send frame, so the broker can accept a message that is too large to dispatch. The broker
+/// must dead-letter such a message intact.
 ///
 /// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]

@@ -19,7 +19,7 @@ use corriere_tests::rabbitmq::RabbitMq;
 
 pub(crate) use corriere_tests::client_helpers::*;
 
-/// Connection URL options that redeliver a failed message immediately, at most twice.
+/// Connection URL options that set the redelivery delay to zero and allow at most two redeliveries.
 pub(crate) const IMMEDIATE_REDELIVERY: &str = "jms.redeliveryPolicy.initialRedeliveryDelay=0&jms.redeliveryPolicy.redeliveryDelay=0\
                                   &jms.redeliveryPolicy.maximumRedeliveries=2";
 
@@ -204,8 +204,7 @@ impl Peer {
         self.broker.as_ref().unwrap().counts(destination).unwrap_or_default()
     }
 
-    /// Asserts that no destination lost or duplicated messages. Only Corriere supports this check, so it
-    /// panics on other peers.
+    /// Asserts that no destination lost or duplicated messages. Panics if the peer is not a Corriere broker.
     pub(crate) fn assert_conserved(&self) {
         assert_conserved(self.broker.as_ref().unwrap());
     }

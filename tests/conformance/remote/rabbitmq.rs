@@ -85,10 +85,11 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
     or_timeout(app.stop()).await;
 }
 
-/// Listener containers rely on this: a busy worker closes its consumer to pass on its prefetched messages.
+/// Listener containers rely on this behaviour: a busy worker closes its consumer so that other workers can
+/// take over its prefetched messages.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn prefetched_messages_move_between_the_consumers_of_a_connection_without_a_requeue() {
+async fn new_consumer_takes_over_prefetched_messages_on_the_same_connection_without_a_requeue() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 30).await;

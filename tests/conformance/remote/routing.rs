@@ -10,7 +10,7 @@ use corriere_core::{Consumer, ConsumerOptions, Destination, Error, Message, Send
 use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text, text};
 
 over_each_peer! {
-    features_example_reports_the_expected_messages
+    feature_demos_print_the_expected_output
         except RabbitMq "does not support browsing",
     wildcard_consumer_rolls_back_and_commits_messages_of_several_queues
         as "Destinations: wildcards in queue names"
@@ -32,7 +32,7 @@ over_each_peer! {
 }
 
 /// Runs each demo in `examples/features` and checks its output.
-async fn features_example_reports_the_expected_messages(peer: &Peer) {
+async fn feature_demos_print_the_expected_output(peer: &Peer) {
     let expected = [
         r#"browsed 2 messages, then received ["one", "two"]"#,
         "the members received [100, 100, 100, 100] messages",

@@ -57,7 +57,7 @@ macro_rules! over_each_peer {
 }
 
 pub(crate) struct Scenario {
-    /// The source file and the function name.
+    /// The source file and the name of the function that implements the scenario.
     pub(crate) id: (&'static str, &'static str),
     /// The title of the scenario's row in the capability table, or an empty string if it has no row.
     pub(crate) capability: &'static str,

@@ -1,4 +1,4 @@
-//! Tests the template's scheduling methods against each kind of broker.
+//! Tests the message scheduling methods of `JmsTemplate` against each kind of broker.
 
 use std::time::{Duration, SystemTime};
 

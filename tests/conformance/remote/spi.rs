@@ -67,7 +67,7 @@ impl Client {
         self.connection.submit_oneway(command);
     }
 
-    /// Opens a consumer with a prefetch of 10.
+    /// Opens a consumer with subscription id `number` and a prefetch of 10.
     pub(crate) async fn consume(
         &self,
         number: u64,

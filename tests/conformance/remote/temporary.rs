@@ -1,4 +1,5 @@
-//! Tests the ownership and deletion of temporary destinations, and the related events.
+//! Tests the ownership and deletion of temporary destinations, and the events that announce their creation
+//! and deletion.
 
 use std::sync::Arc;
 

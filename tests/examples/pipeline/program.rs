@@ -125,7 +125,7 @@ impl Program {
         )
     }
 
-    /// Starts any program in `directory`.
+    /// Starts an arbitrary command with `directory` as its working directory.
     pub(crate) fn spawn(directory: TempDir, command: &mut Command) -> Self {
         let child = command
             .current_dir(directory.path())

@@ -87,7 +87,7 @@ fn main_function_can_install_its_own_tracing_subscriber() {
 }
 
 #[test]
-fn rust_log_filters_logs_by_module_and_an_invalid_value_causes_a_warning() {
+fn rust_log_filters_by_module_or_causes_a_warning_if_invalid() {
     let log = |filter| {
         let directory = tempfile::tempdir().unwrap();
         Program::start_with(directory, "orders", ["--once"], &[("RUST_LOG", filter)]).wait().stderr

@@ -9,7 +9,7 @@ use corriere::prelude::*;
 use crate::program::Program;
 
 #[test]
-fn mailbox_prints_one_email_and_exits() {
+fn mailbox_example_prints_one_email_and_exits() {
     // The second run gives the listener the default converter.
     for environment in [&[][..], &[("CORRIERE__LISTENER_CONTAINERS__DEFAULT__MESSAGE_CONVERTER", "json")]] {
         let output =

@@ -51,7 +51,7 @@ fn repeat_option_creates_distinct_orders_in_each_round() {
 }
 
 #[test]
-fn counting_sink_writes_no_files() {
+fn count_sink_option_counts_emails_without_writing_files() {
     let output = run(&["--json", "--outbox", "outbox", "--sink", "count"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.json().emails, 300);

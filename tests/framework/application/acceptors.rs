@@ -54,7 +54,7 @@ async fn startup_fails_if_the_listen_address_is_in_use() {
 }
 
 #[tokio::test]
-async fn listen_address_must_be_a_valid_loopback_address() {
+async fn startup_fails_if_the_listen_url_is_invalid_or_not_a_loopback_address() {
     for (url, part) in [
         ("tcp://0.0.0.0:0", "can be reached from other machines"),
         ("mqtt://127.0.0.1:0", "unsupported scheme `mqtt` in listen URL"),

@@ -15,8 +15,8 @@ use crate::application;
 
 const MEMORY_LIMIT: u64 = 8 * 1024 * 1024;
 
-/// Starts a broker and returns its application and the URL that clients connect to. `keys` holds extra
-/// settings for the `[broker]` configuration section.
+/// Starts a broker and returns its application and a client URL, which is `tcp://` if `is_remote` and `vm://`
+/// otherwise. `keys` holds extra settings for the `[broker]` table.
 async fn start_broker(is_remote: bool, keys: &str) -> (Application, String) {
     static NEXT_ID: AtomicU64 = AtomicU64::new(0);
     let name = format!("flow-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));

@@ -47,7 +47,7 @@ async fn converts_reports(is_permanent: bool) -> Result<(), ListenerError> {
 }
 
 #[tokio::test]
-async fn every_error_type_preserves_the_cause_chain_and_the_disposition() {
+async fn anyhow_eyre_and_boxed_errors_preserve_their_cause_chain_and_disposition() {
     for listener in [returns_anyhow::DEF, returns_eyre::DEF, returns_box::DEF, converts_reports::DEF] {
         let app = TestApp::new().listeners([listener.clone()]).start().await;
         app.send("work", &true).await;

@@ -140,7 +140,7 @@ fn debug_format_of_an_error_is_human_readable() {
 }
 
 #[test]
-fn specific_errors_convert_into_a_top_level_error_smaller_than_128_bytes() {
+fn top_level_error_wraps_specific_errors_in_less_than_128_bytes() {
     fn resolve(name: &str) -> Result<corriere::core::Destination, Error> {
         Ok(corriere::config::Destinations::from_table(Vec::new()).resolve(name)?)
     }

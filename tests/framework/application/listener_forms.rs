@@ -129,7 +129,7 @@ async fn closure_can_be_registered_and_removed_while_the_application_runs(app: T
 }
 
 #[corriere::test]
-async fn invalid_registration_is_rejected_and_leaves_no_listener(app: TestApp) {
+async fn registering_an_invalid_listener_fails_without_adding_it(app: TestApp) {
     let idle = |id| ListenerDef::new(id, async || {});
     let durable = |id| idle(id).topic("t").set("subscription", "audit").set("client_id", "shop");
     let app = app.listeners([durable("first")]).start().await;

@@ -148,7 +148,7 @@ fn env_var_can_configure_a_listener_that_is_absent_from_the_config_file() {
 }
 
 #[test]
-fn env_vars_can_extend_but_not_override_a_config_table_defined_in_code() {
+fn env_vars_can_add_keys_to_a_table_defined_in_code_but_cannot_override_its_values() {
     let mut document = document(&[
         ("CORRIERE__TEMPLATES__FROM_CODE__PRIORITY", "7"),
         ("CORRIERE__TEMPLATES__FROM_CODE__TIME_TO_LIVE", "1s"),
@@ -175,7 +175,7 @@ fn required_listeners_can_be_given_as_a_comma_separated_list() {
 }
 
 #[test]
-fn env_var_overrides_a_mixed_case_bean_key_and_the_value_keeps_its_leading_zeros() {
+fn env_var_overrides_a_mixed_case_bean_key_without_losing_leading_zeros() {
     let configuration =
         read(&[("CORRIERE__BEANS__MAILER__PASSWORD", "007"), ("CORRIERE__BEANS__MAILER__PORT", "25")]);
     #[derive(Debug, PartialEq, serde::Deserialize)]

@@ -249,7 +249,7 @@ fn on_blocking(scenario: String, log: Bean<Log>, delivery: Delivery) -> Result<(
 }
 
 #[tokio::test]
-async fn blocking_handler_failure_causes_redelivery() {
+async fn message_is_redelivered_if_a_blocking_handler_fails() {
     let fixture = Fixture::new().await;
     let container = fixture.start(on_blocking::DEF).await;
     fixture.send("blocking", "panic").await;

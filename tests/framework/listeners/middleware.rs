@@ -105,7 +105,7 @@ fn timed_subscriber(text: String, log: Bean<Log>) {
 }
 
 #[corriere::test]
-async fn topic_listener_misses_nothing_if_paused_at_startup_or_if_its_handler_times_out(app: TestApp) {
+async fn topic_listener_misses_no_messages_while_paused_or_after_a_handler_timeout(app: TestApp) {
     let app = app.listeners([timed_subscriber::DEF]).bean(Log::default()).start().await;
     let container = app.application().container("timed_subscriber").unwrap();
     container.restart().await.unwrap();
@@ -203,7 +203,7 @@ async fn send_keyed(app: &RunningTestApp, key: &str) {
 }
 
 #[corriere::test]
-async fn concurrent_duplicates_are_handled_once_and_messages_without_a_key_are_dead_lettered(app: TestApp) {
+async fn idempotent_listener_skips_concurrent_duplicates_and_dead_letters_keyless_messages(app: TestApp) {
     let app = app.listeners([deduplicated::DEF]).start().await;
     for _ in 0..8 {
         send_keyed(&app, "a").await;

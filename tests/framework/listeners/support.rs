@@ -20,7 +20,7 @@ use tokio::sync::{Semaphore, watch};
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::{HANG_TIMEOUT as TEST_TIMEOUT, queue, wait_until};
 
-/// Awaits `future`. Panics on timeout.
+/// Awaits `future`. On timeout, panics with a message that includes `description`.
 pub(crate) async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output {
     tokio::time::timeout(TEST_TIMEOUT, future)
         .await

@@ -90,7 +90,7 @@ async fn invalid_data_source_fails_startup() {
 }
 
 #[tokio::test]
-async fn listener_whose_inbox_could_never_commit_fails_startup() {
+async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
     let record = || ListenerDef::new("record", inbox::record);
     for (listener, factory, expected) in [
         (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),

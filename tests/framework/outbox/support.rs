@@ -74,7 +74,7 @@ impl Fixture {
         corriere_tests::client_helpers::wait_until("the queue is empty", is_empty).await;
     }
 
-    /// Receives all messages that are in the queue now.
+    /// Receives all messages that are currently in the queue `name`, and returns their bodies as integers.
     pub(crate) async fn drain(&self, name: &str) -> Vec<i64> {
         let (template, mut values) = (self.template.with_receive_timeout(ReceiveTimeout::NoWait), Vec::new());
         while let Some(value) = template.receive_and_convert_from(name).await.unwrap() {

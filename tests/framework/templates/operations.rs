@@ -34,7 +34,7 @@ async fn browser_returns_matching_messages_without_consuming_them() {
 }
 
 #[tokio::test]
-async fn send_in_a_producer_callback_is_committed_with_the_template_send_options() {
+async fn producer_callback_commits_its_send_using_the_template_send_options() {
     let fixture = Fixture::start();
     let options = SendOptions { priority: Priority::new(8).ok(), ..SendOptions::default() };
     let template = fixture.builder().transacted(true).send_options(options).build().unwrap();

@@ -35,7 +35,7 @@ async fn batch_is_submitted_without_waiting_for_the_store_and_keeps_its_order() 
 }
 
 #[tokio::test]
-async fn failed_batch_rolls_back_if_transacted_and_otherwise_reports_partial_success() {
+async fn failed_batch_send_reports_partial_success_unless_it_is_transacted() {
     let config = BrokerConfig { memory_limit: 100_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let builder = JmsTemplate::builder(vm_factory(&broker, ""));

@@ -20,7 +20,7 @@ async fn no_wait_receive_returns_none_if_the_queue_is_empty() {
 
 /// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn no_wait_receive_always_returns_an_available_message() {
+async fn no_wait_receive_never_misses_a_message_that_is_already_queued() {
     let fixture = Fixture::start();
     let template = fixture.template();
     for number in 0..200 {

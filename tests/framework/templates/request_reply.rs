@@ -132,9 +132,11 @@ async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
     assert_eq!((template.pending_replies(), temporary_queues(&fixture)), (0, 1));
 }
 
+/// Checks that each caller receives its own reply, with the correlation id that it set.
+///
 /// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn callers_can_use_duplicate_and_unusual_correlation_ids() {
+async fn replies_reach_their_callers_despite_duplicate_or_unusual_correlation_ids() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let template = &fixture.builder().reply_destination("replies").build().unwrap();

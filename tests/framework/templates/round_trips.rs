@@ -38,7 +38,7 @@ prop_compose! {
 
 proptest! {
     #[test]
-    fn struct_round_trips(value in flat()) {
+    fn struct_is_unchanged_after_encoding_and_decoding(value in flat()) {
         let converters: [Arc<dyn MessageConverter>; 3] =
             [Arc::new(JsonConverter::new()), Arc::new(MapConverter), Arc::new(ObjectConverter::new())];
         for converter in converters {
@@ -55,7 +55,7 @@ proptest! {
     }
 
     #[test]
-    fn text_round_trips(text in any::<Option<String>>(), letter in any::<char>(), number in any::<i64>()) {
+    fn text_converter_round_trips_strings_chars_and_integers(text in any::<Option<String>>(), letter in any::<char>(), number in any::<i64>()) {
         let converter: Arc<dyn MessageConverter> = Arc::new(TextConverter);
         prop_assert_eq!(converter.decode::<Option<String>>(&converter.encode(&text).unwrap()).unwrap(), text);
         prop_assert_eq!(converter.decode::<char>(&converter.encode(&letter).unwrap()).unwrap(), letter);

@@ -181,7 +181,7 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
 }
 
 #[tokio::test]
-async fn handler_can_commit_after_conversion_failure() {
+async fn handler_transaction_commits_even_if_a_template_fails_to_convert_a_received_message() {
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();

@@ -97,7 +97,8 @@ impl Harness {
         if was_paused { Ok(()) } else { self.complete_all() }
     }
 
-    /// Completes the oldest pending batch. Returns `false` if there is none.
+    /// Completes the oldest pending store batch, with an error if `succeeds` is `false`. Returns `false` if
+    /// no batch is pending.
     pub(crate) fn complete_batch(&mut self, succeeds: bool) -> Result<bool, Violation> {
         let Some((batch, operations)) = self.model.pending_batches().next() else { return Ok(false) };
         // The store contract: a commit fails if an earlier write of its transaction failed.

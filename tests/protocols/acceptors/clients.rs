@@ -109,7 +109,8 @@ impl Peer {
         String::from_utf8_lossy(&rest).into_owned()
     }
 
-    /// Sends a STOMP frame that requests a receipt, and returns the next frame other than `MESSAGE`.
+    /// Sends a STOMP frame that requests a receipt, and returns the next frame other than `MESSAGE`. `head`
+    /// contains the command and the header lines.
     pub(crate) async fn exchange(&mut self, head: &str, body: &str) -> Frame {
         self.write(format!("{head}\nreceipt:r\n\n{body}\0")).await;
         loop {
@@ -124,7 +125,8 @@ impl Peer {
         assert_eq!(self.exchange(head, "").await.expect("RECEIPT", "").header("receipt-id"), "r");
     }
 
-    /// Sends a message for each body. `destination` may be followed by further header lines.
+    /// Sends one STOMP message per entry of `bodies`. To add headers, append them to `destination` on
+    /// separate lines.
     pub(crate) async fn send(&mut self, destination: &str, bodies: &[&str]) {
         for body in bodies {
             self.exchange(&format!("SEND\ndestination:{destination}"), body).await.expect("RECEIPT", "");

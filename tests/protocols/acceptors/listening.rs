@@ -11,7 +11,7 @@ use corriere_tests::certificates::Certificates;
 use crate::clients::{Peer, socket};
 use crate::server::Server;
 
-/// Basic authentication headers for `ann:secret` and `bob:secret`.
+/// The Basic authentication header for `ann:secret`. `BOB` is the header for `bob:secret`.
 const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==";
 const BOB: &str = "authorization: Basic Ym9iOnNlY3JldA==";
 

@@ -18,7 +18,7 @@ const LEASE: &str = "GET /api/message/q?type=queue&lease=5000";
 const FORM: &str = "content-type: application/x-www-form-urlencoded";
 
 impl Server {
-    /// Sends a request on a new connection.
+    /// Sends an HTTP request on a new connection. `line` consists of the method and the path.
     async fn http(&self, line: &str, headers: &[&str], body: &str) -> Frame {
         Peer::open(self.url()).await.http(line, headers, body).await
     }
@@ -56,7 +56,7 @@ async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
 }
 
 #[tokio::test]
-async fn media_type_selects_the_body_type() {
+async fn content_type_header_determines_whether_the_body_is_text_or_bytes() {
     let server = Server::start("http", "").await;
     for (media_type, expected) in [("application/soap+xml; charset=utf-8", "text"), ("image/png", "bytes")] {
         server.http(SEND, &[&format!("content-type: {media_type}")], "body").await;
@@ -147,7 +147,7 @@ async fn stopping_the_acceptor_requeues_leased_messages() {
 }
 
 #[tokio::test]
-async fn rejected_request_neither_sends_nor_consumes() {
+async fn rejected_request_leaves_the_queue_unchanged() {
     let server = Server::start("http", "").await;
     server.http(SEND, &[], "order").await;
     for (line, header, status, text) in [

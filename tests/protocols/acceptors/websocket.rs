@@ -37,7 +37,7 @@ async fn broker_reassembles_split_stomp_frames_and_sends_each_frame_as_one_webso
 }
 
 #[tokio::test]
-async fn handshake_checks_the_origin_and_the_subprotocol() {
+async fn handshake_rejects_a_disallowed_origin_or_an_unsupported_subprotocol() {
     let server = Server::start("ws", "allowedOrigins=https://shop.example").await;
     let upgrade = async |header| Peer::open(server.url()).await.upgrade(header).await;
     upgrade("origin: https://shop.example").await.expect("101", "");

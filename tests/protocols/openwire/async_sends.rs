@@ -58,8 +58,8 @@ async fn send_two_blocked(peer: &mut Peer) {
     peer.request(FlushCommand::default()).await;
 }
 
-/// Acknowledges messages on `other` to free broker memory, then waits until both blocked sends have been
-/// enqueued.
+/// Frees broker memory by having the client `other` acknowledge `dispatch` and its next two messages. Then
+/// waits until the two sends that were blocked on the `orders` queue have been enqueued.
 async fn unblock_sends(server: &Server, other: &mut Peer, dispatch: &MessageDispatch) {
     let before = server.stats(&queue("orders")).enqueued;
     other.settle(dispatch).await;

@@ -33,7 +33,7 @@ fn release(dispatch: &MessageDispatch, delay: Option<Duration>) -> MessageAck {
 }
 
 #[tokio::test]
-async fn released_message_is_redelivered_then_dead_lettered() {
+async fn repeatedly_released_message_is_dead_lettered_at_the_redelivery_limit() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = corriere_client(&server).await;

@@ -32,7 +32,7 @@ async fn client_id_is_exclusive_until_connection_closes() {
 }
 
 #[tokio::test]
-async fn commands_require_open_connection() {
+async fn commands_are_rejected_unless_the_connection_is_open() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     let session = peer.session_id(1);

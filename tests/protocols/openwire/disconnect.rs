@@ -162,7 +162,7 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
 }
 
 #[tokio::test]
-async fn closing_a_consumer_that_reports_no_deliveries_does_not_clear_delivered_marks() {
+async fn delivered_ack_still_counts_if_the_consumer_closes_without_a_last_delivered_id() {
     let server = Server::start().await;
     let (mut peer, consumer, dispatches) = client_with_three_messages(&server).await;
     peer.send_oneway(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[1], None)).await;

@@ -161,7 +161,7 @@ fn counters(dispatches: &[MessageDispatch]) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn closing_a_consumer_marks_messages_as_delivered_up_to_the_given_sequence_id() {
+async fn closing_a_consumer_counts_a_delivery_only_for_messages_up_to_the_last_delivered_sequence_id() {
     type Last = fn(&[MessageDispatch]) -> i64;
     let cases: [(&str, Last, [i32; 3]); 4] = [
         ("the second", |dispatches| sequence_of(&dispatches[1]), [1, 1, 0]),

@@ -69,7 +69,7 @@ async fn handshake_error_names_the_protocol_of_a_non_openwire_client() {
 }
 
 #[tokio::test]
-async fn command_that_uses_tight_encoding_fails_with_an_error_that_names_the_invalid_field() {
+async fn tightly_encoded_command_is_rejected_with_an_error_naming_the_invalid_field() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     // A tightly encoded `SessionInfo`, which is not valid in the loose encoding.

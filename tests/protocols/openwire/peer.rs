@@ -234,7 +234,8 @@ impl Peer {
         ProducerId { connection_id: self.connection.value.clone(), session_id, value }
     }
 
-    /// Opens an anonymous producer.
+    /// Opens a producer without a destination. `session` and `value` are the numeric parts of its
+    /// `ProducerId`.
     pub(crate) async fn producer(&mut self, session: i64, value: i64) -> ProducerId {
         let producer_id = self.producer_id(session, value);
         self.request(ProducerInfo { producer_id: producer_id.clone(), ..Default::default() }).await;
@@ -255,7 +256,7 @@ impl Peer {
         }
     }
 
-    /// Opens a consumer.
+    /// Opens a consumer. `id` is the session number and the consumer number.
     pub(crate) async fn consumer(
         &mut self,
         id: (i64, i64),

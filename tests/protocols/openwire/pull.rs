@@ -18,7 +18,7 @@ async fn pull_consumer(server: &Server) -> (Peer, ConsumerId) {
 }
 
 #[tokio::test]
-async fn each_pull_dispatches_one_message() {
+async fn broker_dispatches_one_message_per_pull_request() {
     let server = Server::start().await;
     let orders = queue("orders");
     let (mut peer, consumer) = pull_consumer(&server).await;
@@ -71,7 +71,7 @@ async fn broker_dispatches_only_one_message_for_overlapping_pull_requests() {
 }
 
 #[tokio::test]
-async fn pull_racing_with_send_gets_exactly_one_dispatch() {
+async fn pull_gets_exactly_one_dispatch_even_if_it_races_with_a_send() {
     let server = Server::start().await;
     let orders = queue("orders");
     let (mut peer, consumer) = pull_consumer(&server).await;

@@ -65,7 +65,7 @@ impl Server {
         Peer::handshake(self.acceptor.local_address()).await
     }
 
-    /// Returns a fully connected peer with a unique connection id.
+    /// Returns a test client that has already opened an OpenWire connection with a unique connection id.
     pub(crate) async fn client(&self) -> Peer {
         let mut peer = self.peer().await;
         peer.open_connection().await;
@@ -108,7 +108,7 @@ impl Server {
         panic!("value never stabilised");
     }
 
-    /// Waits until the destination has `pending` messages and none in flight.
+    /// Waits until the destination's pending message count equals `pending` and no messages are in flight.
     pub(crate) async fn wait_for_pending(&self, destination: &wire::Destination, pending: u64) {
         self.wait_until("the pending message count", |_| {
             let stats = self.stats(destination);

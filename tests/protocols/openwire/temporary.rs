@@ -20,7 +20,8 @@ fn change(destination: &wire::Destination, operation_type: DestinationOperation)
     DestinationInfo { destination: Some(destination.clone()), operation_type, ..Default::default() }
 }
 
-/// Reads the next dispatch, which must be an advisory for `consumer`.
+/// Reads the next dispatch, which must be a destination advisory addressed to `consumer`. Returns the
+/// destination, whether it was added or removed, and the advisory message.
 async fn advisory(
     peer: &mut Peer,
     consumer: &ConsumerId,

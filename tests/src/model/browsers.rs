@@ -20,7 +20,7 @@ pub struct Browser {
     queue: Destination,
     /// The position of the newest message when the browser was opened. Later messages are not browsed.
     end: u64,
-    /// The position of the last browsed message.
+    /// The queue position of the last browsed message, as `(priority band, enqueue order)`.
     last_position: Option<(u8, u64)>,
     granted: u64,
     draining: u64,
@@ -112,7 +112,7 @@ impl Model {
     }
 
     /// Starts a drain request for a browser. The request completes when the browser runs out of credit or
-    /// messages.
+    /// messages. Returns `false` if the browser does not exist.
     pub(super) fn drain_browser(
         &mut self,
         connection: ConnectionKey,
@@ -227,7 +227,9 @@ impl Model {
         Ok(position)
     }
 
-    /// Returns the entries that `browser` has not yet visited, in queue order.
+    /// Returns the entries that `browser` has not yet visited, in queue order. `before` holds the entries
+    /// from before the current step. An entry that was added or removed during the step is only a `possible`
+    /// candidate.
     fn candidates<'a>(&'a self, browser: &Browser, before: &'a [Entry]) -> Candidates<'a> {
         let wanted = |entry: &&Entry| browser.is_remaining(entry);
         let contains = |entries: &[Entry], entry: &Entry| {

@@ -432,7 +432,7 @@ impl Model {
     }
 
     /// Requeues each unacknowledged delivery on subscription `key` whose delivery number satisfies
-    /// `predicate`.
+    /// `predicate`. If `is_counted` is set, also increments the delivery counts.
     pub(super) fn requeue_all(
         &mut self,
         key: &SubscriptionKey,

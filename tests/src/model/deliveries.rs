@@ -141,8 +141,9 @@ impl Model {
         })
     }
 
-    /// Returns the index of the entry that the broker dispatched. If the broker chose a sibling of the
-    /// expected entry (see [`Self::find_sibling`]), swaps the queue positions of the two entries.
+    /// Returns the index of the entry that the broker dispatched as `copy`, given that the model expected
+    /// entry `index`. If the broker chose an equally valid dead letter instead (see [`Self::find_sibling`]),
+    /// swaps the queue positions of the two entries.
     fn swap_with_sibling(&mut self, index: usize, copy: &Message) -> usize {
         let Some(sibling) = self.find_sibling(index, copy) else { return index };
         let expected = self.entries[index].position;

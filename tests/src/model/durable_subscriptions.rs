@@ -46,7 +46,7 @@ impl Model {
         &self.durable_subs
     }
 
-    /// Returns four coverage counters for durable subscriptions:
+    /// Returns test coverage counters. They count how often a durable subscription was:
     /// - resumed with a backlog
     /// - recreated
     /// - removed with a backlog
@@ -86,7 +86,7 @@ impl Model {
         matches!(queue_key, QueueKey::Durable { generation, .. } if self.replaced.iter().any(|durable_sub| durable_sub.generation == *generation))
     }
 
-    /// Returns the key of the queue or durable subscription that `recipient` identifies in the store.
+    /// Converts `recipient`, the store's name for a queue or durable subscription, to the model's key.
     pub(super) fn queue_key_of(&self, recipient: &Recipient) -> QueueKey {
         match recipient {
             Recipient::Queue(queue) => QueueKey::Queue(queue.clone()),
@@ -289,7 +289,8 @@ impl Model {
         self.replaced.push(durable_sub);
     }
 
-    /// Removes all replaced subscriptions that are named `name` and are older than `generation`.
+    /// Discards the earlier generations of the durable subscription `name`, with their messages. Only
+    /// generations older than `generation` are discarded.
     fn remove_replaced(&mut self, name: &SubscriptionName, generation: u64) {
         let is_older =
             |durable_sub: &DurableSub| durable_sub.name == *name && durable_sub.generation < generation;

@@ -1,5 +1,5 @@
-//! After each input, compares the effects emitted by the broker's state machine with those that the reference
-//! model expects.
+//! Checks that, after each input, the broker's state machine emits the effects that the reference model
+//! expects.
 
 use corriere_broker::machine::{BatchId, Effects, Machine};
 use corriere_broker::store::{

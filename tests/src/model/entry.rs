@@ -10,7 +10,8 @@ use corriere_core::{Destination, Message, MessageId, SubscriptionId, Timestamp, 
 /// A broker-wide subscription identifier.
 pub type SubscriptionKey = (ConnectionKey, SubscriptionId);
 
-/// A broker-wide transaction identifier.
+/// A broker-wide transaction identifier. A local transaction is paired with its connection, and an XA branch
+/// with the placeholder `ConnectionKey(0)`.
 pub type TransactionKey = (ConnectionKey, TransactionId);
 
 /// Returns a key that identifies a transaction across the whole broker. The key of a local transaction
@@ -174,7 +175,7 @@ pub struct Holder {
     pub subscription: SubscriptionKey,
     /// The sequence number of this delivery among all deliveries to the subscription.
     pub number: u64,
-    /// Whether the message was reserved for the subscription before dispatch.
+    /// Whether this is a blocking redelivery, for which the message was reserved for this subscription.
     pub was_reserved: bool,
     /// The uncommitted transaction in which the message was acknowledged, if any.
     pub locked_by: Option<TransactionKey>,

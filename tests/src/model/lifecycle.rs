@@ -71,7 +71,8 @@ impl Model {
     /// Routes a message to its queue, or to all subscriptions of its topic.
     ///
     /// Each durable subscription in `durable_targets` that still exists gets its own copy. The copies have
-    /// consecutive store ids, in the order of `durable_targets`.
+    /// consecutive store ids starting at `stored`, in the order of `durable_targets`. If `sender` is `None`,
+    /// the message is routed only to `durable_targets`.
     pub(super) fn publish(
         &mut self,
         destination: &Destination,
@@ -234,8 +235,8 @@ impl Model {
         Destination::queue(&name).expect("the name is not empty")
     }
 
-    /// Returns a new id for an in-memory message. Entries that share the id count towards memory usage only
-    /// once.
+    /// Returns a new id for an in-memory message. Queue entries with the same id share one message, which
+    /// counts towards memory usage only once.
     pub(super) fn next_instance(&mut self) -> u64 {
         self.instances += 1;
         self.instances

@@ -225,8 +225,9 @@ impl Model {
         }
     }
 
-    /// Tries to admit one blocked send and returns whether it made progress. A send that was waiting for
-    /// store space keeps its position in `blocked_sends`, and may then have to wait for memory.
+    /// Admits one blocked send, or ends its wait for store space. In the second case, the send keeps its
+    /// position in `blocked_sends` and may still have to wait for memory. Returns `false` if no send can
+    /// proceed.
     pub(super) fn admit_first(&mut self) -> bool {
         let from_store = (0..self.blocked_sends.len()).find(|index| {
             self.blocked_sends[*index].is_blocked_on_store && !self.must_wait_for_store(*index)
@@ -249,8 +250,11 @@ impl Model {
         true
     }
 
-    /// Returns the index of the next blocked send to admit. If an `is_regular` send does not fit in memory,
-    /// later `is_regular` sends to the same destination must wait. Any other later send needs `may_overdraw`.
+    /// Returns the index of the next blocked send to admit.
+    ///
+    /// A send is regular if it is not oversized and does not come from a handler. If a regular send does not
+    /// fit in memory, later regular sends to the same destination must wait. Other sends can overtake it only
+    /// if `may_overdraw` lets them exceed the memory limit.
     fn next_admitted(&self) -> Option<usize> {
         let mut full = Vec::new();
         for (index, pending) in self.blocked_sends.iter().enumerate() {
@@ -273,7 +277,7 @@ impl Model {
         !send.is_from_handler && !self.is_oversized(&send.message)
     }
 
-    /// Returns whether an earlier send from the same producer is blocked.
+    /// Returns whether the blocked send at `index` is waiting behind an earlier send from the same producer.
     fn follows_own_send(&self, index: usize) -> bool {
         let pending = &self.blocked_sends[index];
         self.blocked_sends[..index]

@@ -90,11 +90,12 @@ pub struct Model {
     producers: Vec<Producer>,
     subscriptions: Vec<Subscription>,
     browsers: Vec<Browser>,
-    /// Requests to drain a queue browser's credit that the broker has not answered yet.
+    /// The unanswered `Drain` requests of queue browsers.
     browser_drains: Vec<(RequestId, SubscriptionKey)>,
     temporaries: Vec<Temporary>,
     durable_subs: Vec<DurableSub>,
-    /// Durable subscriptions whose replacement has not been stored yet.
+    /// Durable subscriptions that a resubscribe has replaced. Each is kept until the subscription that
+    /// replaces it has been stored.
     replaced: Vec<DurableSub>,
     durable_sub_coverage: [u64; 4],
     /// Connections that watch for temporary destination events.
@@ -122,7 +123,7 @@ pub struct Model {
     store_is_full: bool,
     /// Whether the store has reported free space since it became full.
     space_available: bool,
-    /// Whether the broker is expected to tell the store, in the current step, to accept appends again.
+    /// Whether the broker is expected to call `resume_appends` on the store in the current step.
     resumes_appends: bool,
     /// The highest sequence number among each producer's persisted messages, used to detect duplicate sends.
     last_sequences: Vec<(Arc<str>, u64)>,
@@ -143,8 +144,8 @@ pub struct Model {
     /// The instance ids of the messages whose sends were accepted in this step. Used only when paging is
     /// enabled.
     ///
-    /// The dispatch order check may skip these messages. Within one step, the broker can dispatch another
-    /// message first and only then free enough memory to accept these sends.
+    /// The dispatch order check allows other messages to overtake these messages. Within one step, the broker
+    /// can dispatch another message first and only then free enough memory to accept these sends.
     just_admitted: Vec<u64>,
     instances: u64,
     positions: u64,
@@ -263,14 +264,15 @@ impl Model {
         self.batches.iter().map(|batch| (batch.id, &*batch.operations))
     }
 
-    /// Returns how many sends were immediately accepted although they exceeded the memory limit.
+    /// Returns the number of sends that the broker accepted without blocking even though they exceeded the
+    /// memory limit.
     #[must_use]
     pub fn overdrafts(&self) -> u64 {
         self.overdrafts
     }
 
-    /// Returns how many sends fitted in memory and overtook a blocked send, such as one whose message is
-    /// larger than the entire memory limit.
+    /// Returns how many sends overtook a blocked send because their own message fit in memory. This happens,
+    /// for example, if the blocked message is larger than the entire memory limit.
     #[must_use]
     pub fn oversized_overtakes(&self) -> u64 {
         self.oversized_overtakes

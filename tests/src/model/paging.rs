@@ -73,8 +73,8 @@ impl Model {
         self.awaiting_dispatch.push((key, request_id));
     }
 
-    /// Expects an immediate response to each request in `awaiting_dispatch` whose subscription is no longer
-    /// waiting for a message body to load.
+    /// Completes each deferred request in `awaiting_dispatch`, unless its subscription is still waiting for a
+    /// message body to load. The model then expects the broker's response in the current step.
     pub(super) fn complete_dispatch_waits(&mut self) {
         for (key, request_id) in std::mem::take(&mut self.awaiting_dispatch) {
             let waits = self.subscription(&key).is_some_and(|subscription| {
@@ -108,8 +108,9 @@ impl Model {
             .any(|other| self.entries[other].queue_key == *queue_key && self.is_loading(other))
     }
 
-    /// Defers a move to the DLQ until the message body has been paged in. The entry returns to its source
-    /// queue in the meantime. Returns `false` if the pending enqueue at `index` cannot be deferred.
+    /// Defers a pending move to the DLQ until the message body has been paged in. The message returns to its
+    /// source queue in the meantime. `index` identifies the move in `pending_enqueues`. Returns `false` if
+    /// the move cannot be deferred.
     pub(super) fn defer_until_loaded(&mut self, index: usize) -> bool {
         let is_stored = self.pending_enqueues[index]
             .source_entry
@@ -123,8 +124,8 @@ impl Model {
         self.undo_dead_letter(enqueue)
     }
 
-    /// Schedules a retry of a DLQ move that the store rejected for lack of space. A stored message waits in
-    /// its source queue until the retry.
+    /// Schedules a retry of a DLQ move that the store rejected for lack of space. If the message is in the
+    /// store, it waits in its source queue until the retry.
     pub(super) fn defer_dead_letter(&mut self, mut moved: PendingEnqueue) {
         self.deferred_dead_letters += 1;
         if let Some(entry) = moved.source_entry.as_mut().filter(|entry| entry.is_stored()) {
@@ -169,8 +170,9 @@ impl Model {
         true
     }
 
-    /// Applies the broker's dead-lettering of suspected poison messages. These are messages recovered after a
-    /// restart that have already reached the redelivery limit because their consumer kept crashing.
+    /// Updates the model for the suspected poison messages that the broker dead-lettered in `effects`. A
+    /// suspect is a message that was recovered after a restart and has already reached the redelivery limit,
+    /// because its consumer kept crashing.
     pub(super) fn dead_letter_crash_suspects(&mut self, effects: &Effects) {
         for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
             let stored = match operation {
@@ -202,7 +204,7 @@ impl Model {
         }
     }
 
-    /// Returns how many dead letters were rejected because the store was full.
+    /// Returns how many moves to a dead-letter queue were deferred because the store was full.
     #[must_use]
     pub fn deferred_dead_letters(&self) -> u64 {
         self.deferred_dead_letters

@@ -17,9 +17,9 @@ impl Model {
         })
     }
 
-    /// Returns two coverage counters for destination policies:
-    /// - overrides of the broker's redelivery policy
-    /// - overrides of the broker's dead-letter strategy
+    /// Returns two coverage counters, which count how often a destination policy overrode:
+    /// - the broker's redelivery policy
+    /// - the broker's dead-letter strategy
     #[must_use]
     pub fn policy_coverage(&self) -> [u64; 2] {
         self.policy_coverage

@@ -27,7 +27,7 @@ pub enum ExpectedResponse {
     Prepared(bool),
     /// The response to XA recover, which lists the ids of the prepared transactions.
     Recovered(Vec<Xid>),
-    /// A resend was rejected because the outcome of the original is not known yet.
+    /// The broker rejects a resent message because the outcome of the original send is not known yet.
     InDoubt,
     /// The transaction was rolled back.
     RolledBack,
@@ -120,12 +120,13 @@ impl PendingRequests {
         self.set(connection, request_id, State::AfterBatches(Vec::new()));
     }
 
-    /// Expects the request to succeed by the time all message loads have finished.
+    /// Records that the request must succeed by the time the store has finished loading all requested
+    /// messages.
     pub(super) fn expect_after_loads(&mut self, connection: ConnectionKey, request_id: RequestId) {
         self.set(connection, request_id, State::AfterLoads);
     }
 
-    /// Expects the request to stay pending until `batch` has completed.
+    /// Records that the broker must not respond to the request until store batch `batch` has completed.
     pub(super) fn wait_for(&mut self, request_id: RequestId, batch: BatchId) {
         for request in self.0.iter_mut().filter(|request| request.request_id == request_id) {
             if let State::AfterBatches(batches) = &mut request.state {
@@ -181,7 +182,8 @@ impl PendingRequests {
         }
     }
 
-    /// Checks that the broker has sent every response that was due for the input it just processed.
+    /// Checks that the broker has sent every response that was due for the input it just processed. `is_idle`
+    /// means that no store write is pending, and `is_loading` that a message load is in flight.
     pub(super) fn check(&self, is_idle: bool, is_loading: bool) -> CheckResult {
         for request in &self.0 {
             match &request.state {

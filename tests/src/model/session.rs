@@ -75,7 +75,8 @@ pub struct Subscription {
     pub last_dispatched: u64,
     /// The delivery number up to which the application is known to have received every delivery (inclusive).
     pub last_delivered: u64,
-    /// Delivery numbers that an individual ack has marked as received by the application.
+    /// The sequence numbers of deliveries that the application is known to have received, because an
+    /// individual ack referred to them.
     pub individually_delivered: BTreeSet<u64>,
 }
 
@@ -111,14 +112,14 @@ pub struct Transaction {
 pub enum CommitPhase {
     /// The first phase of a two-phase commit.
     Prepare,
-    /// The commit.
+    /// A one-phase commit, or the second phase of a two-phase commit.
     Commit,
 }
 
 /// A message sent in a transaction. Consumers cannot receive it until the transaction commits.
 #[derive(Clone, Debug)]
 pub struct TransactedSend {
-    /// The message.
+    /// The message that was sent.
     pub message: Arc<Message>,
     /// The durable subscriptions that receive the message.
     pub durable_targets: Vec<QueueKey>,
@@ -166,7 +167,7 @@ pub struct PendingEnqueue {
     pub queue: Destination,
     /// The durable subscriptions that receive the message.
     pub durable_targets: Vec<QueueKey>,
-    /// The message.
+    /// The message to enqueue.
     pub message: Arc<Message>,
     /// Identifies the in-memory copy of the message. See [`super::Entry::instance`].
     pub instance: u64,

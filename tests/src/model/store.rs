@@ -96,7 +96,8 @@ impl StoreModel {
 
     /// Simulates store recovery at time `now` and returns the recovered state. Delivery counts are raised to
     /// match `attempts`, the delivery attempts recorded before the crash. Open transactions are discarded
-    /// unless they were prepared. The `marked` messages are flagged as redelivered.
+    /// unless they were prepared. `marked` lists the messages that were marked as dispatched, which are now
+    /// flagged as redelivered.
     pub(super) fn recover(&mut self, attempts: &[Attempt], marked: &[StoredId], now: Timestamp) -> Recovered {
         let prepared = std::mem::take(&mut self.prepared);
         self.staged.retain(
@@ -108,9 +109,9 @@ impl StoreModel {
             }
             row.possibly_delivered |= row.failed == 0 && marked.contains(stored);
             // Moving the clock back must not lengthen a delay.
-            row.delayed_until = row.not_before.map(|recipient| match recipient {
-                DeliveryState::PARKED => recipient,
-                _ => recipient.min(now.saturating_add(recipient.since(row.since))),
+            row.delayed_until = row.not_before.map(|time| match time {
+                DeliveryState::PARKED => time,
+                _ => time.min(now.saturating_add(time.since(row.since))),
             });
         }
         let mut recovered = Recovered { producers: self.producers.clone(), ..Recovered::default() };

@@ -64,7 +64,7 @@ fn backlog_larger_than_memory_survives_a_restart_that_enables_the_local_journal(
 }
 
 #[test]
-fn schedules_and_duplicate_ids_survive_a_restart() {
+fn scheduled_messages_and_duplicate_detection_survive_a_restart() {
     let reminders = queue("reminders");
     before_and_after_a_restart("scheduling", |app, is_restarted| {
         RUNTIME.block_on(async {

@@ -151,8 +151,8 @@ impl Store {
         self.inner.close().unwrap();
     }
 
-    /// Returns the recovered state with every message listed. The store may report a range of messages as a
-    /// `PageSummary`, so each such range is scanned and checked against its summary.
+    /// Returns the recovered state with every message listed individually. If the store reported a range of
+    /// messages only as a `PageSummary`, this method scans the range and checks it against the summary.
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = self.opened.recovered.clone();
         for it in &mut recovered.queues {

@@ -60,7 +60,8 @@ fn dead_letters() -> Destination {
 struct History {
     random: Random,
     last_id: u64,
-    /// The store ids of the messages in all queues and subscriptions before the current round of batches.
+    /// The store ids of the messages that were in any queue or subscription when the current test round
+    /// began.
     visible: Vec<u64>,
     prepared: Vec<u64>,
 }

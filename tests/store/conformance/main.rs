@@ -1,6 +1,7 @@
-//! The conformance suite for message stores, and the failure scenarios of the SQL store.
+//! Conformance tests for message stores, and failure tests for the SQL store.
 //!
-//! The suite runs on the journal and on each database, with and without a local journal.
+//! The conformance tests run against the journal store, and against the SQL store on each supported database.
+//! The SQL store is tested with and without its local journal.
 
 #![cfg(unix)]
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
@@ -40,7 +41,8 @@ fn journaled_sqlite_passes_the_conformance_suite() {
     run_suite(|_| Backend::sqlite().journaled());
 }
 
-/// Defines the tests for a database server. Each test starts one server for several scenarios.
+/// Defines the tests that run against a database server. Each test starts its own server and runs several
+/// scenarios against it.
 macro_rules! server_tests {
     ($server:ident) => {
         mod $server {

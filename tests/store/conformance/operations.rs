@@ -59,7 +59,7 @@ pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
     }
 }
 
-/// Builds an operation that publishes a message to the three subscriptions named by `subscription`.
+/// Builds an operation that publishes message `id` to all three test subscriptions.
 pub(crate) fn publish(id: u64) -> StoreOperation {
     StoreOperation::Publish {
         stored: StoredId(id),

@@ -86,7 +86,8 @@ impl Cluster {
         self.nodes.iter().position(|node| node.url.get().is_some())
     }
 
-    /// Waits until the master has confirmed more sends, then removes it from `nodes` and returns it.
+    /// Waits until the master broker has confirmed more sends, then removes the master from `nodes` and
+    /// returns it.
     #[track_caller]
     fn take_master(&mut self) -> Node {
         self.wait_for_progress();
@@ -132,7 +133,7 @@ impl Drop for Node {
     }
 }
 
-/// Sends until the broker stops or the test starts to drain the queue.
+/// Sends numbered messages until the broker stops or the test starts to drain the queue.
 async fn produce(template: JmsTemplate, oracle: Arc<Mutex<Oracle>>) -> anyhow::Result<()> {
     let next = || {
         let mut oracle = oracle.lock().unwrap();

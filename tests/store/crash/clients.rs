@@ -230,7 +230,8 @@ impl Harness {
         Ok(())
     }
 
-    /// Returns the transaction of a transacted session, beginning one if necessary.
+    /// Returns the session's open transaction, beginning one if necessary. Returns `None` if the session is
+    /// not transacted.
     fn transaction(&mut self, session: usize) -> Result<Option<TransactionId>, Violation> {
         let Session { connection, mode, transaction, .. } = self.clients.sessions[session].clone();
         if transaction.is_some() || mode == TransactionMode::NonTransacted {
@@ -359,7 +360,8 @@ impl Harness {
         self.submit(connection, request_id, Command::Acknowledge(ack))
     }
 
-    /// Requests redelivery of `dispatches`.
+    /// Reports that the consumer with index `consumer` failed to process `dispatches`, and asks the broker to
+    /// redeliver them. `delay` is the redelivery delay in milliseconds.
     pub(crate) fn redeliver(
         &mut self,
         consumer: usize,
@@ -403,7 +405,8 @@ impl Harness {
         self.command(connection, Command::Acknowledge(ack)).map(drop)
     }
 
-    /// Requests redelivery of the newest `count` unacknowledged messages.
+    /// Requests redelivery of the consumer's newest `count` unacknowledged messages. `delay` is in
+    /// milliseconds.
     pub(crate) fn redeliver_last(
         &mut self,
         consumer: usize,

@@ -14,7 +14,8 @@ use corriere_tests::random::{Random, env_u64};
 
 const HISTORY_LEN: usize = 90;
 
-/// Runs a history with an injected fault. Panics on a violation.
+/// Runs the random history generated from `seed`, and injects `disk_fault` at the action with index
+/// `fault_start`. Panics if an invariant is violated.
 fn run_case(
     seed: u64,
     fault_start: usize,
@@ -100,7 +101,7 @@ fn read_failure_loses_no_data() {
 }
 
 #[test]
-fn full_disk_blocks_only_producers() {
+fn full_disk_blocks_producers_but_not_consumers() {
     let step = if env_u64("CORRIERE_CASES").is_some_and(|cases| cases >= 500) { 512 } else { 4_096 };
     let mut coverage = Coverage::default();
     for seed in seeds() {

@@ -6,7 +6,8 @@ use crate::history::history;
 use crate::runner::{crashes, random_crash_mode, run_with_oracles};
 use corriere_tests::random::{Random, env_u64};
 
-/// Runs histories against a fake store with `bug`. Returns the first violation as an error.
+/// Runs random histories against a fake store that has `bug`, and returns the first violation as an error. If
+/// `clients_only` is set, the comparison with the store model is skipped.
 fn run_with_bug(bug: StoreBug, histories: u64, clients_only: bool) -> Result<Coverage, String> {
     let mut coverage = Coverage::default();
     for number in 0..histories {

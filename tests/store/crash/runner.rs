@@ -54,7 +54,8 @@ pub(crate) fn config() -> BrokerConfig {
     }
 }
 
-/// Runs a history with the given crashes, then drains the broker.
+/// Runs `actions` with the given crashes, then drains the broker. Returns the coverage counters and the
+/// number of disk operations.
 pub(crate) fn run(
     disk: Box<dyn Disk>,
     actions: &[Action],
@@ -174,8 +175,8 @@ fn drive_with_crashes(
     Ok(operations)
 }
 
-/// Generates a schedule of one to three crashes. The first interrupts disk operation number `first`, and any
-/// others occur at random points after each restart.
+/// Generates a schedule of one to three crashes. The first crash interrupts disk operation number `first`.
+/// Each later crash interrupts a random operation after the restart, usually among the first `operations`.
 pub(crate) fn crashes(first: u64, operations: u64, crash_mode: CrashMode, random: &mut Random) -> Vec<Crash> {
     let mut crashes = vec![Crash { operation: first, crash_mode, seed: random.next() }];
     for _ in 0..random.below(3) {

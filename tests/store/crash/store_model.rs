@@ -242,8 +242,8 @@ impl StoreModel {
     /// Copies the recovered delivery states into the model. Returns the number of messages whose failure
     /// count changed.
     ///
-    /// The states can differ because the store also recovers the delivery attempts that were in progress at
-    /// the time of the crash.
+    /// A recovered state can differ from the model's, because the store also recovers the delivery attempts
+    /// that were in progress at the time of the crash.
     pub(crate) fn adopt_attempts(&mut self, recovered: &Recovered) -> u64 {
         let states: BTreeMap<_, _> = recovered
             .queues

@@ -80,7 +80,7 @@ async fn duplicate_ids_are_remembered_until_they_expire_or_are_evicted_from_the_
 }
 
 #[tokio::test]
-async fn reusing_a_duplicate_id_from_a_recovered_prepared_transaction_fails_as_in_doubt() {
+async fn send_fails_as_in_doubt_if_a_recovered_prepared_transaction_holds_its_duplicate_id() {
     let xid = || TransactionId::Xa(Xid { format: 1, global: vec![1].into(), branch: vec![1].into() });
     for (outcome, survivor) in [
         (Command::Commit { transaction: xid(), one_phase: false }, "prepared"),

@@ -8,8 +8,8 @@ use crate::support::{Shutdown, TestEnv, or_timeout, queue};
 
 const BILLING: &str = "Consumer.billing.VirtualTopic.t";
 const SHIPPING: &str = "Consumer.shipping.VirtualTopic.t";
-/// The body sizes to test. The copies of the second message together exceed a journal segment. Each copy of
-/// the third is stored in a separate file.
+/// The body sizes to test. With the second size, the copies of a message together exceed one journal segment.
+/// With the third size, each copy is stored in a separate file.
 const BODY_BYTES: [usize; 3] = [10, 60_000, 100_000];
 
 async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), Error> {

@@ -46,7 +46,7 @@ async fn fill(env: &TestEnv, broker: &RunningBroker, to: &Destination, round: us
     producers.into_iter().flatten().collect()
 }
 
-/// Consumes up to `max` messages. Panics if an acknowledgement fails.
+/// Consumes up to `max` messages and returns their names. Panics if an acknowledgement fails.
 async fn consume(
     broker: &RunningBroker,
     mode: AcknowledgeMode,

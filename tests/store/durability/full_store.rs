@@ -94,6 +94,8 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
     broker.stop();
 }
 
+/// A send that is blocked by a full store must complete once a consumer drains the queue.
+///
 /// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn blocked_send_resumes_when_space_is_freed() {

@@ -5,8 +5,8 @@ use corriere_core::{Message, SendOptions};
 
 use crate::support::{Shutdown, TestEnv, next, or_timeout, queue, size_from_env, text};
 
-/// The test sets the memory limit in proportion to the backlog size. For example, `CORRIERE_BACKLOG=1000000`
-/// gives a limit of 16 MiB.
+/// The `CORRIERE_BACKLOG` environment variable sets the number of messages, and the memory limit is
+/// proportional to that number. For example, 1,000,000 messages give a limit of 16 MiB.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn long_backlog_stays_within_memory_limit_and_drains_in_order() {
     let count = size_from_env("CORRIERE_BACKLOG", 20_000);

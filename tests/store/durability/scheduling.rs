@@ -30,7 +30,8 @@ async fn expect_pending(broker: &RunningBroker, destination: &Destination, count
     assert_eq!(broker.counts(destination).pending, count, "{destination}");
 }
 
-/// Covers C-49. The memory limit and index cache are small, so most of the messages are paged out.
+/// Covers C-49 (described in `tests/cases/table.rs`). The memory limit and index cache are small, so most of
+/// the messages are paged out.
 #[tokio::test]
 async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
@@ -104,7 +105,7 @@ async fn each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_o
 
 /// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn transacted_schedule_takes_effect_on_commit_with_its_delay_measured_from_the_send() {
+async fn scheduled_message_waits_for_the_commit_but_its_delay_starts_at_the_send() {
     let (env, q) = (TestEnv::simulated(), queue("q"));
     let broker = env.start();
     let session = broker.session(Transacted).await;
@@ -174,11 +175,11 @@ async fn invalid_schedule_fails_the_send() {
     assert_eq!(broker.broker.schedules(), []);
 }
 
-/// A JMS delivery delay selects the subscribers and starts the time to live at the send. ActiveMQ's
-/// `AMQ_SCHEDULED_DELAY` does both when the message is due. Covers C-49 and C-50 (described in
-/// `tests/cases/table.rs`).
+/// With a JMS delivery delay, the recipients are chosen and the time to live starts when the message is sent.
+/// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due. Covers C-49 and C-50
+/// (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn delivery_delay_follows_jms_and_a_scheduled_delay_follows_activemq() {
+async fn delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics() {
     let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
     let broker = env.start();
     let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);

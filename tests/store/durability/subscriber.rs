@@ -133,7 +133,7 @@ impl Client {
             .await
     }
 
-    /// Returns the next delivery's number, text and delivery count.
+    /// Waits for the next delivery and returns its sequence number, message text and delivery count.
     pub(crate) async fn next(&self) -> (u64, String, u32) {
         let next = or_timeout(async {
             loop {

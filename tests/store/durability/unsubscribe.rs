@@ -78,8 +78,8 @@ async fn start_with_backlog(env: &TestEnv) -> RunningBroker {
     broker
 }
 
-/// The test never advances the manual clock, so the broker is still purging the subscription's messages when
-/// it shuts down.
+/// The purge runs in timer-driven steps. The test never advances the manual clock, so the purge is still
+/// unfinished when the broker shuts down.
 #[tokio::test]
 async fn subscription_stays_deleted_after_a_crash_during_message_purge() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2)] {

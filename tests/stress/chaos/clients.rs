@@ -92,8 +92,8 @@ impl Client {
         *self.stage.lock().unwrap() = stage;
     }
 
-    /// Kills the client by cancelling its workload or cutting its TCP connection. Returns `true` if the
-    /// client was killed.
+    /// Kills the client by cancelling its workload or cutting its TCP connection. Returns `false`, and does
+    /// nothing, if the client is protected from kills or is not connected.
     pub(crate) fn kill(&self, random: &mut Random) -> bool {
         if self.is_protected {
             return false;

@@ -69,7 +69,8 @@ async fn on_message(delivery: Delivery, context: Bean<Arc<ListenerContext>>) -> 
     context.handle(&delivery).await
 }
 
-/// Starts the container described by `plan`.
+/// Starts the listener container described by `plan`. `producer` is the producer index under which the
+/// container forwards messages.
 pub(crate) fn start(
     chaos: &Arc<ChaosRun>,
     client: &Client,

@@ -26,7 +26,8 @@ const SUBSCRIBED_CONTAINERS: usize = 4;
 const MODES: [AcknowledgeMode; 5] = [Auto, Client, Transacted, Individual, DupsOk];
 const PREFETCHES: [u32; 4] = [0, 1, 10, 100];
 
-/// The ack mode and `optimizeAcknowledge` flag of each durable subscriber that is not a container.
+/// The ack mode and `optimizeAcknowledge` flag of each durable subscriber that does not use a listener
+/// container.
 const SUBSCRIBERS: [(AcknowledgeMode, bool); SUBSCRIPTIONS - SUBSCRIBED_CONTAINERS] = [
     (Auto, false),
     (Client, false),

@@ -235,6 +235,7 @@ impl ClientSet {
 }
 
 /// Restarts the broker at random intervals until `deadline` has passed and every shutdown mode has been used.
+/// Returns the shutdown mode of each restart.
 async fn restart(
     chaos: &ChaosRun,
     deployment: &Deployment,

@@ -241,7 +241,8 @@ impl Actor {
     }
 
     /// Tries to commit the transaction and returns whether it committed. Returns `None` if the call was
-    /// cancelled and the outcome is in doubt.
+    /// cancelled and the outcome is in doubt. `can_commit` is `false` if a send in the transaction failed, in
+    /// which case the transaction must roll back.
     async fn commit(&mut self, session: &Session, can_commit: bool) -> Option<bool> {
         loop {
             match maybe_cancel(&mut self.random, session.commit()).await {

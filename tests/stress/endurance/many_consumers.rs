@@ -6,7 +6,7 @@ use corriere_core::{Destination, Message, SendOptions};
 use crate::support::{broker, connect, or_timeout};
 
 #[tokio::test]
-async fn ten_thousand_consumers_share_one_connection() {
+async fn one_connection_supports_ten_thousand_consumers() {
     const COUNT: usize = 10_000;
     let broker = broker(64 << 20);
     let connection = connect(&broker).await;

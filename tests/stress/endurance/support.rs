@@ -51,7 +51,8 @@ pub(crate) async fn maybe_cancel<F: Future>(random: &mut Random, future: F) -> P
     .await
 }
 
-/// Runs `case` with consecutive seeds, alternating between single- and multi-threaded runtimes.
+/// Runs `case` with up to `cases` consecutive seeds, alternating between single- and multi-threaded runtimes.
+/// Starts no new case after `time_limit`.
 pub(crate) fn for_seeds<F: Future<Output = ()>>(cases: u64, time_limit: Duration, case: impl Fn(u64) -> F) {
     let requested_cases = env_u64("CORRIERE_CASES");
     let first = env_u64("CORRIERE_SEED").unwrap_or_else(|| {

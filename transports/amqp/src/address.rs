@@ -15,13 +15,15 @@ pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
     (DestinationKind::TemporaryTopic, "temporary-topic"),
 ];
 
-/// Parses an address. A prefix such as `topic://` overrides `kind`, and the default is a queue.
+/// Parses an AMQP address. The destination kind comes from a prefix such as `topic://`, or else from `kind`.
+/// If neither is given, the destination is a queue.
 pub(crate) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Destination> {
     Destination::parse(address, kind.unwrap_or(DestinationKind::Queue))
         .map_err(|error| Condition::INVALID_FIELD.error(error))
 }
 
-/// Returns an address that identifies `destination` even to a client that ignores annotations.
+/// Formats `destination` as an AMQP address. Every kind except a queue gets a prefix such as `topic://`, so
+/// that a client can tell the kind without reading annotations.
 pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
     match destination.kind() {
         DestinationKind::Queue => destination.name().into(),

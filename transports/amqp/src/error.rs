@@ -6,7 +6,8 @@ use corriere_core::provider::ProviderError;
 use fe2o3_amqp_types::definitions::{self, ErrorCondition};
 use serde_amqp::primitives::Symbol;
 
-/// Descriptions are truncated to this length, so that an error fits in AMQP's minimum frame size.
+/// Maximum length of an error description. Longer descriptions are truncated, so that the error fits in
+/// AMQP's minimum frame size.
 const MAX_DESCRIPTION_BYTES: usize = 384;
 
 pub(crate) type Result<T> = std::result::Result<T, Error>;

@@ -29,8 +29,8 @@ impl Handshake {
         Self { socket, output: Output::new(), is_negotiated: false }
     }
 
-    /// Returns the client's credentials and its `open` frame. `client` is `None` for a connection that is going
-    /// to be rejected, whose credentials are not verified.
+    /// Performs the handshake and returns the client's credentials and its `open` frame. Pass `None` for
+    /// `client` if the connection will be rejected anyway. The credentials are then not verified.
     pub(crate) async fn run(
         &mut self,
         client: Option<&Client>,
@@ -113,7 +113,8 @@ impl Handshake {
     }
 }
 
-/// Reads the credentials of the PLAIN mechanism (RFC 4616). A client cannot act on behalf of another user.
+/// Reads the credentials from a SASL PLAIN response (RFC 4616) into `options`. Fails if the client asks to
+/// act on behalf of another user.
 fn read_plain(response: &[u8], options: &mut ConnectOptions) -> Result<(), Error> {
     let parts: Vec<_> = str::from_utf8(response).unwrap_or_default().splitn(3, '\0').collect();
     match parts[..] {

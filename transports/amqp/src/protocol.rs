@@ -20,7 +20,7 @@ use crate::handshake::Handshake;
 use crate::options::{AmqpOptions, URL_OPTIONS};
 use crate::socket::{Disconnect, Socket};
 
-/// The capability with which a client demands that no other connection uses its container id.
+/// The capability that a client requests to get exclusive use of its container id.
 const SOLE_CONNECTION: &str = "sole-connection-for-container";
 const CAPABILITIES: &[&str] = &["ANONYMOUS-RELAY", "DELAYED_DELIVERY", SHARED_SUBSCRIPTIONS, SOLE_CONNECTION];
 
@@ -107,8 +107,9 @@ impl Amqp {
     }
 }
 
-/// Converts the reason for refusing a connection. A container id that is in use is reported in the form that
-/// the capability `sole-connection-for-container` defines, which JMS clients map to `InvalidClientIDException`.
+/// Converts the reason for rejecting a connection to an AMQP error. A duplicate container id is reported as
+/// the `sole-connection-for-container` capability specifies, so that JMS clients throw
+/// `InvalidClientIDException`.
 fn refusal(error: Error) -> definitions::Error {
     let is_container_in_use = error.condition == Condition::RESOURCE_LOCKED;
     let mut error = definitions::Error::from(error);

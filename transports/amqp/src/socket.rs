@@ -14,10 +14,11 @@ use crate::codec::{Frame, FrameKind, MAX_FRAME_BYTES, Output};
 use crate::error::{Condition, Error};
 use crate::options::AmqpOptions;
 
-/// The buffer space for the first read. It is small so that idle connections are cheap.
+/// The initial and minimum buffer space for a socket read. It is small so that idle connections use little
+/// memory.
 const MIN_READ_BYTES: usize = 1024;
-/// Heartbeats are sent even if the client needs none. While flow control suspends reading, a failed write is
-/// the only sign that the client has disconnected.
+/// The longest interval between heartbeats, which applies even if the client requests none. While flow
+/// control suspends reading, a failed write is the only sign that the client has disconnected.
 const MAX_HEARTBEAT_INTERVAL: Duration = Duration::from_secs(30);
 
 /// The reason why a connection ends without a `close` frame from the client.

@@ -23,13 +23,13 @@ pub struct Bridge {
     task: AbortOnDropHandle<()>,
 }
 
-/// A cloneable view of the state of a [`Bridge`].
+/// A cloneable handle for checking the health of a [`Bridge`].
 #[derive(Clone, Debug)]
 pub struct BridgeStatus(Arc<Mutex<Option<String>>>);
 
 impl BridgeStatus {
-    /// Returns the reason why the bridge is disconnected or is retrying a rejected subscription or send.
-    /// Returns `None` if the bridge works normally.
+    /// Returns the reason why the bridge is disconnected, or why it is retrying a rejected subscription or
+    /// send. Returns `None` if the bridge is healthy.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
         self.0.lock().clone()

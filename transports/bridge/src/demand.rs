@@ -17,7 +17,8 @@ use corriere_core::advisory::{Advisory, ConsumerDetails};
 use crate::options::Settings;
 use crate::provenance;
 
-/// A subscription's priority is this value minus its distance. One hop gives -5, as with ActiveMQ's bridges.
+/// The base for the consumer priority of a bridge subscription, which is this value minus the route's
+/// `distance` in hops. One hop gives -5, as with ActiveMQ's bridges.
 const BASE_PRIORITY: i8 = -4;
 /// How long messages that arrived over a bridge stay on a broker after their consumer has closed. Templates
 /// and listener containers reopen their consumers often, and the backlog must not be forwarded each time.
@@ -28,7 +29,7 @@ const REPLAY_DELAY: Duration = Duration::from_secs(1);
 pub(crate) struct Route {
     pub(crate) destination: Destination,
     pub(crate) selector: Option<String>,
-    /// The number of bridges between the source and the consumer.
+    /// The number of bridge hops from the source broker to the consumer that this route serves.
     pub(crate) distance: u8,
     pub(crate) kind: RouteKind,
 }
@@ -37,7 +38,8 @@ pub(crate) struct Route {
 pub(crate) enum RouteKind {
     Static,
     Dynamic,
-    /// The route carries replies from a temporary queue on the target to this destination on the source.
+    /// The route carries replies from a temporary queue on the target broker to the given destination on the
+    /// source broker.
     Reply(Destination),
 }
 
@@ -51,11 +53,11 @@ impl Route {
     }
 }
 
-/// The consumers of one broker.
+/// Tracks a broker's open and recently closed consumers, based on its consumer advisories.
 #[derive(Debug, Default)]
 pub(crate) struct Consumers {
     open: HashMap<Arc<str>, ConsumerDetails>,
-    /// The time at which an application last closed a consumer with each destination and selector.
+    /// For each destination and selector, the time at which an application last closed a consumer.
     recently_closed: HashMap<(Destination, Option<Arc<str>>), Instant>,
 }
 
@@ -77,12 +79,14 @@ impl Consumers {
         }
     }
 
-    /// Removes the consumers that closed at least [`REPLAY_DELAY`] ago. Returns whether any were removed.
+    /// Removes the `recently_closed` entries that are at least [`REPLAY_DELAY`] old. Returns whether any were
+    /// removed.
     pub(crate) fn expire(&mut self, now: Instant) -> bool {
         self.recently_closed.extract_if(|_, closed_at| now - *closed_at >= REPLAY_DELAY).count() > 0
     }
 
-    /// Groups consumer distances by destination and selector. Ignores bridges to the broker `excluded`.
+    /// Returns the distance to each consumer, in bridge hops, grouped by destination and selector. Ignores
+    /// the consumers of bridges that lead to the broker named `excluded`.
     fn interests(&self, excluded: &str) -> HashMap<Interest<'_>, Vec<u8>> {
         let mut interests = HashMap::<_, Vec<_>>::new();
         for consumer in self.open.values() {
@@ -112,7 +116,9 @@ pub(crate) fn static_routes(settings: &Settings) -> impl Iterator<Item = Route> 
     })
 }
 
-/// Returns the routes that serve the consumers on `target`.
+/// Returns the routes that are needed to forward messages to the consumers on the `target` broker. If the
+/// `source` broker has a nearer consumer for a queue, that queue's route forwards only locally produced
+/// messages.
 pub(crate) fn dynamic_routes(settings: &Settings, source: &Consumers, target: &Consumers) -> HashSet<Route> {
     let mut competitors = source.interests(&settings.target.name);
     for (destination, selector) in source.recently_closed.keys() {
@@ -159,7 +165,7 @@ mod tests {
     use crate::options::{BridgeOptions, Peer};
 
     #[test]
-    fn forwarded_messages_move_on_only_after_the_replay_delay() {
+    fn forwarded_messages_are_forwarded_again_only_after_the_replay_delay() {
         let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
         let settings = Settings { source: peer("a"), target: peer("b"), options: BridgeOptions::default() };
         let opened = Advisory::ConsumerOpened(ConsumerDetails {

@@ -50,7 +50,7 @@ pub(crate) struct Endpoint {
     id: ConnectionId,
 }
 
-/// A producer and the id of its last message.
+/// A producer on one of the bridge's brokers. It remembers the last message id in order to assign the next.
 #[derive(Debug)]
 pub(crate) struct Producer {
     pub(crate) id: ProducerId,
@@ -140,7 +140,8 @@ impl Endpoint {
         }))
     }
 
-    /// Creates a temporary queue without waiting for the broker. A failure surfaces on subscribing.
+    /// Creates a temporary queue whose name ends with `number`. Does not wait for the broker's response: if
+    /// the creation fails, subscribing to the queue fails later.
     pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<Destination, Error> {
         let queue =
             Destination::temporary(DestinationKind::TemporaryQueue, &format!("{}:{number}", self.id))?;

@@ -1,4 +1,4 @@
-//! Moves messages along the open routes of a bridge.
+//! Forwards messages between the two brokers of a bridge.
 
 use std::collections::{HashMap, HashSet};
 use std::future::pending;
@@ -18,7 +18,8 @@ use crate::provenance;
 
 /// The delay before a rejected send or a rejected dynamic subscription is retried.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// The number of temporary reply destinations that can be reached through one bridge.
+/// The maximum number of temporary reply destinations that can be reached through one bridge. At the limit,
+/// the least recently used route is closed.
 const MAX_REPLY_ROUTES: usize = 1_024;
 /// The number of recent topic messages to remember, in order to detect duplicates from overlapping routes.
 const RECENT_TOPIC_MESSAGES: usize = 16_384;
@@ -29,10 +30,12 @@ pub(crate) struct Forwarder<'a> {
     target: &'a Endpoint,
     routes: HashMap<SubscriptionId, OpenRoute<'a>>,
     last_route: u64,
-    /// Maps each temporary reply destination on the source to its proxy queue on the target and that queue's
-    /// route. The least recently used entry comes first.
+    /// The proxy queues for replies, least recently used first. The key is a temporary reply destination on
+    /// the source broker. The value is its proxy queue on the target broker and the subscription that
+    /// consumes from that queue.
     reply_queues: LinkedHashMap<Destination, (Destination, SubscriptionId)>,
-    /// The first route to forward each recent topic message. Overlapping wildcard routes skip it.
+    /// Maps each recent topic message to the route that forwarded it first. If wildcard routes overlap, the
+    /// other routes skip that message.
     recent: LruCache<(Destination, Option<MessageId>), SubscriptionId>,
     operations: FuturesUnordered<BoxFuture<'a, Completion<'a>>>,
 }
@@ -41,15 +44,17 @@ struct OpenRoute<'a> {
     route: Route,
     from: &'a Endpoint,
     to: &'a Endpoint,
-    /// Each route has its own producer, so that a full destination does not block the others.
+    /// The route's own producer. Routes do not share a producer, so that a full destination blocks only one
+    /// route.
     producer: Producer,
     last_delivered: u64,
-    /// The reason why the subscription or the latest send is being retried.
+    /// The error that caused the route to retry its subscribe request or its latest send.
     problem: Option<String>,
 }
 
 impl OpenRoute<'_> {
-    /// Records the outcome of a send. Returns how to settle the message, or `None` if the send must be retried.
+    /// Records the outcome of forwarding a message to the target broker. Returns the ack to send to the
+    /// source broker, or `None` if the send must be retried.
     fn record_send(&mut self, outcome: Result<(), ProviderError>) -> Option<AckKind> {
         let destination = &self.route.destination;
         let was_failing = self.problem.take().is_some();
@@ -126,7 +131,8 @@ impl<'a> Forwarder<'a> {
         id
     }
 
-    /// Closes a route. Its unconfirmed messages are still settled when the outcome of their sends is known.
+    /// Closes a route. A message that the route is still forwarding is settled later, when its send succeeds
+    /// or fails.
     fn close(&mut self, subscription: SubscriptionId) {
         let Some(open) = self.routes.remove(&subscription) else { return };
         tracing::debug!(route = ?open.route, "closing bridge route");
@@ -153,7 +159,9 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Sends a delivered message to the other broker. Skips excluded, looping and duplicate topic messages.
+    /// Sends a delivered message to the other broker. A topic message is acknowledged without being forwarded
+    /// if its topic is excluded, it has already visited the target, it has no hops left, or another route has
+    /// forwarded it.
     pub(crate) fn forward(&mut self, dispatch: Dispatch) -> Result<(), Error> {
         let (id, headers) = (dispatch.subscription, dispatch.message.headers());
         // The broker has requeued the remaining deliveries of a closed route.
@@ -198,7 +206,8 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Returns a queue on the target whose messages the bridge forwards to the temporary destination `requester`.
+    /// Returns a proxy queue on the target broker, creating it if necessary. The bridge forwards replies from
+    /// this queue to `requester`, a temporary destination on the source broker.
     fn reply_queue(&mut self, requester: &Destination) -> Result<Destination, Error> {
         if let Some((queue, _)) = self.reply_queues.to_back(requester) {
             return Ok(queue.clone());
@@ -265,7 +274,8 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Reopens a route whose subscription was rejected. Its error stays set until a retry succeeds.
+    /// Reopens a route whose subscription was rejected. The route keeps reporting the error until a retry
+    /// succeeds.
     fn resubscribe(&mut self, id: SubscriptionId) {
         let Some(failed) = self.routes.remove(&id) else { return };
         drop(failed.to.submit(Command::CloseProducer { producer: failed.producer.id }));
@@ -294,7 +304,7 @@ impl<'a> Forwarder<'a> {
         }));
     }
 
-    /// Closes all routes and waits until every unconfirmed message is settled.
+    /// Closes all routes, then waits until the messages that are still being forwarded have been settled.
     pub(crate) async fn finish(mut self) -> Result<(), Error> {
         for id in self.routes.keys().copied().collect::<Vec<_>>() {
             self.close(id);

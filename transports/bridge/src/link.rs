@@ -1,5 +1,5 @@
-//! The two connections of a bridge. If either fails, the bridge discards the link and opens a new one, and the
-//! source requeues the unacknowledged messages.
+//! A bridge's connections to its source and target brokers. If either connection fails, the bridge reopens
+//! both, and the source broker requeues the unacknowledged messages.
 
 use std::time::{Duration, Instant};
 
@@ -14,14 +14,15 @@ use crate::endpoint::{Endpoint, Input, Side};
 use crate::forwarder::Forwarder;
 use crate::options::Settings;
 
-/// The id under which each durable subscription is briefly opened in order to create it.
+/// The subscription id that the bridge uses when it briefly opens a consumer to create a durable
+/// subscription.
 const SETUP: SubscriptionId = SubscriptionId(1);
 const ADVISORIES: SubscriptionId = SubscriptionId(2);
 const ADVISORY_TOPIC: &str = "ActiveMQ.Advisory.Consumer.>";
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
-/// The maximum number of inputs that are handled before the routes are updated.
+/// The maximum number of delivery batches and events that the bridge handles before it updates its routes.
 const MAX_INPUT_BATCH: usize = 256;
-/// How often the bridge reports its status and checks for closed consumers whose replay delay has elapsed.
+/// How often the bridge reports its status and checks for consumers that closed at least `REPLAY_DELAY` ago.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a stopping bridge waits for the target to confirm the sends in flight.
 const STOP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -53,8 +54,8 @@ impl<'a> Link<'a> {
         Ok(Self { settings, source, target, inputs })
     }
 
-    /// Forwards messages until the link fails or `stop` is triggered. Periodically calls `report` with the
-    /// problem of a failing route, or with `None` if all routes work.
+    /// Forwards messages until the link fails or `stop` is triggered. Periodically calls `report` with an
+    /// error description if a route is failing, or with `None` if all routes work.
     pub(crate) async fn run(
         self,
         stop: &CancellationToken,
@@ -121,7 +122,7 @@ impl<'a> Link<'a> {
     }
 }
 
-/// Returns an error if `event` means that the link must be replaced.
+/// Returns an error if `event` means that the bridge must discard both of its connections and reconnect.
 fn check_event(event: Event) -> Result<(), ProviderError> {
     match event {
         Event::ConnectionLost { error }

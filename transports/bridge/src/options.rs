@@ -16,8 +16,8 @@ pub struct Peer {
 pub struct InvalidName(String);
 
 impl Peer {
-    /// Describes the broker that `factory` connects to. Loop prevention requires that each broker of a network
-    /// has its own `name`, and that all bridges use that name for it.
+    /// Creates a peer for the broker that `factory` connects to. To prevent forwarding loops, give each
+    /// broker in the network a unique `name` and use that same name in every bridge.
     ///
     /// # Errors
     /// Fails unless the name consists of ASCII letters, digits, `.`, `_` and `-`.
@@ -41,9 +41,10 @@ pub struct BridgeOptions {
     /// The destinations that are always forwarded. The bridge creates a durable subscription on the source for
     /// each topic in this list. Default: none.
     pub static_destinations: Vec<Destination>,
-    /// The maximum distance, in bridges, over which a consumer attracts messages. Default: 1.
+    /// The maximum number of bridges that a message may cross to reach a consumer. Default: 1.
     pub max_hops: u8,
-    /// The maximum number of unconfirmed messages per destination. Default: 100.
+    /// The maximum number of forwarded messages per destination that may await the receiving broker's
+    /// confirmation. Default: 100.
     pub prefetch: u32,
 }
 
@@ -60,7 +61,8 @@ impl Default for BridgeOptions {
 }
 
 impl BridgeOptions {
-    /// Returns whether the bridge subscribes to `destination` when the target has a consumer for it.
+    /// Returns whether `destination` is forwarded on demand, that is, while the target broker has a consumer
+    /// for it.
     pub(crate) fn is_dynamic(&self, destination: &Destination) -> bool {
         let covers = |pattern: DestinationPattern| pattern.matches(destination);
         let overlaps = |pattern: DestinationPattern| pattern.overlaps(destination);
@@ -99,7 +101,7 @@ fn patterns(destinations: &[Destination]) -> impl Iterator<Item = DestinationPat
     })
 }
 
-/// A bridge's two brokers and its options.
+/// The settings of a bridge: the two brokers that it connects, and its options.
 #[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) source: Peer,

@@ -20,19 +20,20 @@ const PATH: &str = "bridgePath";
 /// that inconsistent broker names or overlapping selectors can cause.
 const MAX_TOTAL_HOPS: u8 = 64;
 
-/// Returns a connection id that embeds the name of the bridge's `target` broker. Other bridges read the name
-/// from consumer advisories.
+/// Returns a unique connection id that embeds the name of the bridge's `target` broker. Other bridges see the
+/// id in consumer advisories, and so learn where this bridge's consumers forward their messages.
 pub(crate) fn connection_id(target: &str) -> ConnectionId {
     ConnectionId::from_peer(&format!("{}{BRIDGE_MARKER}{target}", ConnectionId::unique()))
 }
 
-/// Returns the broker that a connection forwards to, or `None` if the connection does not belong to a bridge.
+/// Returns the name of the broker to which a bridge's connection forwards messages, or `None` if the
+/// connection does not belong to a bridge.
 pub(crate) fn next_broker(connection_id: &str) -> Option<&str> {
     connection_id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
 }
 
-/// Reads a property that a bridge has set. Returns `None` if an application sent the message, because the
-/// application may have copied the property from a forwarded message.
+/// Reads a property that bridges set on forwarded messages. Returns `None` if the message came from an
+/// application instead of a bridge, because an application may have copied the property from another message.
 fn property(message: &Message, name: &str) -> Option<Arc<str>> {
     message.is_bridged().then(|| message.property(name).ok().flatten())?
 }
@@ -41,8 +42,9 @@ fn hops(path: &str) -> usize {
     path.split(',').filter(|name| !name.is_empty()).count()
 }
 
-/// Returns the id for detecting that a queue message was forwarded twice. For a dead letter, the id includes
-/// a hash of the failure, because copies with the same message id can reach the same dead-letter queue.
+/// Returns the id used to detect that a queue message was forwarded twice. Several copies of one message can
+/// reach the same dead-letter queue. To tell them apart, a dead letter's id includes a hash of its failure
+/// properties.
 fn transfer_id(message: &Message) -> Option<Arc<str>> {
     let id = message.headers().message_id.as_ref()?;
     let failure = ["dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
@@ -55,7 +57,8 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
     Some(format!("{id}/{:x}", hasher.finish()).into())
 }
 
-/// Returns the copy of `message` to forward from the broker `source`. The caller assigns the new message id.
+/// Returns a copy of `message` for forwarding, with the broker `source` appended to the path that the message
+/// has travelled. The caller assigns the new message id.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Message {
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
@@ -83,13 +86,14 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Mess
     copy
 }
 
-/// Returns whether `message` has hops left and has not been on the broker `target`.
+/// Returns whether `message` may be forwarded to the broker `target`. The message must have crossed fewer
+/// than `max_hops` bridges and must not have visited `target` before.
 pub(crate) fn may_visit(message: &Message, target: &str, max_hops: u8) -> bool {
     property(message, PATH)
         .is_none_or(|path| hops(&path) < usize::from(max_hops) && path.split(',').all(|name| name != target))
 }
 
-/// Returns the selector that is equivalent to [`may_visit`].
+/// Returns a message selector that matches the messages for which [`may_visit`] returns `true`.
 pub(crate) fn may_visit_selector(target: &str, max_hops: u8) -> String {
     let (local, target) = (local_selector(), target.replace('_', "!_"));
     format!("({local} OR {HOPS} < {max_hops} AND {PATH} NOT LIKE '%,{target},%' ESCAPE '!')")
@@ -100,12 +104,13 @@ pub(crate) fn local_selector() -> String {
     format!("JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%'")
 }
 
-/// Returns the selector for local messages and for forwarded messages that are below `MAX_TOTAL_HOPS`.
+/// Returns a selector that matches locally sent messages, and forwarded messages that have crossed fewer than
+/// `MAX_TOTAL_HOPS` bridges.
 pub(crate) fn replay_selector() -> String {
     format!("({} OR {HOPS} < {MAX_TOTAL_HOPS})", local_selector())
 }
 
-/// Combines one of this module's selectors with the selector of a consumer.
+/// Combines the bridge's `own` selector with a consumer's selector, if there is one, using `AND`.
 pub(crate) fn with_consumer_selector(own: String, consumer: Option<&str>) -> String {
     match consumer {
         Some(consumer) => format!("{own} AND ({consumer})"),
@@ -113,7 +118,8 @@ pub(crate) fn with_consumer_selector(own: String, consumer: Option<&str>) -> Str
     }
 }
 
-/// Extracts the consumer's selector from the result of [`with_consumer_selector`].
+/// Extracts the consumer's selector from a combined selector built by [`with_consumer_selector`]. Returns
+/// `None` if the consumer had no selector.
 pub(crate) fn consumer_selector(combined: &str) -> Option<&str> {
     combined.split_once(" AND (")?.1.strip_suffix(')')
 }

@@ -66,8 +66,9 @@ impl Node {
         self.broker.counts(&destination(name)).unwrap_or_default().pending
     }
 
-    /// Waits until this broker's bridges have seen all current consumers of `other`. Advisories are ordered,
-    /// so this holds once a test message reaches a newly opened consumer on `other`.
+    /// Waits until this broker's bridges know about all current consumers on `other`. To do so, it opens one
+    /// more consumer on `other` and waits for a test message to reach it. Advisories arrive in order, so the
+    /// bridges have then seen all earlier consumers too.
     async fn sync_with(&self, other: &Self) {
         let name = format!("sync.{}", corriere_core::ConnectionId::unique().as_str().replace(':', "-"));
         let consumer = other.consumer(&name).await;
@@ -224,7 +225,7 @@ async fn filters_also_apply_to_wildcard_consumers() {
 }
 
 #[tokio::test]
-async fn static_routes_in_a_cycle_forward_a_message_once() {
+async fn cyclic_static_routes_forward_a_message_only_once() {
     let (a, b) = (Node::start("node_a").await, Node::start("node_b").await);
     let options = BridgeOptions {
         static_destinations: vec![destination("work")],
@@ -246,7 +247,7 @@ async fn static_routes_in_a_cycle_forward_a_message_once() {
 }
 
 #[tokio::test]
-async fn static_topic_is_retained_while_the_target_is_unreachable() {
+async fn messages_for_a_static_topic_are_kept_while_the_target_broker_is_unreachable() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let static_destinations = ["topic://audit.>", "topic://news"].map(destination).into();
     let options = BridgeOptions { static_destinations, ..BridgeOptions::default() };
@@ -330,7 +331,7 @@ async fn rejected_messages_are_dead_lettered_instead_of_blocking_a_wildcard_rout
 }
 
 #[tokio::test]
-async fn denied_route_is_reported_and_resumes_when_access_is_granted() {
+async fn bridge_reports_a_permission_error_and_resumes_when_access_is_granted() {
     let (a, b) = (Node::start("a").await.guarded(), Node::start("b").await);
     for (source, target, expected) in [(&a, &b, "cannot subscribe"), (&b, &a, "cannot forward")] {
         DENIED.lock().push(destination("payroll"));

@@ -1,4 +1,5 @@
-//! The routes. The OpenAPI document is generated from their declarations and doc comments.
+//! The HTTP routes of the messaging API. The OpenAPI document is generated from their declarations and doc
+//! comments.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +23,7 @@ use crate::parameters::Parameters;
 use crate::registry::Lease;
 use crate::{body, message};
 
-/// The time that a receive waits by default, which is the same as in ActiveMQ.
+/// How long a receive request waits for a message by default. ActiveMQ uses the same value.
 const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(20);
 
 /// The destination name in the path. This is an alias because utoipa cannot analyse an optional `Path`.
@@ -108,9 +109,10 @@ async fn send(
     Ok(([("messageID", id.to_string())], "Message sent").into_response())
 }
 
-/// Receives a message, and waits if none is available.
+/// Receives a message, waiting for one if none is available.
 ///
-/// Without `lease`, the broker removes the message before it responds. The DELETE method has the same effect.
+/// Without the `lease` parameter, the broker removes the message before it responds. A DELETE request to this
+/// path also receives a message.
 #[utoipa::path(
     get, path = "/api/message/{name}", tag = "messages",
     params(
@@ -207,7 +209,7 @@ async fn release(caller: Caller, Path(id): Path<String>) -> Result<StatusCode> {
     Ok(StatusCode::NO_CONTENT)
 }
 
-/// Changes the remaining time of a lease.
+/// Sets the time that remains until a message's lease expires.
 #[utoipa::path(
     post, path = "/api/lease/{id}/extend", tag = "leases",
     params(("id" = String, Path), ("lease" = u64, Query, description = "The remaining time in milliseconds.")),

@@ -10,10 +10,11 @@ use tokio::time::{Instant, timeout_at};
 
 use crate::error::{Error, Result};
 
-/// The time limit for sending a small body. `FrameReservation` sets the deadline for a large body.
+/// The time limit for reading a small request body. `FrameReservation` sets the deadline for a large body.
 const SMALL_BODY_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Reads the whole body. Returns it with the memory reservation that a large body takes from `budget`.
+/// Reads the whole request body. A large body reserves memory from `budget`, and the reservation is returned
+/// together with the bytes.
 pub(crate) async fn read(
     body: Body,
     max_bytes: usize,

@@ -1,4 +1,4 @@
-//! Implements CORS for the allowed origins, and protects the broker from all other web pages.
+//! Implements CORS for the allowed origins, and rejects browser requests from any other origin.
 
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -16,7 +16,8 @@ use crate::error::{Error, Result};
 /// The path of the API description. Any page may link to it, because reading it has no effect.
 pub(crate) const OPENAPI_PATH: &str = "/api/openapi.json";
 
-/// The headers of every response. A message body is untrusted, so a browser must neither run nor cache it.
+/// The security headers added to every response. Message bodies are untrusted, so a web browser must neither
+/// execute nor cache them.
 const SECURITY_HEADERS: [(&str, &str); 3] = [
     ("cache-control", "no-store"),
     ("content-security-policy", "default-src 'none'; sandbox"),
@@ -68,7 +69,9 @@ fn may_be_cross_site(headers: &HeaderMap) -> bool {
         .is_some_and(|agent| String::from_utf8_lossy(agent.as_bytes()).contains("Gecko"))
 }
 
-/// Blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's address.
+/// Rejects a request unless its `Host` header is `localhost`, an IP address or the host of an allowed origin.
+/// This blocks DNS rebinding, in which a malicious site makes its own host name resolve to the broker's
+/// address.
 pub(crate) fn check_host(allowed: &AllowedOrigins, headers: &HeaderMap) -> Result {
     let Some(host) = headers.get(header::HOST) else { return Ok(()) };
     let host = host.to_str().unwrap_or_default();

@@ -26,7 +26,8 @@ pub(crate) struct Context {
     pub(crate) broker: BrokerContext,
     pub(crate) options: HttpOptions,
     pub(crate) registry: Arc<Registry>,
-    /// The memory budget for sends that may wait for a full destination. A permit represents one byte.
+    /// The memory budget for sends that may block because their destination is full. A permit represents one
+    /// byte.
     send_budget: Semaphore,
 }
 
@@ -42,8 +43,8 @@ impl Context {
 #[derive(Debug)]
 pub(crate) struct Peer {
     client: Arc<Client>,
-    /// The provider connection of the previous send, cached with its user because a proxy may send several
-    /// users' requests over one socket.
+    /// The provider connection that the previous send used, cached for reuse. The user is stored with it,
+    /// because a proxy may send several users' requests over one socket.
     producer: Mutex<Option<(User, Upstream)>>,
 }
 
@@ -86,7 +87,8 @@ impl FromRequestParts<Arc<Context>> for Caller {
 }
 
 impl Caller {
-    /// Sends a message and waits for the broker's confirmation. Cancelling the call discards a blocked send.
+    /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
+    /// is blocking the send, the message is discarded.
     pub(crate) async fn send(
         self,
         mut message: Message,

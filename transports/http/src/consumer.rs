@@ -25,7 +25,7 @@ pub(crate) struct Consumer {
     upstream: Upstream,
     client: Client,
     pub(crate) selector: Option<Selector>,
-    /// The broker's deliveries. The lock makes concurrent requests take turns.
+    /// The channel of deliveries from the broker. The lock serializes concurrent receive requests.
     inbound: tokio::sync::Mutex<UnboundedReceiver<Inbound>>,
     /// The dispatched messages that no request has taken yet. The lock keeps `release` from recalling a
     /// message while `accept_next` is taking it.
@@ -36,7 +36,7 @@ pub(crate) struct Consumer {
 #[derive(Debug, Default)]
 struct Buffer {
     deliveries: VecDeque<Dispatch>,
-    /// See [`Dispatch::epoch`].
+    /// The generation counter that detects stale dispatches. See [`Dispatch::epoch`].
     epoch: u32,
 }
 
@@ -141,7 +141,8 @@ impl Consumer {
         Ok(())
     }
 
-    /// Takes the next delivery that the broker has not recalled, and reports it as delivered.
+    /// Takes the next buffered delivery and tells the broker that it was delivered. Discards buffered
+    /// deliveries that the broker has since requeued.
     fn accept_next(&self) -> Option<Dispatch> {
         let Buffer { deliveries, epoch } = &mut *self.buffer.lock();
         deliveries.retain(|dispatch| dispatch.epoch == *epoch);

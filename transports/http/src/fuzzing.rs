@@ -1,4 +1,5 @@
-//! The entry point of the fuzz target. It covers the decoding that follows hyper's HTTP parser.
+//! The entry point of the fuzz target. It covers the conversion of a request to a message, but not hyper's
+//! HTTP parsing.
 
 use axum::http::HeaderMap;
 use corriere_core::Timestamp;

@@ -51,7 +51,8 @@ fn is_text(content_type: &str) -> bool {
     essence.starts_with("text/") || matches!(essence.rsplit(['/', '+']).next(), Some("json" | "xml"))
 }
 
-/// Builds a message from a request. `parameters` must include the fields of a form body.
+/// Builds a message from an HTTP request. If the request body is a form, the caller must first add its fields
+/// to `parameters`.
 pub(crate) fn decode(
     mut parameters: Parameters,
     content_type: Option<&str>,
@@ -155,7 +156,8 @@ pub(crate) fn encode(message: &Message, delivery_count: u32, text_type: &'static
     (headers, body.into_owned()).into_response()
 }
 
-/// Sets a header, unless HTTP cannot represent its name.
+/// Sets a header to the percent-encoded `value`. Does nothing if `value` is `None` or `name` is not a valid
+/// HTTP header name.
 fn set(headers: &mut HeaderMap, name: &str, value: Option<impl Display>) {
     if let Some(value) = value
         && let Ok(name) = HeaderName::try_from(name)

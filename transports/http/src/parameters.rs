@@ -13,7 +13,7 @@ use crate::error::{Error, Result};
 /// The upper limit for a lease duration and for a receive timeout.
 const MAX_MILLISECONDS: u64 = 12 * 60 * 60 * 1_000;
 
-/// The parameters that the handler has not used yet.
+/// The query and form parameters of a request. Each parameter is removed when the request handler reads it.
 #[derive(Debug, Default)]
 pub(crate) struct Parameters(BTreeMap<String, String>);
 
@@ -24,7 +24,8 @@ impl Parameters {
         Ok(parameters)
     }
 
-    /// Adds URL-encoded parameters. Invalid UTF-8 is rejected, because replacing it would corrupt a message.
+    /// Parses and adds URL-encoded parameters. Rejects invalid UTF-8, because lossy decoding would corrupt
+    /// the message.
     pub(crate) fn add_form(&mut self, form: &[u8]) -> Result {
         let decode = |part: Option<&[u8]>| {
             let spaced: Vec<_> =
@@ -54,7 +55,8 @@ impl Parameters {
         self.0.remove(name)
     }
 
-    /// Takes a parameter that ActiveMQ also accepts as a request header.
+    /// Removes and returns the parameter `name`. Like ActiveMQ, falls back to the request header of the same
+    /// name.
     pub(crate) fn take_or_header(&mut self, name: &str, headers: &HeaderMap) -> Option<String> {
         self.take(name).or_else(|| Some(String::from_utf8_lossy(headers.get(name)?.as_bytes()).into_owned()))
     }
@@ -74,8 +76,8 @@ impl Parameters {
         }
     }
 
-    /// Takes the destination from the `destination` parameter or from the path. As in ActiveMQ, slashes in the
-    /// path stand for dots, and the default type is a topic.
+    /// Removes the `destination` parameter and parses it, falling back to `path`. As in ActiveMQ, slashes in
+    /// the path stand for dots, and the destination type defaults to topic.
     pub(crate) fn take_destination(
         &mut self,
         path: Option<&str>,
@@ -94,7 +96,8 @@ impl Parameters {
         self.0
     }
 
-    /// Rejects unused parameters. Ignoring a misspelt `lease` or `selector` could lose a message.
+    /// Fails if the request has a parameter that was not read. Silently ignoring a misspelt `lease` or
+    /// `selector` could consume a message that the client did not mean to remove.
     pub(crate) fn finish(mut self) -> Result {
         // Ajax libraries add this parameter to bypass caches.
         self.take("_");

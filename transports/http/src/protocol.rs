@@ -28,7 +28,7 @@ const HEADER_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct Http(Router);
 
 impl Http {
-    /// Creates the protocol for one listener of `broker`.
+    /// Creates the REST API handler for one of `broker`'s listen addresses.
     ///
     /// # Panics
     /// Panics if it is called outside a tokio runtime.

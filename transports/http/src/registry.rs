@@ -15,7 +15,7 @@ use crate::consumer::Consumer;
 use crate::error::{Error, Result};
 
 const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
-/// The time after which a topic subscription without requests and leases is closed.
+/// How long a topic subscription may have no requests and no leased messages before it is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// A verified user name, or `None` for an anonymous client.
@@ -63,7 +63,8 @@ impl Registry {
         registry
     }
 
-    /// Reserves capacity for a receive and the lease that may result from it, or for a topic subscription.
+    /// Takes a permit from the `maximumConsumers` limit. A permit covers either one topic subscription, or
+    /// one receive request and any lease that the request creates.
     pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit> {
         Arc::clone(&self.capacity).try_acquire_owned().map_err(|_| {
             let reason = "the limit on receives, leases and subscriptions is reached (maximumConsumers)";

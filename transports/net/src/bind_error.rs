@@ -57,7 +57,7 @@ pub enum BindError {
          users; set `broker.users_file` or `broker.allow_anonymous`, or listen on 127.0.0.1"
     )]
     NotLoopback {
-        /// The URL, without options.
+        /// The listen URL, without its query options.
         url: String,
         /// The resolved address.
         address: SocketAddr,

@@ -13,7 +13,7 @@ use crate::network::Network;
 use crate::registry::Registration;
 use crate::user_id::UserIdConnection;
 
-/// A remote client whose socket a listener has accepted.
+/// A remote client whose TCP connection the broker has accepted.
 #[derive(Debug)]
 pub struct Client {
     network: Network,

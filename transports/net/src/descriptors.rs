@@ -1,7 +1,8 @@
 //! Derives the connection limit from the process's file descriptor limit.
 
-/// Raises the process's soft limit on open files to its hard limit, as the JVM does. The usual soft limit of
-/// 1,024 would allow only 768 connections. Call this function before creating a [`Network`](crate::Network).
+/// Raises the process's soft limit on open files to its hard limit, as the JVM does. The connection limit is
+/// derived from the soft limit, and the usual value of 1,024 allows only 768 connections. Call this function
+/// before creating a [`Network`](crate::Network).
 pub fn raise_descriptor_limit() {
     if let Err(error) = rlimit::increase_nofile_limit(1 << 20) {
         tracing::warn!(%error, "cannot raise the limit on open files");

@@ -57,7 +57,8 @@ impl FrameBudget {
         Self { permits: Arc::new(Semaphore::new(permits)), overflow: Arc::new(Semaphore::new(1)) }
     }
 
-    /// Reserves `bytes` from the budget or takes the overflow slot, whichever becomes available first.
+    /// Waits until `bytes` can be reserved from the budget, or until this frame can become the one frame that
+    /// is allowed to exceed the budget.
     async fn acquire(self, bytes: usize) -> Grant {
         let count = u32::try_from(bytes.div_ceil(BYTES_PER_PERMIT)).unwrap_or(u32::MAX);
         tokio::select! {
@@ -96,7 +97,8 @@ struct Allocation {
 struct Overflow {
     _permit: Option<OwnedSemaphorePermit>,
     since: Instant,
-    /// The number of bytes already received when the frame took the overflow slot.
+    /// The number of bytes of the frame that had been received when the frame was allowed to exceed the
+    /// budget.
     received: usize,
 }
 
@@ -111,10 +113,10 @@ impl FrameReservation {
         Self { budget, allocation: None, waiting: None }
     }
 
-    /// Reserves memory for the next chunk of a frame of `size` bytes, waiting if necessary. Returns whether
-    /// the reservation grew.
+    /// Reserves memory for the next chunk of a frame, waiting if necessary. The frame is `size` bytes long,
+    /// of which `received` bytes have been read. Returns whether the reservation grew.
     ///
-    /// This method is cancel safe. A cancelled call keeps its reservation and its place in the queue.
+    /// This method is cancel safe. A cancelled call keeps its reservation and its place in the wait queue.
     pub async fn reserve(&mut self, size: usize, received: usize) -> bool {
         let target = size.min(received.saturating_add(SMALL_FRAME_BYTES));
         let bytes = self.allocation.as_ref().map_or(0, |allocation| allocation.bytes);
@@ -165,14 +167,14 @@ impl FrameReservation {
             .map_or(SMALL_FRAME_BYTES, |allocation| allocation.bytes.saturating_sub(received))
     }
 
-    /// Returns the minimum transfer rate of the current frame, in bytes per second.
+    /// Returns the minimum rate at which the peer must send the current frame, in bytes per second.
     pub fn min_rate(&self) -> usize {
         let is_overflow = self.allocation.as_ref().is_some_and(|allocation| allocation.overflow.is_some());
         if is_overflow { MIN_OVERFLOW_BYTES_PER_SEC } else { MIN_BYTES_PER_SEC }
     }
 
-    /// Returns the time at which the frame will fall below the minimum transfer rate unless more data
-    /// arrives. Returns `None` if no memory is reserved.
+    /// Returns the time at which the frame will fall below the minimum transfer rate if no more than
+    /// `received` bytes arrive. Returns `None` if no memory is reserved.
     pub fn deadline(&self, received: usize) -> Option<Instant> {
         let allocation = self.allocation.as_ref()?;
         let (since, bytes) = match &allocation.overflow {

@@ -204,7 +204,8 @@ impl<P: Protocol> AcceptLoop<P> {
     }
 }
 
-/// Accepts the next socket, retrying after errors. This function is cancel safe.
+/// Accepts the next socket, retrying after errors. `is_failing` records whether the previous attempt failed,
+/// so that a run of errors causes only one warning. This function is cancel safe.
 async fn accept(listener: &TcpListener, is_failing: &mut bool) -> (TcpStream, SocketAddr) {
     loop {
         let result = listener.accept().await;

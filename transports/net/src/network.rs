@@ -1,4 +1,4 @@
-//! The state that all listeners of a broker share.
+//! The state shared by all of a broker's network listeners.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +29,7 @@ const MAX_CONCURRENT_REJECTIONS: usize = 16;
 /// The settings of a [`Network`].
 #[derive(Debug)]
 pub struct NetworkOptions {
-    /// Maximum number of connections on all listeners together. The effective limit is lower if the process
+    /// Maximum total number of connections across all acceptors. The effective limit is lower if the process
     /// has too few file descriptors. Default: 50,000.
     pub max_connections: usize,
     /// Memory limit for partially received large frames (over 64 KiB), shared by all connections. When the
@@ -68,7 +68,8 @@ impl Default for NetworkOptions {
     }
 }
 
-/// The limits, users and certificates that all listeners of a broker share. Clones share the same state.
+/// The limits, users and certificates that all network listeners of a broker share. Clones share the same
+/// state.
 #[derive(Clone, Debug)]
 pub struct Network(Arc<State>);
 

@@ -1,4 +1,4 @@
-//! The interface between a listener and a wire protocol.
+//! The interface between a network listener and the wire protocol that it serves.
 
 use std::sync::Arc;
 
@@ -37,7 +37,7 @@ pub trait Protocol: Send + Sync + 'static {
 /// The options of a listen URL.
 #[derive(Clone, Debug, Default)]
 pub struct ListenOptions<T> {
-    /// The listener's own connection limit, which applies in addition to the broker-wide limit.
+    /// The connection limit for this listen URL, which applies in addition to the broker-wide limit.
     pub maximum_connections: Option<usize>,
     /// Whether TLS clients must present a certificate. Default: `true` if a client CA is configured.
     pub need_client_auth: Option<bool>,

@@ -17,17 +17,17 @@ use crate::listener::Listener;
 use crate::network::Network;
 use crate::protocol::Protocol;
 
-/// The time that a stopping listener gives its connections to close.
+/// How long a listener waits for its connections to close when it stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The broker that a listener serves.
+/// The broker to which a network listener connects its clients.
 #[derive(Clone, Debug)]
 pub struct BrokerContext {
     /// The source of connections to the broker.
     pub provider: Arc<dyn Provider>,
     /// The broker name that is reported to clients.
     pub name: Arc<str>,
-    /// The broker's limits, users and certificates.
+    /// The network settings that the broker's acceptors share: limits, users and certificates.
     pub network: Network,
 }
 
@@ -41,8 +41,8 @@ pub struct Protocols {
 }
 
 impl Protocols {
-    /// Adds a protocol. `create` is called for each listener with the broker, the bound URL and the options
-    /// of that URL.
+    /// Adds a protocol. Each listener that uses the protocol calls `create` to build its protocol handler,
+    /// passing the broker, the bound URL and the parsed URL options.
     pub fn add<P: Protocol>(&mut self, create: fn(BrokerContext, &str, P::Options) -> P) {
         self.factories.push(Box::new(TypedFactory(create)));
     }
@@ -138,7 +138,7 @@ enum Selection<'a> {
     Auto { url: String, constructors: Vec<Constructor> },
 }
 
-/// Creates a configured protocol from the broker and the bound URL.
+/// Creates a protocol handler, given the broker and the URL to which the listening socket is bound.
 type Constructor = Box<dyn FnOnce(BrokerContext, &str) -> Arc<dyn Handler> + Send>;
 
 /// A type-erased factory for one protocol.

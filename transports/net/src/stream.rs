@@ -8,7 +8,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf};
 use tokio::net::TcpStream;
 
-/// The time that a client gets to read an error before its socket is closed.
+/// How long a client's socket stays open after an error is sent, so that the client can read the error.
 pub const CLOSE_LINGER: Duration = Duration::from_secs(2);
 
 /// The read half of a [`Stream`].

@@ -1,4 +1,5 @@
-//! The broker side of a client connection, for protocols whose clients have no JMS sessions or producers.
+//! Connects a client to the broker on behalf of a protocol that has no JMS sessions or producers. Each client
+//! gets a provider connection with one session and one anonymous producer.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -60,7 +61,7 @@ pub struct Upstream {
     next_message: AtomicU64,
     next_temporary: AtomicU64,
     clock: Clock,
-    /// Declared last, because the registration must be dropped after the connection.
+    /// This field is declared last so that it is dropped after `connection`.
     _registration: Registration,
 }
 

@@ -6,9 +6,9 @@ use base64::prelude::{BASE64_STANDARD, Engine};
 
 use crate::mapping::excerpt;
 
-/// The web origins whose pages may use a listener, as set by the URL option `allowedOrigins`. By default no
-/// origin is allowed, because any site that a user visits could otherwise reach a broker on the user's
-/// network.
+/// The web origins whose pages may connect to an acceptor, as set by the URL option `allowedOrigins`. By
+/// default no origin is allowed, because any site that a user visits could otherwise reach a broker on the
+/// user's network.
 #[derive(Clone, Debug, Default)]
 pub struct AllowedOrigins(Vec<String>);
 

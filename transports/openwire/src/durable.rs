@@ -70,7 +70,7 @@ mod tests {
     }
 
     #[test]
-    fn parses_activemq_exception_messages() {
+    fn activemq_exception_messages_are_parsed_into_subscription_errors() {
         let message = "Durable consumer is in use for client: billing and subscriptionName: audit";
         for message in [message, "Durable consumer is in use"] {
             let error = parse_exception(message, "audit", "billing").unwrap();

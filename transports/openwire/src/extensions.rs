@@ -48,8 +48,8 @@ pub fn announce(properties: &mut PrimitiveMap) {
     properties.push(PEER_PROPERTY, true);
 }
 
-/// Returns whether the peer's [`properties`](crate::negotiation::NegotiatedFormat::properties) advertise the
-/// extensions.
+/// Returns whether the peer's wire format [`properties`](crate::negotiation::NegotiatedFormat::properties)
+/// advertise support for Corriere's OpenWire extensions.
 #[must_use]
 pub fn is_supported_by(properties: &PrimitiveMap) -> bool {
     properties.get(PEER_PROPERTY) == Some(&Primitive::from(true))

@@ -1,4 +1,4 @@
-//! The handle through which the client submits commands.
+//! The RabbitMQ implementation of `ProviderConnection`, through which the client submits commands.
 
 use std::sync::Arc;
 
@@ -13,7 +13,8 @@ use crate::endpoint::Endpoint;
 use crate::message;
 use crate::router::{Request, Router};
 
-/// A provider connection. Dropping it ends the router after the commands that were already submitted.
+/// A provider connection to RabbitMQ, which forwards commands to a `Router` task. If the connection is
+/// dropped, the task processes the commands that were already submitted and then exits.
 #[derive(Debug)]
 pub(crate) struct RabbitConnection(mpsc::UnboundedSender<Request>);
 

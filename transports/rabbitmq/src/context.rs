@@ -31,7 +31,8 @@ impl Context {
         Arc::new(Self { endpoint, options, sink: Mutex::new(Some(sink)), closing, ended, tasks })
     }
 
-    /// Opens an AMQP connection whose failure ends the provider connection.
+    /// Opens an AMQP connection. If it later fails, the whole provider connection fails. `role` becomes part
+    /// of the connection name that RabbitMQ displays.
     pub(crate) async fn connect(self: &Arc<Self>, role: &str) -> Result<Connection, ProviderError> {
         let connection = self.endpoint.connect(&self.options, role).await?;
         let (context, mut events) = (Arc::clone(self), connection.events_listener().boxed());
@@ -80,7 +81,8 @@ impl Context {
         }
     }
 
-    /// Converts `error`, and ends the connection unless RabbitMQ merely rejected one request.
+    /// Converts `error` to a `ProviderError`. Also closes the connection, unless RabbitMQ only rejected a
+    /// single request.
     pub(crate) fn report(&self, error: &lapin::Error) -> ProviderError {
         let converted = error::convert(error);
         if converted.ends_connection() {
@@ -89,7 +91,8 @@ impl Context {
         converted
     }
 
-    /// Ends the connection and notifies the client. Pending receipts fail because their tasks are aborted.
+    /// Terminates the connection and notifies the client that it was lost. The tasks that run pending
+    /// commands are aborted, so the receipts of those commands fail.
     pub(crate) fn fail(&self, reason: &str) {
         let mut sink = self.sink.lock();
         if let Some(sink) = sink.take().filter(|_| !self.ended.is_cancelled()) {

@@ -20,11 +20,14 @@ const EXPIRATION: &str = "x-jms-expiration";
 /// The header in which a quorum queue reports how often a message was requeued.
 const DELIVERY_COUNT: &str = "x-delivery-count";
 
-/// The body type of a text message without a `content_type` property. Such a message is sent as `text/plain`.
+/// The `x-jms-body` header value for a text message that has no `content_type` property. Such a message is
+/// published as `text/plain`, and this value tells the receiver not to expose that content type as a
+/// property.
 const PLAIN_TEXT: &str = "plain-text";
 const TRANSIENT: u8 = 1;
 const PERSISTENT: u8 = 2;
-/// The limit for all properties of a message. RabbitMQ closes the connection if they exceed one frame (128 KiB).
+/// The maximum total size of a message's properties. RabbitMQ closes the connection if the properties do not
+/// fit in one frame (128 KiB).
 const MAX_PROPERTY_BYTES: usize = 100 * 1024;
 const MAX_CAUSE_BYTES: usize = 4 * 1024;
 /// The longest time to live that RabbitMQ accepts: ten years.
@@ -143,14 +146,14 @@ pub(crate) fn decode(destination: Destination, properties: &BasicProperties, bod
     message
 }
 
-/// Returns how often RabbitMQ has requeued a redelivered message. Only quorum queues report this, so the
-/// result is 1 for other queue types.
+/// Returns how many times RabbitMQ has requeued a redelivered message. Only quorum queues report this count.
+/// For other queue types, the result is 1.
 pub(crate) fn requeue_count(properties: &BasicProperties) -> u32 {
     number(properties, DELIVERY_COUNT).and_then(|count| count.try_into().ok()).unwrap_or(1).max(1)
 }
 
-/// Builds the dead letter for `message`. The dead letter is based on the `original` AMQP properties, so that it
-/// retains the headers that JMS cannot represent.
+/// Builds the dead letter for `message`, which has failed delivery `failures` times. Starts from the
+/// `original` AMQP properties, so that the dead letter retains the headers that JMS cannot represent.
 pub(crate) fn dead_letter(
     message: &Message,
     original: &BasicProperties,

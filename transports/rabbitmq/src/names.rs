@@ -1,4 +1,4 @@
-//! Maps destinations and subscriptions to RabbitMQ names.
+//! Maps JMS destinations and subscriptions to the names of RabbitMQ queues and exchanges.
 
 use corriere_core::provider::{Capability, ProviderError};
 use corriere_core::{Destination, DestinationKind};
@@ -10,7 +10,8 @@ use crate::error::{invalid_destination, rejected};
 pub(crate) const TOPIC_EXCHANGE: &str = "amq.topic";
 /// The prefix of a topic in the `reply_to` property, in Spring AMQP's `exchange/routing key` notation.
 const TOPIC_ADDRESS_PREFIX: &str = "amq.topic/";
-/// AMQP's limit of 255 bytes, less the prefix of a dead-letter queue or a topic address.
+/// The maximum length of a destination name: AMQP's limit of 255 bytes, minus space for the prefix of a
+/// dead-letter queue or a topic address.
 const MAX_NAME_BYTES: usize = 245;
 
 /// Rejects a destination whose name or options request a feature that RabbitMQ lacks.
@@ -57,7 +58,7 @@ pub(crate) fn routing_key(destination: &Destination) -> ShortString {
     ShortString::truncated(destination.name())
 }
 
-/// Returns the key that binds a subscription's queue to `topic`.
+/// Returns the AMQP binding key for a subscription to `topic`. The wildcard `>` becomes `#`.
 pub(crate) fn binding_key(topic: &Destination) -> ShortString {
     let segments: Vec<_> =
         topic.name().split('.').map(|segment| if segment == ">" { "#" } else { segment }).collect();

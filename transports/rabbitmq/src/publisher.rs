@@ -23,14 +23,17 @@ use crate::topology::Topology;
 
 /// The default for `jms.sendTimeout`.
 const DEFAULT_TIMEOUT: Duration = Duration::from_secs(30);
-/// The minimum timeout for a confirm. A short send timeout should fail only blocked sends, not healthy ones.
+/// The minimum time to wait for a publisher confirm. Without this minimum, a short send timeout would also
+/// fail sends that RabbitMQ is not blocking.
 const MIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The maximum timeout for a confirm, which keeps the deadline from overflowing.
 const MAX_TIMEOUT: Duration = Duration::from_secs(365 * 24 * 3_600);
 const ALARM_POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// The retry delays for `publish_first`. In total, they are long enough for a quorum queue to elect a leader.
+/// The delays between retries when RabbitMQ rejects the first message published to a queue. Their sum is long
+/// enough for a quorum queue to elect a leader.
 const RETRY_DELAYS_MILLIS: [u64; 7] = [100, 200, 400, 800, 1_600, 3_200, 6_400];
-/// The maximum size of `used_queues`. Without a limit, every new reply address would grow the set.
+/// The maximum number of queues that the publisher remembers having published to. Without a limit,
+/// `used_queues` would grow with every new reply address.
 const MAX_USED_QUEUES: usize = 10_000;
 /// The prefix of direct reply-to addresses. RabbitMQ 3 reports these replies as unroutable although it delivers them.
 const DIRECT_REPLY_PREFIX: &str = "amq.rabbitmq.reply-to";
@@ -43,17 +46,19 @@ type Callback = Box<dyn FnOnce(Result<(), ProviderError>) + Send + Sync>;
 #[derive(Clone)]
 pub(crate) struct Publisher(mpsc::UnboundedSender<(Batch, Instant, Callback)>);
 
-/// Messages whose outcome is reported together.
+/// Messages that are published together, with a single result for the whole batch.
 #[derive(Debug, Default)]
 pub(crate) struct Batch {
     pub(crate) messages: Vec<Outgoing>,
     pub(crate) timeout: Option<Duration>,
-    /// Whether the batch is a transaction. If so, sends to deleted temporary queues do not fail it.
+    /// Whether the batch holds the sends of a transaction. Such a batch does not fail if it sends to a
+    /// deleted temporary queue.
     pub(crate) is_transaction: bool,
 }
 
 impl Publisher {
-    /// Starts the task. The task connects when it receives the first batch.
+    /// Spawns the publisher's background task. The task connects to RabbitMQ when it receives the first
+    /// batch.
     pub(crate) fn start(context: &Arc<Context>) -> Self {
         let (sender, batches) = mpsc::unbounded_channel();
         let task = Task {
@@ -153,8 +158,9 @@ impl Task {
         !destination.is_topic() && !destination.is_temporary() && self.used_queues.insert(destination.clone())
     }
 
-    /// Publishes this task's first message to a queue, with retries. During a leader election, which is
-    /// likely after a failover, RabbitMQ 3 rejects a first message but holds later messages.
+    /// Publishes the first message that this task sends to a given queue, and retries if RabbitMQ rejects it.
+    /// While a queue elects a leader, which is likely after a failover, RabbitMQ 3 rejects a publisher's
+    /// first message. Later messages need no retry, because RabbitMQ holds them instead.
     async fn publish_first(
         &mut self,
         channel: &mut Arc<Channel>,
@@ -176,7 +182,8 @@ impl Task {
         confirm
     }
 
-    /// Connects if necessary, waits for a resource alarm to clear and declares the queues of `messages`.
+    /// Connects if necessary, waits for any RabbitMQ resource alarm to clear, and declares the queues that
+    /// `messages` are addressed to.
     async fn prepare(
         &mut self,
         messages: &[Outgoing],

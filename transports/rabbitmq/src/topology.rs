@@ -18,13 +18,15 @@ use crate::names::{TOPIC_EXCHANGE, binding_key};
 const SHARED_SUBSCRIPTION_EXPIRY_MILLIS: i32 = 60_000;
 /// The maximum size of the `declared` cache. Without a limit, every new reply address would grow it.
 const MAX_DECLARED_QUEUES: usize = 10_000;
-/// The timeout for `lock_declaration`. A resource alarm can block the connection that holds the lock.
+/// How long to wait for another connection in this process to finish declaring the same queue. The wait is
+/// limited because a RabbitMQ resource alarm can block that connection.
 const DECLARATION_WAIT: Duration = Duration::from_secs(10);
 /// How many times `delete_if_unused` checks a queue's consumer count before it gives up.
 const CONSUMER_CHECKS: u32 = 100;
 const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
-/// The queue argument that records a subscription's topic, because AMQP cannot list bindings. If the topic
-/// changes, RabbitMQ rejects the declaration because this argument differs.
+/// The queue argument that stores a subscription's topic. It is used to detect a change of topic, because
+/// AMQP cannot list a queue's bindings. RabbitMQ rejects an attempt to redeclare the queue with a different
+/// value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
 
 /// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.
@@ -61,7 +63,8 @@ impl Topology {
         Ok(())
     }
 
-    /// Makes the next [`Self::ensure_queue`] declare `queue` again.
+    /// Forgets that `queue` has been declared, so that the next call to [`Self::ensure_queue`] declares it
+    /// again.
     pub(crate) fn forget(&mut self, queue: &ShortString) {
         self.declared.remove(queue);
     }
@@ -72,7 +75,8 @@ impl Topology {
         self.channel().await?.queue_declare(queue.clone(), options, FieldTable::default()).await.map(drop)
     }
 
-    /// Creates the queue of a named subscription. Returns `false` if the queue exists for another topic.
+    /// Creates the queue of a named subscription. Returns `false` if the queue already exists but was created
+    /// for a different topic.
     pub(crate) async fn declare_subscription(
         &mut self,
         queue: &ShortString,
@@ -109,8 +113,9 @@ impl Topology {
         }
     }
 
-    /// Deletes `queue` unless it has consumers, in which case this method returns `false`. The method checks
-    /// repeatedly, because RabbitMQ counts a cancelled consumer until its last ack has been replicated.
+    /// Deletes `queue` if it has no consumers, and returns `false` otherwise. The consumer count is checked
+    /// several times, because RabbitMQ still counts a cancelled consumer until its last ack has been
+    /// replicated.
     pub(crate) async fn delete_if_unused(&mut self, queue: &ShortString) -> Result<bool> {
         for _ in 0..CONSUMER_CHECKS {
             if self.consumer_count(queue).await?.unwrap_or(0) == 0 {
@@ -149,8 +154,10 @@ impl Topology {
     }
 }
 
-/// Serialises this process's declarations of `queue`. While RabbitMQ is creating a quorum queue, it confirms a
-/// second declaration at once, and then closes the second connection if that connection uses the queue.
+/// Acquires a process-wide lock for declaring `queue`. Returns `None` if waiting for the lock times out.
+///
+/// Concurrent declarations are unsafe. While RabbitMQ is still creating a quorum queue, it confirms a second
+/// declaration immediately, but closes the second connection if that connection then uses the queue.
 async fn lock_declaration(queue: &ShortString) -> Option<OwnedMutexGuard<()>> {
     static LOCKS: Mutex<BTreeMap<ShortString, Arc<AsyncMutex<()>>>> = Mutex::new(BTreeMap::new());
     let lock = {

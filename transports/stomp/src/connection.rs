@@ -1,4 +1,4 @@
-//! The event loop of a connection, its backpressure and its shutdown.
+//! Runs a connection's event loop, including backpressure and shutdown.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -19,10 +19,12 @@ use crate::options::StompOptions;
 use crate::receipts::Receipts;
 use crate::session::Session;
 
-/// Reading pauses while unconfirmed frames or unwritten responses exceed this size. TCP then slows the client.
+/// The connection stops reading from the socket while the frames that the broker has not confirmed, or the
+/// responses that have not been written, exceed this size. TCP backpressure then slows the client.
 const MAX_BACKLOG_BYTES: usize = 2 * 1024 * 1024;
-/// How long sends may stay blocked by flow control before the connection is closed. Applies only if they keep
-/// the broker from reading the client's acknowledgements, or delay an `ERROR` frame.
+/// How long sends may stay blocked by flow control before the connection is closed. The timeout applies only
+/// while the blocked sends delay an `ERROR` frame or prevent the broker from reading the client's
+/// acknowledgements.
 const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn serve(
@@ -142,8 +144,11 @@ impl Connection<'_> {
         }
     }
 
-    /// Requeues the unacknowledged messages, waits for the unconfirmed frames and closes the provider
-    /// connection. Returns the first error of an unconfirmed frame.
+    /// Requeues the unacknowledged messages, waits for the broker to confirm the client's outstanding frames,
+    /// and closes the provider connection. If any of those frames fails, returns the first error.
+    ///
+    /// `has_error` indicates that the connection is closing because of an error, in which case the wait has a
+    /// timeout.
     async fn finish(self, network: &Network, has_error: bool) -> Result {
         let Self { mut session, mut receipts, writer, clock, client } = self;
         if timeout(CLOSE_LINGER, writer.flush()).await.is_ok() && writer.is_idle() {
@@ -175,12 +180,13 @@ impl Connection<'_> {
         let _ = closed.unwrap_or_else(|| session.close()).await;
         let (peer, count) = (client.address(), errors.len());
         let Some(error) = errors.into_iter().next() else { return Ok(()) };
-        tracing::warn!(%peer, count, %error, "unconfirmed frames of a closing STOMP connection were discarded");
+        tracing::warn!(%peer, count, %error, "STOMP connection closed; unconfirmed frames were discarded");
         Err(error)
     }
 }
 
-/// Waits until the broker requires the connection to close.
+/// Waits until the broker stops, or the client's user is modified or removed. Returns the error with which to
+/// close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {

@@ -6,7 +6,8 @@ use corriere_net::mapping::MappingError;
 
 pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 
-/// An error that closes the connection, which STOMP requires after every `ERROR` frame.
+/// An error that is reported to the client in an `ERROR` frame. STOMP requires the server to close the
+/// connection after that frame.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error("{message}")]
 pub(crate) struct Error {

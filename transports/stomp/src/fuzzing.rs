@@ -44,10 +44,10 @@ fn split(input: &[u8], read_bytes: usize) -> Vec<RawFrame> {
     frames
 }
 
-/// Extracts the payload of WebSocket frames.
+/// Fuzzes the decoder that extracts the payload from WebSocket frames.
 ///
 /// # Panics
-/// Panics if the result depends on how the input is divided into reads.
+/// Panics if the decoded payload depends on how the input is split into reads.
 pub fn fuzz_websocket(data: &[u8]) {
     let Some((&choice, input)) = data.split_first() else { return };
     let decode = |read_bytes| {

@@ -14,7 +14,9 @@ use crate::error::{Error, Result};
 use crate::link::{Reader, Writer};
 use crate::options::{Heartbeat, StompOptions};
 
-/// Reads `CONNECT` and encodes `CONNECTED`. Returns `None` if the client disconnects without sending a frame.
+/// Performs the STOMP handshake: reads the `CONNECT` frame, connects to the broker and encodes the
+/// `CONNECTED` reply. Returns the broker connection, or `None` if the client disconnects without sending a
+/// frame.
 pub(crate) async fn accept(
     broker: &BrokerContext,
     options: &StompOptions,

@@ -7,8 +7,9 @@ use corriere_net::mapping::{self, BodyType};
 use crate::codec::{Frame, FrameBuilder};
 use crate::error::{Error, Result};
 
-/// Returns whether a header describes a frame or a delivery. Such a header never becomes a property, so a
-/// client can forward a message with the headers that it received.
+/// Returns whether a header describes the frame or the delivery rather than the message's content. Such
+/// headers are not converted to message properties, so a client can resend a received message without
+/// removing them.
 fn is_frame_header(name: &str) -> bool {
     matches!(
         name,
@@ -28,7 +29,8 @@ fn is_frame_header(name: &str) -> bool {
     )
 }
 
-/// Returns whether a property named `name` would conflict with a JMS header of the message.
+/// Returns whether a property named `name` would clash with a STOMP header that carries one of the message's
+/// JMS headers.
 fn is_jms_header(name: &str, headers: &Headers) -> bool {
     match name {
         "correlation-id" => headers.correlation_id.is_some(),

@@ -7,12 +7,12 @@ use corriere_core::url_option::{UrlOption, milliseconds};
 use corriere_net::web::AllowedOrigins;
 use corriere_net::{ListenOptions, parse_max_frame_size};
 
-/// The settings of a STOMP listener, which are parsed from its URL.
+/// The settings for accepting STOMP connections, parsed from the listen URL.
 #[derive(Clone, Debug)]
 pub struct StompOptions {
     pub(crate) max_frame_bytes: usize,
     pub(crate) connect_timeout: Duration,
-    /// The heartbeat intervals of a client that sends no `heart-beat` header.
+    /// The heartbeat intervals to assume if a client sends no `heart-beat` header.
     pub(crate) default_heartbeat: Heartbeat,
     /// The number of heartbeat intervals after which an inactive client is disconnected.
     pub(crate) grace_multiplier: f64,
@@ -40,7 +40,8 @@ pub(crate) struct Heartbeat {
 
 impl Heartbeat {
     pub(crate) const FORMAT: &str = "two numbers of milliseconds, such as `10000,10000`";
-    /// The shortest interval, which prevents a client from keeping the broker busy with heartbeats.
+    /// The minimum heartbeat interval. The limit prevents a client from keeping the broker busy with
+    /// heartbeats.
     const MIN_MILLISECONDS: u32 = 100;
 }
 
@@ -58,7 +59,8 @@ impl FromStr for Heartbeat {
     }
 }
 
-/// The options of a plain listener, which are the WebSocket options without `allowedOrigins`.
+/// The URL options of a STOMP listener that does not use WebSocket. These are `WEBSOCKET_OPTIONS` without
+/// `allowedOrigins`.
 pub(crate) const PLAIN_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = WEBSOCKET_OPTIONS.split_at(1).1;
 
 pub(crate) const WEBSOCKET_OPTIONS: &[UrlOption<ListenOptions<StompOptions>>] = &[

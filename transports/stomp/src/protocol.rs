@@ -29,7 +29,7 @@ pub struct Stomp {
 }
 
 impl Stomp {
-    /// Creates the protocol for one listener of `broker`.
+    /// Creates the STOMP protocol handler for one of the broker's listen addresses.
     #[must_use]
     pub fn new(broker: BrokerContext, options: StompOptions) -> Self {
         Self { broker, options }
@@ -61,7 +61,7 @@ impl Protocol for Stomp {
 pub struct WebSocket(Stomp);
 
 impl WebSocket {
-    /// Creates the protocol for one listener of `broker`.
+    /// Creates the STOMP-over-WebSocket protocol handler for one of the broker's listen URLs.
     #[must_use]
     pub fn new(broker: BrokerContext, options: StompOptions) -> Self {
         Self(Stomp::new(broker, options))

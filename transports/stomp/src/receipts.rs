@@ -11,8 +11,8 @@ use crate::error::{Error, Result};
 /// The estimated memory that a command uses in addition to the size of its frame.
 const COMMAND_OVERHEAD_BYTES: usize = 512;
 
-/// The unconfirmed frames of a connection. They complete in frame order, because a `RECEIPT` also confirms all
-/// earlier frames.
+/// Tracks the client frames whose results are still pending. Results are reported in frame order, because a
+/// `RECEIPT` also confirms all earlier frames.
 #[derive(Debug, Default)]
 pub(crate) struct Receipts {
     queue: VecDeque<Pending>,
@@ -28,7 +28,8 @@ struct Pending {
 }
 
 impl Receipts {
-    /// Adds a frame. `outcome` is `None` if the frame has already taken effect, and `id` is its `receipt` header.
+    /// Tracks a client frame until it is confirmed. `outcome` is `None` if the frame has already taken
+    /// effect. `id` is the frame's `receipt` header.
     pub(crate) fn push(&mut self, outcome: Option<Receipt>, id: Option<&str>, frame_bytes: usize) {
         if outcome.is_some() || id.is_some() {
             let bytes = frame_bytes + COMMAND_OVERHEAD_BYTES;
@@ -37,7 +38,7 @@ impl Receipts {
         }
     }
 
-    /// Returns the estimated memory that the unconfirmed frames use.
+    /// Returns the estimated memory use, in bytes, of the client frames that have not been confirmed yet.
     pub(crate) fn bytes(&self) -> usize {
         self.bytes
     }
@@ -46,8 +47,10 @@ impl Receipts {
         self.queue.is_empty()
     }
 
-    /// Waits for the oldest frame to complete, and returns the id of the `RECEIPT` to send for it. After a
-    /// failure, later frames get no receipt. Stays pending if there are no frames. Cancel safe.
+    /// Waits until the oldest pending client frame has been processed, and returns the id of the `RECEIPT` to
+    /// send for it. Returns `None` if the frame requested no receipt or an earlier frame failed.
+    ///
+    /// Never completes if no frames are pending. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<String>> {
         let Some(oldest) = self.queue.front_mut() else { return std::future::pending().await };
         let error = match &mut oldest.outcome {

@@ -143,8 +143,8 @@ impl Contents {
         self.sectors.len()
     }
 
-    /// Reverts each unsynced sector to one of its versions. `choose` receives the number of versions and
-    /// returns an index (0 is the oldest).
+    /// Sets each sector that is unsynced in `source` to one of the versions that could survive a crash.
+    /// `choose` receives the number of versions and returns an index (0 is the oldest).
     fn revert(&mut self, source: &Self, mut choose: impl FnMut(usize) -> usize) {
         let mut versions: BTreeMap<u64, Vec<&Sector>> = BTreeMap::new();
         for (sector, previous) in source.failed_sync.iter().chain(&source.unsynced) {
@@ -189,7 +189,7 @@ impl Contents {
     }
 }
 
-/// Appends `version` to a history. If the history is full, first evicts the oldest unsynced version.
+/// Appends `version` to `versions`. If the list is full, first evicts the oldest unsynced version.
 fn push_bounded<T>(versions: &mut Vec<T>, version: T) {
     if versions.len() >= MAX_VERSIONS {
         versions.remove(1);

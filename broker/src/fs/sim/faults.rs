@@ -89,7 +89,8 @@ impl Faults {
         if self.crashed { Err(InjectedFailure::AlreadyCrashed) } else { Ok(()) }
     }
 
-    /// Records an operation and returns its injected failure, if any.
+    /// Records a file system operation, and fails if a fault or crash was injected for it. `describe`
+    /// produces the text for the operation log.
     pub(super) fn admit(
         &mut self,
         operation: Operation,

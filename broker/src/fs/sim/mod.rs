@@ -37,8 +37,8 @@ pub enum CrashMode {
     /// A process crash (`kill -9`). All writes survive in the page cache, but a later power failure can still
     /// lose the unsynced writes.
     Process,
-    /// A power failure. Each unsynced sector reverts to a random version from its history since the last
-    /// sync. A random prefix of the log of unsynced directory changes survives.
+    /// A power failure. Each unsynced sector reverts to a randomly chosen version that it has had since the
+    /// last sync. Unsynced directory changes survive in order, up to a random point.
     PowerCut {
         /// Random seed that determines which unsynced changes survive the crash.
         seed: u64,
@@ -51,7 +51,7 @@ pub enum CrashMode {
 struct State {
     names: Namespace<Node>,
     directories: BTreeSet<PathBuf>,
-    /// Locked files and their holders.
+    /// The locked files, each with a description of the lock's owner.
     locks: Vec<(Node, String)>,
     limit: Option<u64>,
     /// Directories that are mount points of separate devices.

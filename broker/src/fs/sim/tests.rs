@@ -22,7 +22,8 @@ fn synced_file(sectors: usize) -> (SimFileSystem, Arc<dyn DataFile>) {
     (files, file)
 }
 
-/// Simulates 100 power failures and returns the set of resulting file contents.
+/// Simulates 100 power failures with different seeds. Returns the distinct contents that `FILE` has
+/// afterwards.
 fn survivors(files: &SimFileSystem) -> BTreeSet<Vec<u8>> {
     let cut = |seed| files.crash(CrashMode::PowerCut { seed });
     (0..100).map(|seed| cut(seed).contents(FILE)).collect()
@@ -276,7 +277,7 @@ fn growing_a_file_beyond_the_disk_capacity_fails_with_storage_full() {
 }
 
 #[test]
-fn injected_corruption_is_durable() {
+fn injected_corruption_survives_a_crash() {
     let (files, file) = synced_file(2);
     file.write_all_at(&[2; 1024], 0).unwrap();
     files.flip(FILE, 3, 0);

@@ -35,6 +35,9 @@ pub(crate) struct Checkpointer {
 impl Checkpointer {
     /// Writes a checkpoint containing the index changes made since the previous checkpoint, then reclaims
     /// obsolete files.
+    ///
+    /// `sync_journal` must make the journal durable up to the given LSN. If writing the checkpoint fails,
+    /// `on_error` converts the I/O error into the returned error.
     pub(crate) fn checkpoint(
         &mut self,
         sync_journal: impl FnOnce(Lsn) -> Result<(), StoreError>,

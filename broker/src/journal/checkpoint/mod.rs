@@ -121,7 +121,7 @@ impl Checkpoint {
         self.retry_write()
     }
 
-    /// Retries the index changes left over from failed [`Checkpoint::write`] calls.
+    /// Tries again to write the index changes that earlier [`Checkpoint::write`] calls failed to write.
     ///
     /// # Errors
     /// See [`Checkpoint::write`].
@@ -211,7 +211,7 @@ impl Checkpoint {
     }
 }
 
-/// Returns the path of the marker that records a failed checkpoint sync.
+/// Returns the path of the marker file that indicates that an fsync of the checkpoint failed.
 fn doubtful_marker_path(path: &Path) -> PathBuf {
     path.with_extension("doubtful")
 }

@@ -36,13 +36,13 @@ struct State {
     page_bytes: u64,
     /// Whether `page_bytes` was measured rather than estimated.
     is_measured: bool,
-    /// Size in bytes of all checkpoint data other than message references.
+    /// Size in bytes of all checkpoint data other than the `references` table.
     other_bytes: u64,
-    /// Size in bytes of the message references still to be written by the current checkpoint.
+    /// Size in bytes of the index entries that the current checkpoint has yet to write.
     unwritten_bytes: u64,
 }
 
-/// Fixed overhead of a checkpoint.
+/// The fixed space overhead of the checkpoint file, in bytes.
 const BASE_BYTES: u64 = 168 << 10;
 
 /// Minimum growth step, so that the file is not extended for every message.
@@ -51,8 +51,8 @@ const MIN_GROWTH_BYTES: u64 = 64 << 10;
 const MAX_GROWTH_BYTES: u64 = 64 << 20;
 
 impl CheckpointReserve {
-    /// Creates the reserve. `page_bytes` is the current size of the message references in the checkpoint
-    /// file.
+    /// Creates the reserve. `page_bytes` is the measured size of the checkpoint's `references` table, which
+    /// holds the index entries.
     pub(crate) fn new(
         extent: Arc<Extent>,
         page_bytes: u64,
@@ -103,9 +103,9 @@ impl CheckpointReserve {
         Ok(())
     }
 
-    /// Grows the checkpoint file to fit index entries of size `added` that are about to be loaded back into
-    /// memory. Keeps half of the `headroom` free for transacted acks, so that consumers can drain a full
-    /// store.
+    /// Grows the checkpoint file to make space for index entries that are about to be loaded back into
+    /// memory. `added` is their estimated size. Half of the `headroom` stays free for transacted acks, so
+    /// that consumers can drain a full store.
     pub(crate) fn prepare_page_ins(&self, added: SizeEstimate) -> io::Result<()> {
         let needed = self.required_bytes(self.index_size()) + max_growth(added);
         self.grow(needed + headroom(needed) / 2, false)
@@ -117,7 +117,8 @@ impl CheckpointReserve {
         self.grow(needed + headroom(needed) + growth_step(&self.segments, needed) / 2, true)
     }
 
-    /// Returns `true` if enough space is reserved to accept sends.
+    /// Returns `true` if enough disk space is reserved for the checkpoint that the store can accept new
+    /// sends.
     pub(crate) fn has_space(&self) -> bool {
         let needed = self.required_bytes(self.index_size());
         self.extent.physical_len() >= needed + headroom(needed) + MIN_GROWTH_BYTES / 2
@@ -159,7 +160,8 @@ impl CheckpointReserve {
         (self.extent.physical_len() > max).then_some(target)
     }
 
-    /// Truncates the file to `bytes`, but not below the length in use by redb.
+    /// Truncates the checkpoint file to `bytes` bytes, but not below the length that the redb database is
+    /// using.
     pub(crate) fn trim(&self, bytes: u64) -> io::Result<()> {
         let mut budget = self.budget.lock();
         *budget = 0;
@@ -187,9 +189,11 @@ impl CheckpointReserve {
         BASE_BYTES + references + references / 32 + other_bytes
     }
 
-    /// Grows the checkpoint file to at least `target` bytes, and preallocates extra space if possible. If the
-    /// disk is full, deletes spare journal segments to make room. At least `RESERVED_SPARES` spare segments
-    /// are kept.
+    /// Grows the checkpoint file to at least `target` bytes, and preallocates extra space if possible. If
+    /// `is_send` is set, the growth is also subject to the store's size limit.
+    ///
+    /// If the disk is full, deletes spare journal segments to make room, but keeps at least `RESERVED_SPARES`
+    /// of them.
     fn grow(&self, target: u64, is_send: bool) -> io::Result<()> {
         if self.extent.physical_len() >= target {
             return Ok(());
@@ -226,13 +230,14 @@ fn max_page_bytes(page_bytes: u64, added: u64, total: u64) -> u64 {
     (page_bytes + added + added / 8).min(3 * total)
 }
 
-/// Returns an upper bound on how much the checkpoint file grows when rows of the given size are added.
+/// Returns an upper bound, in bytes, on how much the checkpoint file grows when rows with a total size of
+/// `size` are added.
 fn max_growth(size: SizeEstimate) -> u64 {
     3 * size.references + 6 * size.others
 }
 
-/// Returns the headroom: the number of bytes in the checkpoint file that only writes other than sends, such
-/// as dead-lettering, may use.
+/// Returns how many bytes to reserve in the checkpoint file, beyond the `needed` length, for writes such as
+/// dead-lettering. Sends may not use this space.
 fn headroom(needed: u64) -> u64 {
     MIN_GROWTH_BYTES + needed / 8
 }

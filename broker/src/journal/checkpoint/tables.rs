@@ -54,7 +54,7 @@ pub(super) fn write(
     Ok(())
 }
 
-/// Counts the pages of the `references` table. Scans the whole table.
+/// Counts the B-tree pages of the `references` table. Scans the whole table.
 pub(super) fn reference_pages(database: &Database) -> Result<u64, redb::Error> {
     let stats = database.begin_read()?.open_table(REFERENCES)?.stats()?;
     Ok(stats.leaf_pages() + stats.branch_pages())

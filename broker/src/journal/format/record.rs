@@ -218,7 +218,7 @@ fn seal(record: &mut [u8], kind: u8) -> Result<(), TooLong> {
     Ok(())
 }
 
-/// Mixes `lsn` into a record's checksum, so that the record is valid only at that position.
+/// Mixes `lsn` into a record's checksum, so that the checksum matches only if the record is read at that LSN.
 pub(crate) fn bind_to_lsn(record: &mut [u8], lsn: Lsn) {
     let lsn_checksum = lsn_checksum(lsn).to_le_bytes();
     record.iter_mut().skip(CHECKSUM_OFFSET).zip(lsn_checksum).for_each(|(byte, mask)| *byte ^= mask);

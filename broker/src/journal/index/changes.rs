@@ -36,10 +36,11 @@ pub(crate) struct Changes {
 #[derive(Clone, Debug)]
 pub(crate) enum TransactionChange {
     /// The transaction is open or prepared. `operations` holds the operations added since the last
-    /// checkpoint. `from` is the number of earlier operations, which the checkpoint already contains.
+    /// checkpoint, and `from` is the number of operations that the checkpoint already contains. For a
+    /// prepared transaction, `prepared` is its position in the order of prepares.
     Open { number: u64, id: StoreTransaction, prepared: Option<u64>, from: usize, operations: Vec<Operation> },
-    /// The transaction was committed or rolled back. `operations` is the number of its operations that must
-    /// be deleted from the checkpoint.
+    /// The transaction identified by `number` was committed or rolled back. `operations` is how many of its
+    /// operations must be deleted from the checkpoint.
     Ended { number: u64, operations: usize },
 }
 

@@ -63,8 +63,8 @@ pub(crate) struct Index {
     /// Number of live records in each segment, keyed by the segment's base LSN.
     segments: BTreeMap<u64, u64>,
     counters: Counters,
-    /// The messages that changed since the last checkpoint. The value is `true` if the checkpoint already has
-    /// a row for the message. A message that has no row can be removed without writing to the checkpoint.
+    /// The messages that changed since the last checkpoint. The value is `true` if the checkpoint database
+    /// already contains the message. If it does not, removing the message requires no checkpoint write.
     changed: BTreeMap<StoredId, bool>,
     ended_transactions: Vec<TransactionChange>,
     removed_queues: Vec<u32>,

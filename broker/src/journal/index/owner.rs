@@ -13,7 +13,7 @@ use crate::store::{
     RecoveredSubscription, ScanRange, StoreError, StoredId, SubscriptionName,
 };
 
-/// A queue or a durable subscription.
+/// The queue or durable subscription that an indexed message belongs to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Owner {
     Queue(Destination),
@@ -26,7 +26,7 @@ pub(crate) enum Owner {
     },
 }
 
-/// The mutable fields of a queue or durable subscription.
+/// The state of a queue or durable subscription that changes over time, apart from its messages.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub(crate) struct QueueState {
     pub(crate) totals: LifetimeStats,
@@ -161,8 +161,8 @@ impl Index {
         self.inferred = Some(Vec::new());
     }
 
-    /// Returns the subscriptions that were recreated in repair mode, except those that a later journal record
-    /// removed.
+    /// Returns the unknown subscriptions that repair mode recreated because messages referred to them. Omits
+    /// those that a later journal record removed.
     pub(crate) fn inferred_subscriptions(&self) -> impl Iterator<Item = &SubscriptionName> {
         let inferred = self.inferred.iter().flatten();
         inferred.filter(|name| self.subscription_numbers.contains_key(name))
@@ -230,8 +230,8 @@ impl Index {
         self.removed_queues.push(number);
     }
 
-    /// Removes up to `max` messages that belonged to deleted queues or subscriptions. Returns `false` if no
-    /// such messages were left.
+    /// Removes up to `max` messages that belonged to deleted queues or subscriptions. Returns `false` if
+    /// there was nothing to remove.
     pub(crate) fn purge_orphans(&mut self, max: usize) -> bool {
         for purged in 0..max {
             while self.orphans.last().is_some_and(BTreeMap::is_empty) {

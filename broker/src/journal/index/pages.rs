@@ -29,7 +29,8 @@ use crate::store::{DeliveryState, PageSummary, StoreError, StoredId};
 /// and `MAX_CACHED_PAGES`.
 const MIN_CACHED_PAGES: usize = 64;
 const MAX_CACHED_PAGES: usize = 512;
-/// Maximum total number of rows in `Pages::excerpts`, split evenly among all pages. They use about 4 MiB.
+/// Maximum total number of rows in `Pages::excerpts` (about 4 MiB). The limit is split evenly among all index
+/// pages.
 const EXCERPT_ROWS: usize = 65_536;
 const MAX_PAGES_PER_WRITE: usize = 64;
 
@@ -137,8 +138,8 @@ impl Pages {
         self.cache.remove(self.cache.iter().position(predicate)?)
     }
 
-    /// Saves the earliest-expiring rows of `page` in `excerpts`. Each page gets an equal share of
-    /// [`EXCERPT_ROWS`].
+    /// Saves the earliest-expiring rows of `page` in `excerpts`, so that they can be looked up without a disk
+    /// read. The [`EXCERPT_ROWS`] limit is split evenly among all pages.
     fn keep_excerpt(&mut self, page: &IndexPage) {
         let Some(summary) = self.summaries.get(&page.key()).filter(|it| it.earliest_expiration.is_some())
         else {
@@ -390,8 +391,8 @@ impl Index {
         self.pages.changed.insert(key);
     }
 
-    /// Applies an index page record by evicting the entries that it lists from memory. The new page replaces
-    /// any existing pages whose sequence ranges overlap its own.
+    /// Applies an index page record. The entries listed in the page are evicted from memory. The new page
+    /// replaces any existing pages whose sequence ranges overlap its own.
     pub(super) fn apply_page(&mut self, lsn: Lsn, length: u32, record: &IndexPage) {
         let &IndexPage { queue, first, span, .. } = record;
         // If an old page is unreadable, it stays in effect and the new one is ignored.
@@ -450,8 +451,8 @@ impl Index {
         Ok(IndexPage { queue, first, span, rows: found.into_iter().map(row).collect() })
     }
 
-    /// Chooses which index pages to write in order to reduce the number of in-memory entries to `limit`.
-    /// Entries at the tail of the longest queue are paged out first.
+    /// Chooses which index pages to write in order to reduce the number of in-memory entries to `limit`. Each
+    /// page covers `span` sequence numbers. Entries at the tail of the longest queue are paged out first.
     pub(crate) fn plan_pages(&mut self, limit: usize, span: u64) -> Vec<PageKey> {
         let (mut excess, mut planned) = (self.references.len().saturating_sub(limit), Vec::new());
         // The search may visit every resident message in vain, so amortize it.

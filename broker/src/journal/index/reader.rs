@@ -84,8 +84,8 @@ impl Span {
     }
 }
 
-/// Makes `headers` reuse the destination and producer id allocations of `previous`, where the values are
-/// equal. Otherwise, the thread that later drops the message would have to free two more allocations.
+/// Makes `headers` share its destination and producer id with `previous`, if the values are equal. Sharing
+/// saves two deallocations on the thread that later drops the message.
 fn share_names(headers: &mut Headers, previous: &Headers) {
     if headers.destination == previous.destination {
         headers.destination.clone_from(&previous.destination);
@@ -159,7 +159,7 @@ pub(crate) fn read_record(
     Ok((bytes, segment.path, offset))
 }
 
-/// Reads an index page.
+/// Reads an index page from the journal record of `length` bytes at `lsn`.
 pub(super) fn read_page(segments: &Segments, lsn: Lsn, length: u32) -> Result<IndexPage, StoreError> {
     let (record, path, offset) = read_record(segments, lsn, length, "an index page")?;
     match read_change(&record) {

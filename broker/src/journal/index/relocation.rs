@@ -9,8 +9,9 @@ use crate::journal::format::lsn::Lsn;
 use crate::journal::segments::Segment;
 use crate::store::StoreError;
 
-/// Lower and upper bounds on the total size of a segment's live records. Several subscriptions can share a
-/// record, and the in-memory page metadata does not show which records are shared.
+/// Lower and upper bounds on the total size of a segment's live records. The exact size is unknown, because
+/// several subscriptions can share a record and the in-memory metadata of the index pages does not show which
+/// records are shared.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveBytes {
     /// Total size of the live index pages stored in the segment, in bytes.

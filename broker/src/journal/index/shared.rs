@@ -47,7 +47,7 @@ pub(crate) struct IndexState {
     pub(crate) index: Index,
     /// End LSN of the last batch applied to the index.
     pub(crate) end: Lsn,
-    /// The LSN at which the last segment registered with the index ends.
+    /// The end LSN of the newest segment that the index knows about.
     segments_end: Lsn,
 }
 
@@ -62,7 +62,7 @@ struct Inbox {
     /// already applied, because the index thread must still wake up to page out the new index entries.
     unseen: usize,
     end: Lsn,
-    /// The estimated size of the index, excluding unapplied records.
+    /// The estimated size of the index, excluding the queued records that have not been applied to it yet.
     size: SizeEstimate,
     added: SizeEstimate,
     loads: Vec<ReadRequest>,
@@ -238,8 +238,9 @@ impl SharedIndex {
         }
     }
 
-    /// If `may_wait` is set and `result` failed for lack of file descriptors, sleeps and returns `true`
-    /// unless the store is stopping. The caller must not hold the index lock.
+    /// Returns whether to retry a read that produced `result`. A read is retried if it ran out of file
+    /// descriptors, `may_wait` is set and the store is not stopping. Sleeps before returning `true`, so the
+    /// caller must not hold the index lock.
     fn should_retry<T>(&self, result: &Result<T, StoreError>, may_wait: bool) -> bool {
         may_wait && matches!(result, Err(StoreError::Full { .. })) && self.pause()
     }

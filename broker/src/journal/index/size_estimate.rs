@@ -11,17 +11,17 @@ use crate::store::{StoreTransaction, SubscriptionName};
 pub(crate) struct SizeEstimate {
     /// Size of the messages' index entries (`Reference`).
     pub(crate) references: u64,
-    /// The size of the message references that have not been checkpointed yet. These references also count
-    /// towards `references`.
+    /// The part of `references` that has not been written to a checkpoint yet.
     pub(crate) unwritten: u64,
-    /// Size of the queue, producer and transaction rows.
+    /// Size of the checkpoint's other rows, which describe queues, producers and transactions.
     pub(crate) others: u64,
 }
 
 /// The bytes that redb uses per row to store the offsets of the key and value in its B-tree pages.
 const ROW_OVERHEAD_BYTES: u64 = 16;
 
-/// Encoded size of a message reference's mandatory fields, assuming the largest possible delivery state.
+/// Encoded size of the mandatory fields of a message's index entry (`Reference`), assuming the largest
+/// possible delivery state.
 const REFERENCE_BYTES: u64 = 58;
 
 pub(super) fn of_reference(reference: &Reference) -> u64 {
@@ -31,8 +31,8 @@ pub(super) fn of_reference(reference: &Reference) -> u64 {
     ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 8 * optional + 4 * u64::from(reference.group.is_some())
 }
 
-/// Size in bytes of the checkpoint row for an index page summary, excluding its variable-length list of
-/// segments.
+/// Size in bytes that the summary of one index page occupies in the checkpoint, excluding its variable-length
+/// list of segments.
 const PAGE_BYTES: u64 = ROW_OVERHEAD_BYTES + 225;
 pub(super) const PAGE_SEGMENT_BYTES: u64 = 16;
 
@@ -44,8 +44,9 @@ pub(super) fn of_page(page: &Page) -> u64 {
 /// row size is doubled, because insertions into the middle of a table leave redb's pages half full.
 pub(super) const PAGE_IN_BYTES: u64 = 2 * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 12);
 
-/// Returns the checkpoint space to reserve for crash recovery. To flag a message as redelivered, recovery
-/// loads its paged-out index entry into memory, which adds a row to the checkpoint.
+/// Returns the checkpoint space to reserve for the index entries that crash recovery may page in. Recovery
+/// pages in an entry to flag its message as redelivered, and the entry must then be written to the
+/// checkpoint.
 pub(super) fn of_page_ins(paged_messages: u64) -> u64 {
     paged_messages.min(8_192) * (ROW_OVERHEAD_BYTES + REFERENCE_BYTES) / 2
 }

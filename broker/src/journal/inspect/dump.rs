@@ -13,7 +13,7 @@ use crate::journal::index::reader::read_message;
 use crate::journal::index::{Operation, Owner, Reference};
 use crate::store::StoredId;
 
-/// The result of a dump.
+/// The message counts that `dump` returns.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct DumpReport {

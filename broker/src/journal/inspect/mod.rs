@@ -66,7 +66,7 @@ pub enum InspectError {
     Overlap {
         /// The directory being repaired.
         source_directory: PathBuf,
-        /// The destination directory.
+        /// The directory to which the repaired store was to be written.
         directory: PathBuf,
     },
     /// The repair destination is not empty.

@@ -243,7 +243,8 @@ fn expand_pages(
     Ok(index.take_changes())
 }
 
-/// Returns the highest message id for which a large message file exists. That id must not be reused.
+/// Returns the highest message id that has a large-message file, or 0 if there is none. The repaired store
+/// must not reuse that id.
 fn last_large_id(segments: &Segments) -> StoredId {
     segments.large_files().last().map(|(stored, _)| *stored).unwrap_or_default()
 }

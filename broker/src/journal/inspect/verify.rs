@@ -14,7 +14,7 @@ use crate::journal::index::reader::read_message;
 use crate::journal::index::{Operation, Snapshot};
 use crate::journal::recovery::scan::TornTail;
 
-/// The result of a verification.
+/// The result of checking a journal for corruption.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 #[non_exhaustive]
 pub struct VerifyReport {

@@ -86,7 +86,8 @@ impl DirectoryView {
         Ok((scratch, snapshot, position))
     }
 
-    /// Like [`DirectoryView::checkpoint`], but does not read the index pages.
+    /// Makes a scratch copy of the checkpoint and reads it. Unlike [`DirectoryView::checkpoint`], this does
+    /// not read the index pages, so the snapshot omits the messages in those pages.
     pub(super) fn copy_checkpoint(&self) -> Result<(Scratch, Snapshot, CheckpointPosition), CheckpointError> {
         let path = self.directory.checkpoint();
         let original = self.files.open(&path, OpenMode::ReadOnly).map_err(|error| match error.kind() {

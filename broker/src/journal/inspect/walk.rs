@@ -119,8 +119,8 @@ struct Walk<'a> {
 }
 
 impl<'a> Walk<'a> {
-    /// Creates a `Walk` by scanning all batch headers. The scan finds the highest durable LSN and the unused
-    /// ranges between batches.
+    /// Creates a `Walk` by scanning all batch headers. The scan finds the highest durable LSN, and the LSN
+    /// ranges that the journal writer skipped between batches.
     fn prepare(segments: &'a Segments, from: WalkStart) -> Result<Self, ScanError> {
         let mut walk = Self { segments, durable: from.durable, gaps: Vec::new(), epoch: from.epoch };
         for segment in segments.live().into_iter().filter(|segment| segment.end() > from.lsn) {
@@ -201,7 +201,10 @@ impl<'a> Walk<'a> {
         Ok(())
     }
 
-    /// Scans a range for records with valid checksums.
+    /// Scans the corrupt range `begin..end` of `segment` for records with valid checksums.
+    ///
+    /// If `may_be_unused` is set, the range may be space that was never written. In that case, returns `None`
+    /// if the range has no torn batch at its start and no records.
     fn salvage(
         &self,
         segment: Segment,

@@ -27,7 +27,7 @@ pub(crate) struct ScanResult {
     pub(crate) end: Lsn,
     /// The LSN up to which the journal is known to be durable. Never greater than `end`.
     pub(crate) durable: Lsn,
-    /// The highest epoch in the checkpoint or any batch.
+    /// The highest epoch found in the checkpoint or in any scanned batch.
     pub(crate) epoch: u64,
     /// Number of records visited.
     pub(crate) records: u64,
@@ -84,8 +84,8 @@ pub(crate) fn scan(
     Ok(scanned)
 }
 
-/// Checks that no segment file after `tail` is truncated. Without this check, replay would mistake the
-/// truncation for a torn write and discard durable records.
+/// Checks that none of the segment files that extend beyond the LSN `tail` is truncated. Without this check,
+/// replay would mistake the truncation for a torn write and discard durable records.
 ///
 /// # Errors
 /// Returns [`ScanError::Corrupt`] if a segment has an invalid length.
@@ -152,12 +152,13 @@ struct TrailingData {
     /// The highest durable LSN recorded in the header of any batch beyond the point where replay stopped.
     durable: Lsn,
     epoch: u64,
-    /// The file and offset of the first trailing batch, ignoring stale batches from earlier epochs.
+    /// The file and offset of the first batch beyond the point where replay stopped. Stale batches from
+    /// earlier epochs are ignored.
     first: Option<(PathBuf, u64)>,
     /// Total size of the trailing batches in bytes, ignoring stale batches from earlier epochs.
     written_bytes: u64,
-    /// The header of the first non-stale batch beyond the point where replay stopped. If that batch is torn,
-    /// this field is `None` and `first_torn` is set instead.
+    /// The header of the first batch after the point where replay stopped, ignoring stale batches from
+    /// earlier epochs. If that batch is torn, this field is `None` and `first_torn` is set instead.
     first_valid: Option<BatchHeader>,
     first_torn: Option<(Lsn, BatchProbe)>,
 }
@@ -242,7 +243,8 @@ fn corruption_error(segments: &Segments, position: Lsn, durable: Lsn, trailing: 
     ScanError::Missing { file, reason: format!("{context}, but the data after {position} was not found") }
 }
 
-/// Returns an error message that explains why the data described by `probe` is not a valid next batch.
+/// Returns an error message that explains why a batch cannot be replayed. `probe` describes the data found
+/// where the next batch should start.
 pub(crate) fn invalid_reason(probe: BatchProbe) -> &'static str {
     match probe {
         BatchProbe::Valid(_) => "batch does not follow the previous one",

@@ -31,8 +31,8 @@ impl Segments {
         self.state.lock().checkpoint_bytes = bytes;
     }
 
-    /// Checks that the store limit allows the checkpoint file to grow to `bytes` to accommodate a send.
-    /// Deletes spare segments if necessary to make room.
+    /// Returns an error if growing the checkpoint file to `bytes` for a send would exceed the store limit.
+    /// Deletes preallocated, unused segments if necessary to make room.
     pub(crate) fn admit_checkpoint(&self, bytes: u64) -> io::Result<()> {
         if self.limit.is_some_and(|limit| bytes > limit.checkpoint_allowance) {
             self.check_growth(0, bytes)?;
@@ -58,8 +58,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Checks whether a write fits within the store limit. `segments` is the number of new segments, and
-    /// `large` is the size of the new large message files.
+    /// Checks whether a write fits within the store limit. `segments` is the number of new segments. `large`
+    /// is the total size, in bytes, of the new files for large messages.
     ///
     /// # Errors
     /// Returns [`io::ErrorKind::StorageFull`] with the current size and the limit.
@@ -86,7 +86,8 @@ impl Segments {
     }
 
     /// Like [`Segments::check_limit`], but remembers the size of a rejected write, so that `has_space` can
-    /// later check whether that write would fit.
+    /// later check whether that write would fit. May delete spare segments to make room for `large` bytes of
+    /// large message files.
     pub(in crate::journal) fn admit(&self, segments: usize, large: u64) -> io::Result<()> {
         self.check_limit(segments, large)
             .inspect_err(|_| self.state.lock().last_rejected = Some((segments, large)))?;

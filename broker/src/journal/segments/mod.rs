@@ -1,4 +1,4 @@
-//! Manages the journal's files.
+//! Manages the journal's segment files and the separate files that hold large message bodies.
 
 mod archive;
 mod large;
@@ -318,7 +318,7 @@ impl Segments {
         opened
     }
 
-    /// Puts unused spare segments back in the pool.
+    /// Returns unused preallocated segments to the pool of spares.
     pub(super) fn return_spares(&self, spares: Vec<Spare>) {
         self.state.lock().spares.extend(spares.into_iter().map(|spare| spare.path));
     }

@@ -295,6 +295,8 @@ impl Core {
 
     /// Writes the queued non-transacted acks to the journal and runs their completion callbacks. This is the
     /// ack fast path, which does not fsync.
+    ///
+    /// If `is_ack_thread` is set, the acks are written only if the writer thread is currently in an fsync.
     fn write_acks(&self, is_ack_thread: bool) {
         let mut committer = self.committer.lock();
         let acks = self.write_queue.take_fast_path(is_ack_thread, |acks| committer.can_write_fast_path(acks));
@@ -309,8 +311,9 @@ impl Core {
         self.complete(done.finished);
     }
 
-    /// Performs one group commit and runs the completion callbacks. Submissions that do not fit on disk are
-    /// requeued. `batch` is empty on return.
+    /// Performs one group commit and runs the completion callbacks. If the disk is full and `may_checkpoint`
+    /// is set, writes a checkpoint to free space. Submissions that still do not fit are requeued. `batch` is
+    /// empty on return.
     fn commit_group(&self, batch: &mut WriteGroup, may_checkpoint: bool) {
         let done = self.commit_reclaiming_space(batch, may_checkpoint);
         self.status.notify_watchers();
@@ -575,8 +578,7 @@ impl Core {
     }
 }
 
-/// Returns the transaction, if any, that is invalidated when `operation` cannot be written. An invalidated
-/// transaction cannot commit.
+/// Returns the transaction, if any, that must not commit if `operation` cannot be written.
 fn invalidated_transaction(operation: &StoreOperation) -> Option<StoreTransaction> {
     match operation {
         StoreOperation::Append { transaction, .. }

@@ -101,7 +101,7 @@ fn segment_of(lsn: u64) -> u64 {
 }
 
 #[test]
-fn replay_treats_a_bit_flip_in_the_journal_tail_as_an_error_or_as_a_torn_write() {
+fn bit_flip_in_the_journal_tail_fails_replay_or_is_treated_as_a_torn_write() {
     let fixture = write_fixture();
     let end = fixture.journal.writer.end().0;
     let tail = Tail::default();
@@ -123,7 +123,7 @@ fn replay_treats_a_bit_flip_in_the_journal_tail_as_an_error_or_as_a_torn_write()
 }
 
 #[test]
-fn replay_treats_a_truncated_journal_tail_as_an_error_or_as_a_torn_write() {
+fn replay_of_a_truncated_journal_recovers_the_intact_batches_or_reports_corruption() {
     let mut rejections = 0;
     let end = write_fixture().journal.writer.end().0;
     for lsn in end - 4_096..end {

@@ -246,7 +246,7 @@ fn only_inactive_segments_can_be_recycled_or_archived() {
 /// No matter when a crash interrupts archiving, a complete copy of the segment must exist in the journal
 /// directory or in the archive.
 #[test]
-fn cross_device_archiving_is_crash_safe() {
+fn crash_while_archiving_to_another_device_does_not_lose_the_segment() {
     let archive = Path::new("/archive");
     let setup = || {
         let mut journal = Journal::new(4_096);

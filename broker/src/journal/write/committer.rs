@@ -163,7 +163,8 @@ impl Committer {
         self.writer.unsynced()
     }
 
-    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written together.
+    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written together. See
+    /// `commit` for `is_last_try`.
     ///
     /// Writes or rejects each submission separately and returns the outcomes in submission order. An outcome
     /// of `None` means that the submission stays in `batch` for a retry.
@@ -225,6 +226,7 @@ impl Committer {
     /// Writes submissions while the store is full, using the reserved spare segments if necessary.
     /// Consecutive removals are combined into writes that fit in one segment.
     ///
+    /// Each item of `parts` is a submission with the index of its result in `outcomes`, if it has one.
     /// Submissions that do not fit on disk are moved to `deferred`. See [`Self::commit`] for `is_last_try`.
     fn write_using_reserve(
         &mut self,
@@ -317,8 +319,9 @@ impl Committer {
         has_discarded
     }
 
-    /// Filters `candidates` and returns the submissions that may be written. Records an error in `outcomes`
-    /// for each rejected submission.
+    /// Filters `candidates` down to the submissions that may be written, and records an error in `outcomes`
+    /// for each rejected submission. The `Option<usize>` that accompanies a submission is its index in
+    /// `outcomes`, if it has one.
     ///
     /// A commit or prepare of a rollback-only transaction is replaced with a rollback record.
     fn admit(
@@ -409,7 +412,8 @@ impl Committer {
         }
     }
 
-    /// Stops tracking a failed transaction whose rollback is about to be written.
+    /// Stops tracking a failed transaction whose rollback is about to be written. Returns the transaction's
+    /// id, or `None` if it was not marked as failed.
     fn clear_failed(&mut self, transaction: &StoreTransaction) -> Option<StoreTransaction> {
         self.pending_rollbacks.retain(|pending_rollbacks| pending_rollbacks != transaction);
         self.failed_transactions.remove_entry(transaction).map(|(id, _)| id)
@@ -489,7 +493,7 @@ impl Committer {
     }
 
     /// Rolls over to a new segment early, so that a checkpoint can reclaim the current segment. Does nothing
-    /// if the submissions in `parts` would still exceed the store limit.
+    /// unless this would help the submissions in `parts` fit within the store limit.
     fn roll_segment(&mut self, parts: &[Submission]) -> Result<(), WriteError> {
         if let Some(WriteResult { entries, end }) = self.writer.roll_segment(parts)? {
             self.context.write_queue.mark_unsynced();
@@ -498,8 +502,8 @@ impl Committer {
         Ok(())
     }
 
-    /// Wakes the housekeeper to preallocate spare segments. Called once when a new segment is started, and
-    /// again when that segment is one-eighth full.
+    /// Wakes the housekeeper thread to preallocate spare segments. Called once when a new segment is started,
+    /// and again when that segment is one-eighth full. `end` is the current end of the journal.
     fn request_spares(&mut self, end: Lsn) {
         // Subtract 1: the end of a full segment is the base of a segment that does not exist yet.
         let Some(segment) = self.context.segments.containing(Lsn(end.0 - 1)) else { return };

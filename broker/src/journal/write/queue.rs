@@ -76,7 +76,7 @@ pub(crate) struct Waiter {
     pub(crate) rejection: Option<Box<Rejection>>,
 }
 
-/// Records that a submission could not be encoded. The failure passes through the write queue, so that
+/// The error for a submission that could not be encoded. It is queued in place of the submission, so that
 /// completion callbacks still run in order and the committer can mark the affected transactions as
 /// rollback-only.
 #[derive(Debug)]
@@ -96,7 +96,7 @@ pub(crate) enum ShutdownMode {
 /// The writer thread's next action.
 #[derive(Debug)]
 pub(crate) enum WriterTask {
-    /// Write the acks in the fast-path queue.
+    /// Write the acks that are queued on the fast path.
     WriteAcks,
     /// Commit all queued submissions. If `acks_first` is set, complete the acks before the fsync.
     Write {
@@ -109,8 +109,8 @@ pub(crate) enum WriterTask {
 }
 
 impl WriteQueue {
-    /// Appends a submission to the main queue. If the queue has been shut down, returns `Err(waiter)` so that
-    /// the caller can report the failure.
+    /// Queues a write. `part` holds its encoded records, and is `None` if encoding failed. If the queue has
+    /// been shut down, returns `Err(waiter)` so that the caller can report the failure.
     pub(crate) fn push(&self, waiter: Waiter, part: Option<Submission>) -> Result<(), Waiter> {
         let mut state = self.state.lock();
         if state.shutdown.is_some() {
@@ -134,8 +134,10 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Appends an acknowledgement to the fast-path queue. If the queue has been shut down, returns
-    /// `Err(waiter)` so that the caller can report the failure.
+    /// Appends an acknowledgement to the fast-path queue. `is_awaited` indicates that a caller is waiting for
+    /// the write.
+    ///
+    /// If the queue has been shut down, returns `Err(waiter)` so that the caller can report the failure.
     pub(crate) fn push_fast_path(
         &self,
         waiter: Waiter,
@@ -193,7 +195,8 @@ impl WriteQueue {
         result
     }
 
-    /// Blocks until the ack thread has work. Returns `false` if the queue has been shut down.
+    /// Blocks until the thread that writes acknowledgements has work to do. Returns `false` if the queue has
+    /// been shut down.
     pub(crate) fn wait_for_acks(&self) -> bool {
         let mut state = self.state.lock();
         while state.shutdown.is_none() && !state.needs_ack_thread() {
@@ -202,8 +205,8 @@ impl WriteQueue {
         state.shutdown.is_none()
     }
 
-    /// Puts submissions that did not fit on disk back at the front of the queue. They are retried with the
-    /// next group commit, or when [`WriteQueue::retry`] is called.
+    /// Puts submissions that did not fit on disk back at the front of the queue. Unless `retry_now` is set,
+    /// they wait for the next group commit or a call to [`WriteQueue::retry`].
     ///
     /// If the queue is shutting down and `retry_now` is false, returns `batch` to the caller instead.
     pub(crate) fn defer(&self, batch: WriteGroup, retry_now: bool) -> Option<WriteGroup> {

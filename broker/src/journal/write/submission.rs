@@ -26,9 +26,9 @@ pub(crate) struct Submission {
 struct RecordSpan {
     start: usize,
     length: u32,
-    /// Whether this is a delivery state update whose index entry was found in memory, and so adds no
-    /// checkpoint row.
-    has_row: bool,
+    /// Whether this record updates the delivery state of a message whose index entry is known to be in
+    /// memory. Such an update changes an existing entry, so it does not make the checkpoint larger.
+    reuses_row: bool,
     change: Change,
 }
 
@@ -64,7 +64,7 @@ impl Submission {
                 encoded.size_estimate += transaction.as_ref().map(max_transaction_size).unwrap_or_default();
                 last_transaction = transaction;
             }
-            encoded.records.push(RecordSpan { start, length, has_row: false, change });
+            encoded.records.push(RecordSpan { start, length, reuses_row: false, change });
             encoded.large.extend(large);
         }
         Ok(encoded)
@@ -91,7 +91,7 @@ impl Submission {
         let record = &self.bytes[start..];
         let change = record::read_change(record).map_err(|error| StoreError::Io(error.to_owned()))?;
         self.size_estimate += max_change_size(&change);
-        self.records.push(RecordSpan { start, length: record.len() as u32, has_row: false, change });
+        self.records.push(RecordSpan { start, length: record.len() as u32, reuses_row: false, change });
         Ok(())
     }
 
@@ -144,16 +144,17 @@ impl Submission {
         self.size_estimate
     }
 
-    /// Removes each delivery state update whose message has no index entry in memory, according to
-    /// `is_resident`. Returns `true` if any was removed. Also subtracts all delivery state updates from the
-    /// size estimate.
+    /// Discards the delivery state updates of messages whose index entries are paged out. `is_resident`
+    /// returns whether a message's index entry is in memory. Returns `true` if any update was discarded.
+    ///
+    /// All delivery state updates, including those that are kept, are subtracted from `size_estimate`.
     pub(crate) fn discard_page_ins(&mut self, is_resident: impl Fn(StoredId) -> bool) -> bool {
         let count = self.records.len();
         self.records.retain_mut(|record| match record.change {
-            Change::DeliveryState { stored, .. } if !record.has_row => {
+            Change::DeliveryState { stored, .. } if !record.reuses_row => {
                 self.size_estimate -= max_change_size(&record.change);
-                record.has_row = is_resident(stored);
-                record.has_row
+                record.reuses_row = is_resident(stored);
+                record.reuses_row
             }
             _ => true,
         });
@@ -164,7 +165,6 @@ impl Submission {
         self.records.iter().map(|record| &record.change)
     }
 
-    /// Returns the number of records.
     pub(crate) fn records(&self) -> usize {
         self.records.len()
     }

@@ -58,7 +58,8 @@ pub(crate) enum WriteClass {
     /// New messages. They are subject to the store limit and must leave [`Segments::RESERVED_SPARES`] spare
     /// segments unused.
     Send,
-    /// Moved messages. They are exempt from the store limit, but may not use the reserved segments.
+    /// Messages that move between queues. They are exempt from the store limit, but may not use the reserved
+    /// segments.
     Move,
     /// Records that contain no message, such as acknowledgements. They are exempt from the store limit and
     /// may use the reserved segments.
@@ -83,7 +84,7 @@ struct PlannedBatch {
     /// Whether the batch starts a new segment.
     in_new_segment: bool,
     parts: Vec<(usize, Range<usize>)>,
-    /// Total size of the records.
+    /// The total size of the batch's records, in bytes.
     bytes: usize,
     /// Whether this batch is one fragment of a submission that was too large to fit in a single segment.
     is_split: bool,
@@ -95,7 +96,8 @@ impl Writer {
     const MAX_BATCH_BYTES: u64 = 4 * 1024 * 1024;
 
     /// Creates a writer that appends at `end`, the end of the recovered journal. Removes any segments after
-    /// `end`, pads the last segment to its full size, and fsyncs any unsynced data.
+    /// `end` and pads the last segment to its full size. Data after `durable` may not have reached the disk,
+    /// so it is rewritten and fsynced.
     pub(crate) fn resume(segments: Arc<Segments>, end: Lsn, epoch: u64, durable: Lsn) -> io::Result<Self> {
         for segment in segments.live() {
             if segment.base >= end {
@@ -132,7 +134,8 @@ impl Writer {
         Ok(writer)
     }
 
-    /// Appends the submissions in `parts` without an fsync. On [`WriteError::Full`], nothing was written.
+    /// Appends the submissions in `parts` to the journal, without an fsync. `class` determines which disk
+    /// space limits apply. If the result is [`WriteError::Full`], nothing was written.
     pub(crate) fn write(
         &mut self,
         parts: &[Submission],
@@ -180,7 +183,8 @@ impl Writer {
 
     /// Rolls over to a new segment by writing an empty batch, so that the old segment can be reclaimed.
     ///
-    /// Returns `None` if a rollover would not help `parts` fit within the store limit.
+    /// Returns `None` if a rollover is not possible, or would not help the submissions in `parts` fit within
+    /// the store limit.
     pub(crate) fn roll_segment(&mut self, parts: &[Submission]) -> Result<Option<WriteResult>, WriteError> {
         let plan = plan(parts, self.remaining(), self.segments.max_file_length());
         let large = large_bytes(parts);

@@ -70,9 +70,10 @@ pub(crate) enum Lane {
     /// A lane shared by the producers of one destination. FIFO order prevents a stream of small messages from
     /// starving a large message.
     Destination(Destination),
-    /// A lane shared by the blocked sends whose messages must be written to the store.
+    /// The lane shared by all sends that are waiting for free space in the store.
     Store,
-    /// A private lane for one producer, whose sends are admitted independently of other producers' sends.
+    /// A lane for the blocked sends of a single producer. They do not wait behind the sends of other
+    /// producers.
     Producer(ProducerKey),
 }
 
@@ -143,7 +144,7 @@ impl BlockedSends {
         self.sends.get(&number)
     }
 
-    /// Returns an `(arrival number, lane)` pair for the oldest blocked send in each lane.
+    /// Returns each `Lane` (a FIFO queue of blocked sends) with the arrival number of its oldest send.
     pub(crate) fn fronts(&self) -> impl Iterator<Item = (u64, &Lane)> {
         self.lanes.iter().filter_map(|(lane, numbers)| Some((*numbers.first()?, lane)))
     }

@@ -16,7 +16,7 @@ use hashlink::DefaultHashBuilder;
 use super::blocked_sends::SendRequest;
 use crate::producers::{RecentProducers, touch};
 
-/// The number of skipped sequence numbers tracked for each producer.
+/// The maximum number of skipped sequence numbers that duplicate detection remembers for each producer.
 const MAX_GAPS: u64 = 1_024;
 
 /// The state of the original send when a duplicate arrives.

@@ -1,8 +1,9 @@
-//! Remembers the duplicate ids (`_AMQ_DUPL_ID`) that applications have recently sent to each destination.
+//! Remembers the duplicate detection ids (`_AMQ_DUPL_ID`) that applications have recently sent to each
+//! destination.
 //!
-//! The id of a stored message is persisted as a *record*: an empty message in an internal queue, which is written
-//! in the same batch and transaction as the message. Records exist only in the store. The machine has no queue
-//! for them.
+//! When a message is stored, its duplicate detection id is persisted as a *record*: an empty message in an
+//! internal queue. The record is written in the same batch and transaction as the original message. The
+//! internal queue exists only in the store, not in the state machine.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -37,7 +38,8 @@ impl DuplicateKey {
     }
 
     /// Returns the store operation that persists this key as an empty message (its *record*). The key is
-    /// encoded in the message id, because recovery returns only the ids of messages in prepared transactions.
+    /// encoded in the record's message id. If the record is part of a prepared transaction, that id is all
+    /// that recovery returns.
     pub(crate) fn to_record(
         &self,
         stored: StoredId,
@@ -67,7 +69,8 @@ pub(crate) enum Claim {
     Transaction(TransactionKey),
 }
 
-/// The duplicate ids of one destination, oldest first. Each maps to its arrival time and store id.
+/// The duplicate detection ids that one destination has received, oldest first. Each maps to its arrival time
+/// and, if it was persisted, its store id.
 type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
 
 #[derive(Debug, Default)]
@@ -97,7 +100,8 @@ impl DuplicateIds {
         self.claims.insert(key, (claim, record));
     }
 
-    /// Removes the claim on `key`. Returns the store id under which the key was written, if any.
+    /// Releases the duplicate id `key`, which a pending send or transaction had claimed. Returns the id of
+    /// its record in the store, if it has one.
     pub(crate) fn release(&mut self, key: &DuplicateKey) -> Option<StoredId> {
         self.claims.remove(key)?.1
     }
@@ -106,8 +110,10 @@ impl DuplicateIds {
         self.by_transaction.remove(transaction).unwrap_or_default()
     }
 
-    /// Remembers a duplicate id, keeping at most `capacity` ids for its destination. If this evicts or
-    /// replaces a persisted id, returns the store id that the caller must remove.
+    /// Remembers a duplicate id, keeping at most `capacity` ids per destination. `record` identifies the id's
+    /// store record, if it was persisted.
+    ///
+    /// If an older id is evicted or replaced, returns that id's store record, which the caller must remove.
     pub(crate) fn accept(
         &mut self,
         key: DuplicateKey,
@@ -121,7 +127,8 @@ impl DuplicateIds {
         displaced
     }
 
-    /// Forgets up to `limit` expired duplicate ids. Returns the store id of each, if it was stored.
+    /// Forgets up to `limit` expired duplicate detection ids. Returns one element per forgotten id: its store
+    /// id, or `None` if it was not persisted.
     pub(crate) fn expire(
         &mut self,
         is_expired: impl Fn(Timestamp) -> bool,

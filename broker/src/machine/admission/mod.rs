@@ -37,15 +37,15 @@ pub(crate) enum Limit {
 /// Records why the sends waiting for memory are still blocked after an attempt to admit them.
 #[derive(Debug, Default)]
 pub(crate) struct Shortage {
-    /// The bytes of memory in use after the attempt to admit the blocked sends.
+    /// The memory usage in bytes after the broker last tried to admit the blocked sends.
     pub(crate) used: u64,
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
-    /// Whether a blocked send has priority for the next shared memory that is freed. While this flag is set,
+    /// Whether a blocked send has first claim on broker-wide memory as it is freed. While this flag is set,
     /// newer sends can use only reserved memory.
     pub(crate) is_memory_claimed: bool,
-    /// The arrival number of each blocked send and the limit that blocked it. The broker has yet to apply the
-    /// destination's `FullPolicy` to these sends.
+    /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
+    /// holds the send's arrival sequence number and the limit that blocked the send.
     pub(crate) sends: Vec<(u64, Limit)>,
 }
 
@@ -85,7 +85,7 @@ impl Admission {
         SendRequest { number, id, connection, producer, arrived_at: now, deadline }
     }
 
-    /// Returns whether another send of the same producer is waiting for `resource`.
+    /// Returns whether the producer of `request` already has a send that is waiting for `resource`.
     pub(crate) fn is_producer_blocked(&self, request: &SendRequest, resource: Resource) -> bool {
         match resource {
             Resource::Memory => self.for_memory.contains_producer(request.producer_key()),
@@ -105,7 +105,7 @@ impl Admission {
         self.for_store.insert(blocked, lane);
     }
 
-    /// Takes the next send that no longer has to wait for the store.
+    /// Removes and returns the oldest send that was blocked by a full store and can now proceed.
     pub(crate) fn pop_store_waiter(&mut self) -> Option<BlockedSend> {
         self.for_store.remove(self.next_store_waiter()?)
     }
@@ -149,12 +149,13 @@ impl Admission {
         self.for_memory.remove(number).or_else(|| self.for_store.remove(number))
     }
 
-    /// Returns the arrival numbers of a connection's blocked sends.
+    /// Returns the sequence numbers (`SendRequest::number`) of a connection's blocked sends.
     pub(crate) fn blocked_from(&self, connection: ConnectionKey) -> BTreeSet<u64> {
         self.for_memory.for_connection(connection).chain(self.for_store.for_connection(connection)).collect()
     }
 
-    /// Returns the arrival numbers of the blocked sends to a temporary destination.
+    /// Returns the sends to a temporary destination that are blocked. Each send is identified by its number
+    /// in order of arrival.
     pub(crate) fn blocked_to(&self, temporary: &Destination) -> BTreeSet<u64> {
         self.for_memory.for_temporary(temporary).chain(self.for_store.for_temporary(temporary)).collect()
     }

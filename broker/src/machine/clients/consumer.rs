@@ -41,7 +41,9 @@ pub(crate) struct Consumer {
     /// Whether this consumer is currently registered with the queue's dispatcher as able to accept new
     /// messages.
     has_demand: bool,
-    /// Whether a dispatcher may have this consumer registered as stalled.
+    /// Whether the consumer was stalled at the last check, in which case a dispatcher may still list it as
+    /// stalled. A stalled consumer has no credit, and the application has received all of its unacknowledged
+    /// messages.
     was_stalled: bool,
     is_closed: bool,
     /// Whether a slow-consumer event has already been emitted for the current stall. Reset when the consumer
@@ -192,7 +194,7 @@ impl Consumer {
         self.is_closed
     }
 
-    /// Closes the consumer and returns the queue positions of its pending redeliveries.
+    /// Closes the consumer and returns the messages that were reserved for redelivery to it.
     pub(crate) fn close(&mut self) -> BTreeSet<EntryKey> {
         self.is_closed = true;
         std::mem::take(&mut self.reserved)
@@ -253,8 +255,9 @@ impl Consumer {
         Some(Event::PrefetchChanged { subscription: self.key.1, prefetch: default })
     }
 
-    /// Tells the dispatchers of the consumer's queues whether it can take new messages and whether it is
-    /// stalled. Calls `schedule` for each queue that must be scheduled for dispatch, in round-robin order.
+    /// Tells the dispatcher of each of the consumer's queues whether the consumer can take new messages and
+    /// whether it is stalled. Calls `schedule`, in round-robin order, for each queue that now needs a
+    /// dispatch pass.
     pub(crate) fn sync_dispatchers(
         &mut self,
         destinations: &mut Destinations,
@@ -342,7 +345,8 @@ impl Consumer {
         self.reserved.remove(&at);
     }
 
-    /// Dispatches the message at `position` to this consumer. The message body must be in memory.
+    /// Dispatches the message at `position` to this consumer. Returns `None` if the message does not exist or
+    /// its body is not in memory.
     ///
     /// Redelivering a message to the same consumer does not advance the queue's round-robin order.
     pub(crate) fn dispatch(
@@ -406,7 +410,7 @@ impl Consumer {
         }
     }
 
-    /// Records that all deliveries up to `number` reached the application.
+    /// Records that the application has received all deliveries up to and including sequence number `number`.
     pub(crate) fn mark_delivered_through(&mut self, number: u64) {
         let number = number.min(self.last_number);
         if number > self.delivered_through {
@@ -446,7 +450,8 @@ impl Consumer {
         self.unacked.get(&self.delivered_through).map(|unacked| (self.delivered_through, unacked))
     }
 
-    /// Returns the oldest unsettled delivery, or `None` if the application has not received it yet.
+    /// Returns the oldest unsettled delivery and its sequence number. Returns `None` if there is no such
+    /// delivery or the application has not received it yet.
     pub(crate) fn oldest_delivered(&self) -> Option<(u64, &Unacked)> {
         let (&number, unacked) = self.unacked.first_key_value()?;
         (number <= self.delivered_through || unacked.is_delivered).then_some((number, unacked))
@@ -468,14 +473,16 @@ impl Consumer {
         self.unacked.values().map(|unacked| unacked.at.position)
     }
 
-    /// Returns the first unsettled delivery in `first..=last` that no transaction has acknowledged.
+    /// Returns the delivery number and queue entry of the first unsettled delivery in `first..=last`. Skips
+    /// deliveries that have been acknowledged in a transaction.
     pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
         let mut range = (first <= last).then(|| self.unacked.range(first..=last))?;
         let (&number, unacked) = range.find(|(_, unacked)| unacked.transaction.is_none())?;
         Some((number, unacked.at))
     }
 
-    /// Returns the first delivery that is still in the client's prefetch buffer.
+    /// Returns the delivery number and queue entry of the first message that is still in the client's
+    /// prefetch buffer.
     pub(crate) fn next_prefetched(&self) -> Option<(u64, EntryKey)> {
         let mut range = self.unacked.range(self.delivered_through + 1..);
         let (&number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
@@ -492,11 +499,11 @@ impl Consumer {
         was_delivered
     }
 
-    /// Recalls a prefetched message that the application has not received, and refunds one credit to the
-    /// consumer.
+    /// Recalls the prefetched delivery `number`, which the application has not received, and refunds one
+    /// credit to the consumer.
     ///
-    /// Returns `true` if the message was being redelivered to this specific consumer. The caller must then
-    /// put the message back in the consumer's `reserved` set.
+    /// Returns `true` if the message was reserved for redelivery to this consumer and the consumer is still
+    /// open. The caller must then put the message back in the consumer's `reserved` set.
     pub(crate) fn recall(&mut self, number: u64) -> bool {
         let was_reserved = self.unacked.get(&number).is_some_and(|unacked| unacked.was_reserved);
         self.settle(number);
@@ -504,8 +511,8 @@ impl Consumer {
         was_reserved && !self.is_closed
     }
 
-    /// Records that delivery `number` was acknowledged in `transaction`. Pass `None` to undo the transacted
-    /// acknowledgement.
+    /// Records that the delivery with sequence number `number` was acknowledged in `transaction`. Pass `None`
+    /// to undo the transacted acknowledgement.
     pub(crate) fn set_transaction(&mut self, number: u64, transaction: Option<TransactionId>) {
         if let Some(unacked) = self.unacked.get_mut(&number).expected() {
             unacked.transaction = transaction;

@@ -48,8 +48,8 @@ impl DurableSubscriptions {
         self.versions.get(name)?.last()
     }
 
-    /// Creates a durable subscription that has no consumer yet. If a subscription with the same name exists,
-    /// that subscription stops receiving messages.
+    /// Creates a durable subscription that has no consumer yet, and returns the key of its backing queue. An
+    /// older subscription with the same name stops receiving messages.
     pub(crate) fn create(
         &mut self,
         name: &SubscriptionName,
@@ -107,8 +107,9 @@ impl DurableSubscriptions {
         Some((versions, index))
     }
 
-    /// Removes all versions of the durable subscription `name`. Returns their backing queues, which the
-    /// caller must delete.
+    /// Removes the durable subscription `name`, including any older versions that are kept while a
+    /// resubscribe is being persisted. Returns the backing queue of each version, which the caller must
+    /// delete.
     pub(crate) fn remove(&mut self, name: &SubscriptionName) -> Vec<QueueKey> {
         self.versions.remove(name).into_iter().flatten().map(|version| version.queue).collect()
     }

@@ -60,7 +60,7 @@ impl Destinations {
         self.queues.values()
     }
 
-    /// Returns the most recently assigned key. Every queue created later gets a greater key.
+    /// Returns the highest key assigned so far. Any queue that is created later gets a greater key.
     pub(crate) fn last_key(&self) -> QueueKey {
         QueueKey(self.last_key)
     }
@@ -145,7 +145,8 @@ impl Destinations {
             .map(Queue::key)
     }
 
-    /// Creates the queue of a subscription to `topic`, which can be a wildcard or composite.
+    /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or composite. Returns
+    /// `None` if `topic` is not a valid topic, or is a temporary topic that does not exist.
     pub(super) fn add_subscription(
         &mut self,
         topic: &Destination,
@@ -272,8 +273,8 @@ impl Destinations {
         self.durable_filter(queue).is_some_and(|filter| filter.is_suspended)
     }
 
-    /// Returns the durable subscription queues that a published message is routed to. The publisher's client
-    /// id is used for `no_local` filtering.
+    /// Returns the durable subscription queues that a published message is routed to. `from` is the
+    /// publisher's client id, used for `no_local` filtering.
     pub(crate) fn durable_queues(
         &self,
         topic: TopicKey,
@@ -323,8 +324,8 @@ impl Destinations {
         operations
     }
 
-    /// Builds the store operation that persists `routed` without its forwarded copies. Returns `None` if the
-    /// message does not need to be stored for its destination.
+    /// Builds the store operation that persists `routed` for its own destination, excluding any copies that
+    /// are forwarded to other destinations. Returns `None` if the message does not need to be stored.
     pub(crate) fn append_operation(
         &self,
         routed: &RoutedMessage,

@@ -24,7 +24,7 @@ pub(crate) struct RetainedMessages {
 
 #[derive(Debug, Default)]
 struct History {
-    /// The latest message whose publisher set the [`RETAIN`] property.
+    /// The key in `RetainedMessages::messages` of the latest message published with the [`RETAIN`] property.
     flagged: Option<u64>,
     /// The most recent messages that were published without the `RETAIN` property, oldest first.
     recent: VecDeque<u64>,
@@ -35,8 +35,9 @@ impl RetainedMessages {
         Self { budget_bytes: memory_limit / BUDGET_DIVISOR, ..Self::default() }
     }
 
-    /// Records a message that was published to `topic`, whose policy retains `count` messages. Returns
-    /// `false` if a message had to be dropped to stay within the budget.
+    /// Retains a message that was published to `topic`, if the message has the `RETAIN` property or `count`
+    /// is not zero. `count` is the number of recent messages that the topic's policy retains. Returns `false`
+    /// if a message had to be dropped to stay within the memory budget.
     pub(crate) fn record(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
         // Text protocols can send the property only as a string.
         let is_flagged = matches!(message.property::<bool>(RETAIN), Ok(Some(true)));

@@ -84,7 +84,8 @@ impl Destinations {
     }
 }
 
-/// Returns the patterns and bindings that a consumer of `destination` needs.
+/// Returns the routing table entries, as `(pattern, binding)`, that a consumer needs for the wildcard queues
+/// in `destination`.
 fn consumer_bindings(
     key: ConsumerKey,
     destination: &Destination,

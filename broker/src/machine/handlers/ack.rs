@@ -90,7 +90,8 @@ impl Machine {
         Ok(is_transacted)
     }
 
-    /// Returns one delivery to its queue without recalling the consumer's other deliveries.
+    /// Returns one delivery to its queue without recalling the consumer's other deliveries. If `failure` is
+    /// set, the delivery counts as failed and the redelivery policy applies.
     pub(super) fn requeue_delivery(
         &mut self,
         key: ConsumerKey,
@@ -155,8 +156,8 @@ impl Machine {
         self.for_each_unacked(key, range, Consumer::settle, |machine, _, at| handle(machine, at));
     }
 
-    /// Calls `update` on each in-flight message in `range`. If `update` returns `true`, the change is
-    /// persisted.
+    /// Calls `update` on each of the consumer's unacknowledged messages whose delivery number is in `range`.
+    /// If `update` returns `true`, the message's delivery state is persisted.
     pub(super) fn update_each(
         &mut self,
         key: ConsumerKey,
@@ -171,8 +172,8 @@ impl Machine {
         self.for_each_unacked(key, range, |_, _| (), handle);
     }
 
-    /// Iterates over the unacknowledged deliveries in `range`. For each delivery, calls `update_consumer` and
-    /// then `handle`.
+    /// Calls `update_consumer` and then `handle` for each of the consumer's unacknowledged deliveries whose
+    /// sequence number is in `range`.
     fn for_each_unacked<T>(
         &mut self,
         key: ConsumerKey,
@@ -190,7 +191,8 @@ impl Machine {
         }
     }
 
-    /// Records that deliveries up to `number` reached the application. Has no effect on a browser.
+    /// Records that the consumer's deliveries up to and including delivery `number` reached the application.
+    /// Has no effect on a browser.
     pub(super) fn mark_delivered(&mut self, key: ConsumerKey, number: u64) -> Result<(), ProviderError> {
         if self.clients.is_browser(key) {
             return Ok(());

@@ -168,8 +168,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Restores a message's queue entry if the entry has been evicted from memory. Admin requests find their
-    /// messages by browsing, so an entry can be evicted between the browse and the request.
+    /// Restores a message's queue entry if the entry has been evicted from memory. An admin request selects
+    /// its messages by browsing the queue first, and an entry may be evicted before the request is executed.
     fn restore_browsed(&mut self, Location { at, stored, store_sequence }: Location, message: &Message) {
         if self.destinations.backlog(at.queue).is_some_and(|backlog| backlog.pages().contains(at.position)) {
             let metadata = RecoveredMessage {

@@ -141,8 +141,9 @@ impl Machine {
         }
     }
 
-    /// Returns whether a subscriber's queue has space for `notice`. A subscriber that would miss a state change
-    /// is closed, so that it subscribes again and receives the current state.
+    /// Returns whether an advisory subscriber's queue has space for `notice`. If the queue is full and
+    /// `notice` reports a state change, closes the subscriber. The subscriber must then resubscribe, which
+    /// gives it the current state.
     fn admit_notice(&mut self, key: QueueKey, notice: &Notice) -> bool {
         let Some(queue) = self.destinations.queue(key).expected() else { return false };
         let pending = queue.backlog().deliverable();

@@ -25,7 +25,7 @@ impl Machine {
         self.clients.add_producer(key, session)
     }
 
-    /// Closes a consumer or browser. `last_delivered` is the number of the last delivery that the application
+    /// Closes a consumer or browser. `last_delivered` is the highest delivery number that the application
     /// received. The session can still acknowledge the received messages after the consumer is closed.
     pub(super) fn close_consumer(
         &mut self,

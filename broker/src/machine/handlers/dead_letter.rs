@@ -26,8 +26,8 @@ impl Machine {
         self.requeue_changed(at, None);
     }
 
-    /// Dead-letters an undeliverable message. If the message is already in the last dead-letter queue of a
-    /// chain, it is requeued with a delay instead.
+    /// Dead-letters an undeliverable message. If the message is already in a DLQ that has no DLQ of its own,
+    /// requeues the message with a delay instead.
     pub(super) fn handle_undeliverable(&mut self, at: EntryKey, cause: &Cause, policy: &RedeliveryPolicy) {
         let now = self.context.now();
         let Some(entry) = self.dlq_entry(at) else { return self.move_to_dlq(at, Some(cause)) };

@@ -20,7 +20,8 @@ const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
 const MAX_SWEPT_IDS: usize = 256;
 
 impl Machine {
-    /// Checks whether an earlier send used the same duplicate id. If so, handles `send` and returns `true`.
+    /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
+    /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
     pub(super) fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
         let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return false };
         let own =
@@ -47,7 +48,8 @@ impl Machine {
         true
     }
 
-    /// Accepts a send that is not a duplicate, and claims its duplicate id if it has one.
+    /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
+    /// that later sends with the same id are detected.
     pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage) {
         let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return self.accept_send(request, send) };
         let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
@@ -81,7 +83,8 @@ impl Machine {
         }
     }
 
-    /// Restores a duplicate id from the message that persists it. Call in queue order, before the first step.
+    /// Restores a duplicate id from `record`, the internal message in which the id was stored. Call this
+    /// method during recovery, before the state machine's first step, and pass the records in queue order.
     pub(crate) fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
         if let Some(key) = record.headers().message_id.as_ref().and_then(DuplicateKey::from_record) {
             self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));

@@ -117,8 +117,9 @@ impl Machine {
         }
     }
 
-    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each lane
-    /// is considered. If no send fits, records the reasons in a [`Shortage`] and returns `None`.
+    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each wait
+    /// queue (`Lane`) is considered. If no send fits, records the reasons in a [`Shortage`] and returns
+    /// `None`.
     fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
         if self.admission.memory_waiters().is_empty()
             || self.admission.shortage().is_some_and(|shortage| shortage.used == self.cache.used())
@@ -168,8 +169,8 @@ impl Machine {
         Some(key)
     }
 
-    /// Fails a blocked send with `error`. If the send was transacted, returns its transaction without marking
-    /// the transaction rollback-only.
+    /// Fails the blocked send that has the arrival number `number` with `error`. Returns the send's
+    /// transaction, if any. Does not mark that transaction rollback-only.
     pub(super) fn cancel_blocked_send(
         &mut self,
         number: u64,
@@ -230,8 +231,8 @@ impl Machine {
         }
     }
 
-    /// Moves the send `first`, and all later sends from the same producer, from the memory wait queue to the
-    /// store wait queue.
+    /// Moves the blocked send `first`, and all later sends from the same producer, from the queue of sends
+    /// waiting for memory to the queue of sends waiting for store space.
     fn move_to_store_queue(&mut self, first: &SendRequest) {
         for blocked in self.admission.take_memory_waiters_from(first) {
             self.wait_for_store(blocked);

@@ -6,8 +6,8 @@ use crate::machine::state::Machine;
 use crate::store::RemoveReason;
 
 impl Machine {
-    /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait, because the
-    /// keys of some messages are still being read from the store.
+    /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait until
+    /// the last-value keys of some paged-out messages have been read from the store.
     pub(super) fn discard_superseded(&mut self, key: QueueKey) -> bool {
         if self.destinations.is_being_replaced(key) {
             return true;

@@ -29,10 +29,12 @@ use crate::policy::FullPolicy;
 use crate::store::RemoveReason;
 
 impl Machine {
-    /// Chooses the one destination whose limits decide whether a send is admitted, and returns its `Demand`.
+    /// Chooses the one destination whose limits decide whether a send is admitted, and returns the part of
+    /// `demand` that applies to it.
     ///
-    /// A send to several destinations is admitted or blocked as a whole. The choice is the full destination
-    /// with the strictest `FullPolicy` or, if none is full, the one using the most memory.
+    /// A send to several destinations is admitted or blocked as a whole. If any of them are full, the full
+    /// destination with the strictest `FullPolicy` decides. Otherwise, the destination that uses the most
+    /// memory decides.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let deciding = self.split_demand(demand).into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
@@ -49,7 +51,8 @@ impl Machine {
         deciding.unwrap_or_else(|| demand.clone())
     }
 
-    /// Returns one `Demand` per destination of a send, or an empty list if the send has only one destination.
+    /// Splits the memory demand of a send that fans out into one `Demand` per recipient destination. Returns
+    /// an empty list if the send does not fan out.
     fn split_demand(&self, demand: &Demand) -> Vec<Demand> {
         let to = &demand.destination;
         if to.is_physical() && self.destinations.forwards(to).is_empty() {
@@ -60,6 +63,9 @@ impl Machine {
 
     /// Pages out messages to make room for a send. Returns the limit that still blocks the send, or `None` if
     /// the send fits.
+    ///
+    /// If `is_memory_claimed` is set, an older blocked send has priority for the shared memory, so this send
+    /// can use only reserved memory.
     pub(super) fn reached_limit(&mut self, demand: &Demand, is_memory_claimed: bool) -> Option<Limit> {
         let demand = &self.deciding_demand(demand);
         let target = self.destinations.find(&demand.destination);
@@ -158,7 +164,8 @@ impl Machine {
         (!is_transient).then_some(policy)
     }
 
-    /// Drops messages to free memory for a send, if the policy allows it. Returns `true` on success.
+    /// Drops messages to free memory for a send, if the full policy is `DropOldest`. Returns `true` if enough
+    /// memory was freed.
     ///
     /// The caller must then admit the send at once, so that other blocked sends do not take that memory.
     pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> bool {
@@ -189,9 +196,11 @@ impl Machine {
         true
     }
 
-    /// Chooses the oldest messages to drop for a send. Returns `None` if too few can be dropped.
+    /// Chooses the oldest messages to drop to free memory for a new message. Returns `None` if dropping
+    /// messages cannot free enough.
     ///
-    /// Freeing the size of the new message is always enough, because memory usage then does not grow.
+    /// It is always enough to free as many bytes as the new message needs, even if memory usage remains over
+    /// the limit.
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
         let own_limit = self.destinations.limits(&demand.destination, Some(target)).memory_limit;
@@ -247,7 +256,8 @@ impl Machine {
         }
     }
 
-    /// Drops a ready message.
+    /// Drops a message that is waiting for dispatch, in order to enforce a limit. `reason` builds the
+    /// explanation for the warning.
     fn evict(&mut self, at: EntryKey, reason: impl FnOnce(&Self) -> String) {
         let key = at.queue;
         self.warn_queue(key, WarningKind::Eviction, |it| {
@@ -329,8 +339,8 @@ impl Machine {
         }
     }
 
-    /// Emits a warning about `destination`. `cause` is the destination whose backlog caused the problem; the
-    /// warning names its slowest consumer.
+    /// Emits a flow control warning about `destination`. The warning also names the slowest consumer of
+    /// `cause`, the destination whose backlog caused the problem.
     pub(super) fn warn(&mut self, destination: Destination, cause: Option<Target>, text: String) {
         let cause = cause.filter(|target| self.destinations.name(*target).is_some());
         let queue = cause.and_then(|target| self.destinations.longest_queue(target));

@@ -99,7 +99,8 @@ impl Machine {
     /// Puts messages that were read from the store back into their index page, without creating queue
     /// entries.
     ///
-    /// Restore the page's other messages first, because restoring a message decrements its page's count.
+    /// Call this only after creating the entries for the page's other messages, because creating an entry
+    /// decrements the page's message count.
     fn leave_unloaded(&mut self, page: EntryKey, messages: &[(u64, RecoveredMessage)]) {
         let Some(backlog) = self.destinations.backlog_mut(page.queue) else { return };
         let (pages, span) = (backlog.pages_mut(), self.pager.page_span());
@@ -112,8 +113,9 @@ impl Machine {
         pages.update_timer(page.queue, &mut self.timers, self.context.now());
     }
 
-    /// Handles the result of reading an index page from the store, and returns the metadata of the page's
-    /// messages. If the read failed, quarantines the page and returns an empty list.
+    /// Handles the result of reading an index page from the store. Returns the queue sequence number and the
+    /// metadata of each message in the page. If the read failed, quarantines the page and returns an empty
+    /// list.
     fn end_scan(
         &mut self,
         page: EntryKey,

@@ -3,9 +3,9 @@
 //! - Bodies are paged out when memory usage exceeds half of the limit, or when a send would otherwise block.
 //! - Uncommitted messages are paged out first, so a transaction can be larger than memory. Idle messages are
 //!   paged out next, newest first.
-//! - Bodies are paged in for dispatch and for dead-lettering. While the head of a queue is loading, only
-//!   higher-priority messages can be dispatched.
-//! - An unreadable message is quarantined and skipped.
+//! - Bodies are paged in for dispatch and for dead-lettering. While the first message in a queue is being
+//!   paged in, only higher-priority messages can be dispatched.
+//! - A message that cannot be read from the store is quarantined and skipped.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -44,8 +44,8 @@ impl Machine {
         self.cache.used() < used_before && !self.admission.memory_waiters().is_empty()
     }
 
-    /// Marks an idle message as a candidate for paging out. If the destination's memory usage exceeds half of
-    /// its per-destination limit, pages the message out immediately.
+    /// Marks a message whose body is in memory but not in use as a candidate for paging out. If the
+    /// destination is using more than half of its own memory limit, pages the message out immediately.
     fn add_candidate(&mut self, at: EntryKey) {
         let Some(queue) = self.destinations.queue(at.queue) else { return };
         let Some(entry) = queue.backlog().get(at.position).filter(|it| it.has_idle_body()) else { return };
@@ -66,8 +66,8 @@ impl Machine {
         }
     }
 
-    /// Records that deliveries up to `number` have been written to the network, which makes their bodies
-    /// eligible for paging out.
+    /// Records that the consumer's deliveries up to delivery number `number` have been written to the
+    /// network. Their bodies can now be paged out.
     pub(super) fn mark_written(&mut self, key: ConsumerKey, number: u64) {
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
         consumer.mark_written(number, |at| {

@@ -18,14 +18,16 @@ impl Machine {
         self.clients.consumer(key).expected().and_then(|it| it.policy(at.queue)).cloned().unwrap_or_default()
     }
 
-    /// Requeues a message without incrementing its delivery count.
+    /// Requeues a message without incrementing its delivery count. If `reserve_for` is set, the message is
+    /// reserved for redelivery to that consumer.
     pub(super) fn requeue(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         if !self.remove_if_obsolete(at) {
             self.await_redelivery(at, reserve_for);
         }
     }
 
-    /// Requeues a message and persists its changed delivery state.
+    /// Requeues a message whose delivery state has changed, and persists the new state. If `reserve_for` is
+    /// set, the message is reserved for redelivery to that consumer.
     pub(super) fn requeue_changed(&mut self, at: EntryKey, reserve_for: Option<ConsumerKey>) {
         if !self.remove_if_obsolete(at) {
             self.store_delivery_state(at);
@@ -33,7 +35,8 @@ impl Machine {
         }
     }
 
-    /// Requeues a message after a failed delivery, or dead-letters it if it has exceeded its redelivery limit.
+    /// Requeues a message after a failed delivery, or dead-letters it if it has exceeded its redelivery
+    /// limit. If `reserve_for` is set, the requeued message is reserved for that consumer.
     pub(super) fn requeue_failed(
         &mut self,
         at: EntryKey,

@@ -16,13 +16,17 @@ use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
 
-/// The limit on the total size of a send's extra stored copies. A larger memory limit overrides it.
+/// The limit on the total size of the copies that are stored when a send fans out to several destinations,
+/// not counting the first copy. If the broker's memory limit is larger, that limit is used instead.
 const FAN_OUT_BYTES: u64 = 256 * 1024 * 1024;
-/// Smaller messages skip the fan-out check, because they are unlikely to reach [`FAN_OUT_BYTES`].
+/// Messages below this size skip the fan-out check, because their copies are unlikely to add up to
+/// [`FAN_OUT_BYTES`].
 const MIN_CHECKED_BYTES: u64 = 16 * 1024;
 
 impl Machine {
-    /// Returns whether a separate copy of `message` must be stored for `recipient`.
+    /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
+    /// it is routed to. This is the case for a persistent message to a non-temporary queue, or to a topic
+    /// that has a matching durable subscription.
     pub(super) fn stores_copy(
         &self,
         sender: ConnectionKey,
@@ -38,8 +42,8 @@ impl Machine {
         self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
     }
 
-    /// Rejects a send if storing a copy for each recipient could exhaust memory. Flow control cannot prevent
-    /// this, because the store encodes all copies in one batch.
+    /// Rejects a send if storing a copy for each recipient could exhaust memory. The store encodes all copies
+    /// at once in a single batch, so flow control cannot limit the memory that they use.
     pub(super) fn check_fan_out(
         &self,
         sender: ConnectionKey,
@@ -138,7 +142,8 @@ impl Machine {
         }
     }
 
-    /// Retains a published message if the publisher or the topic's policy requests it.
+    /// Keeps a published message for future retroactive consumers, if the publisher or the topic's policy
+    /// asks for it to be retained.
     pub(super) fn retain(&mut self, target: Target, message: &Arc<Message>) {
         let topic = self.destinations.name(target).filter(|it| it.is_physical() && !it.is_temporary());
         let Some(topic) = topic else { return };
@@ -186,7 +191,8 @@ pub(super) fn check_sendable(destination: &Destination) -> Result<(), ProviderEr
     Ok(())
 }
 
-/// Fails unless `destination` names exactly one queue or topic. The error reads "cannot be `action`".
+/// Fails if `destination` is a wildcard or composite destination. `action` completes the error message "…
+/// cannot be {action}".
 pub(super) fn check_physical(destination: &Destination, action: &str) -> Result<(), ProviderError> {
     if destination.is_physical() {
         return Ok(());

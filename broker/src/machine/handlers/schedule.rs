@@ -25,17 +25,18 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation};
 
-/// The maximum number of due jobs that one job queue loads or delivers at a time.
+/// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
-/// The interval at which a job queue checks whether its full destination has space again.
+/// How often the broker retries a scheduled delivery that is waiting for free space, in milliseconds.
 const FULL_POLL_MILLIS: u64 = 50;
 /// The delay before retrying a scheduled delivery whose store write failed.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Jobs that are due within this time keep their queue entries in memory. Otherwise, jobs that were not sent
-/// in delivery order could each need a separate store read.
+/// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
+/// each job could need a separate store read if the jobs were not sent in order of delivery time.
 const LOOKAHEAD: Duration = Duration::from_secs(60);
-/// The approximate backlog, per destination, up to which scheduled messages with several destinations are
-/// still delivered while the store is full. Otherwise, a store full of such jobs could never drain.
+/// While the store is full, a scheduled message with several recipients is delivered only if each recipient's
+/// estimated backlog is below this size. Without this allowance, a store full of such messages could never
+/// drain.
 const FULL_STORE_ALLOWANCE_BYTES: u64 = 1024 * 1024;
 
 impl Machine {
@@ -55,7 +56,8 @@ impl Machine {
         queue.is_some_and(|queue| queue.usage().consumers() > 0 || queue.backlog().is_reading())
     }
 
-    /// If `message` is scheduled for later delivery, turns it into a job addressed to the internal job queue.
+    /// If `message` is scheduled for later delivery, readdresses it to an internal queue, where it waits as a
+    /// scheduler job.
     pub(super) fn divert_if_scheduled(&self, message: &mut Arc<Message>) -> Result<(), ProviderError> {
         let now = self.context.now();
         if let Some(schedule) = Schedule::of(message)?.filter(|schedule| !schedule.has_elapsed(now))
@@ -69,7 +71,8 @@ impl Machine {
         Ok(())
     }
 
-    /// Marks a job as due if its current state equals `waiting`. Returns `false` if the entry is not a job.
+    /// Marks the scheduled message (job) at `at` as due, provided that it is still in the state given by
+    /// `waiting`. Returns `false` if the entry is not a job.
     pub(super) fn wake_job(&mut self, at: EntryKey, waiting: EntryState) -> bool {
         let queue = self.destinations.queue_mut(at.queue).filter(|it| it.policy().job_target.is_some());
         let Some(queue) = queue else { return false };
@@ -82,13 +85,14 @@ impl Machine {
         true
     }
 
-    /// Returns the current time plus `LOOKAHEAD`, or `None` if the queue is not a job queue.
+    /// Returns the time up to which scheduled messages count as due soon: the current time plus `LOOKAHEAD`.
+    /// Returns `None` unless the queue is an internal queue of scheduled messages.
     pub(super) fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
         let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
         is_job_queue.then(|| self.context.now().saturating_add(LOOKAHEAD))
     }
 
-    /// Returns whether an entry is a job that should stay in memory because it is due soon.
+    /// Returns whether the entry is a scheduled message that should stay in memory because it is due soon.
     pub(super) fn is_imminent_job(&self, at: EntryKey) -> bool {
         let Some(horizon) = self.job_horizon(at.queue) else { return false };
         self.destinations.backlog(at.queue).is_some_and(|backlog| {
@@ -97,7 +101,8 @@ impl Machine {
         })
     }
 
-    /// Returns the number of in-memory entries at which a job queue stops reading ahead.
+    /// Returns how many of a queue's scheduled messages may be in memory before the broker stops loading more
+    /// from the store.
     fn resident_job_limit(&self) -> u64 {
         (self.destinations.config().index_cache_size as u64).saturating_mul(3).max(MAX_PAGE_SPAN)
     }
@@ -138,8 +143,8 @@ impl Machine {
         self.load_bodies(key, wanted);
     }
 
-    /// Starts delivering a due job by recording the store batch that appends its message to `target`. Returns
-    /// `false` if the delivery must wait for space.
+    /// Starts delivering a scheduled message (`job`) that is due, by queuing a store batch that appends the
+    /// message to `target`. Returns `false` if the delivery must wait for free space.
     fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
         let Some(entry) = self.destinations.entry(at).expected() else { return false };
         let (stored, due, firings, now) =
@@ -184,8 +189,9 @@ impl Machine {
         true
     }
 
-    /// Returns whether a scheduled delivery must wait while the store is full. This is the case if it stores
-    /// several copies and the backlog of one recipient has reached [`FULL_STORE_ALLOWANCE_BYTES`].
+    /// Returns whether a scheduled message must wait while the store is full. It must wait if it would be
+    /// stored for several recipients, and any of them has an estimated backlog of at least
+    /// [`FULL_STORE_ALLOWANCE_BYTES`].
     fn fan_out_needs_store_space(&self, message: &Message, target: &Destination) -> bool {
         let (mut copies, mut longest) = (0_u64, 0_u64);
         for recipient in
@@ -199,7 +205,8 @@ impl Machine {
         copies > 1 && longest.saturating_mul(message.size() as u64) >= FULL_STORE_ALLOWANCE_BYTES
     }
 
-    /// Applies flow control to a scheduled delivery, as for a normal send. Returns `false` if it must wait.
+    /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
+    /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
     fn make_space_for_firing(&mut self, message: &Message, target: &Destination, is_last: bool) -> bool {
         let demand = Demand {
             destination: target.clone(),
@@ -241,8 +248,8 @@ impl Machine {
         }
     }
 
-    /// Sets a job's next delivery time and adds `new_firings` to its delivery count. Does nothing if the job
-    /// has been cancelled.
+    /// Sets a scheduled job's next delivery time to `until`, and adds `new_firings` to the number of times
+    /// that the job has been delivered. Does nothing if the job has been cancelled.
     fn postpone_job(&mut self, at: EntryKey, until: Timestamp, new_firings: u32) {
         if let Some(backlog) = self.destinations.backlog_mut(at.queue)
             && let Some(firings) =

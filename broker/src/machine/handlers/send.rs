@@ -74,7 +74,8 @@ impl Machine {
         })
     }
 
-    /// If `message` is a resend, returns the original's state. Only stored messages are deduplicated.
+    /// If `message` has the same id as an earlier send, returns the state of that original send. Only
+    /// messages that need to be stored are checked for duplicates.
     pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
         self.dedup.find(message.headers().message_id.as_ref().filter(|_| self.needs_store(sender, message))?)
     }
@@ -150,7 +151,8 @@ impl Machine {
         self.confirm(request.id, Ok(Confirmation::Done));
     }
 
-    /// Adds a message to the cache, with a separate reference for each matching durable subscription.
+    /// Determines the recipients of a message and adds the message to the cache. Each matching durable
+    /// subscription gets its own `MessageRef`.
     pub(super) fn route(
         &mut self,
         message: Arc<Message>,
@@ -210,7 +212,8 @@ impl Machine {
         self.confirm(request.id, result);
     }
 
-    /// Enqueues a message on its queue, or on every matching subscription of its topic.
+    /// Enqueues a message on its queue, or on every matching subscription of its topic. `from` is the
+    /// publisher's connection, used for `no_local` filtering.
     pub(super) fn enqueue_routed(
         &mut self,
         routed: RoutedMessage,

@@ -39,8 +39,8 @@ impl Machine {
         self.take_effects()
     }
 
-    /// Processes a command, but leaves its effects to be returned by the next step. If the command succeeded
-    /// immediately, its confirmation is returned here instead.
+    /// Processes a command, but defers its effects until the next state machine step. If the command succeeds
+    /// immediately, this method returns its confirmation and omits it from the deferred effects.
     pub(crate) fn step_deferred(
         &mut self,
         now: Timestamp,
@@ -280,7 +280,8 @@ impl Machine {
         Ok(Reply::WhenStored)
     }
 
-    /// Runs the continuations of a completed store batch.
+    /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were waiting for
+    /// it.
     fn on_stored(&mut self, batch: BatchId, outcome: &Result<(), StoreError>) {
         let Some(waiters) = self.writes.complete(batch) else { return };
         let error = outcome.as_ref().err().map(|error| ProviderError::Store { reason: error.to_string() });

@@ -71,7 +71,7 @@ impl Machine {
         }
     }
 
-    /// Fails unless a temporary destination exists and belongs to `connection`.
+    /// Checks that the temporary `destination` exists and belongs to `connection`.
     pub(super) fn owned_temporary(
         &mut self,
         connection: ConnectionKey,

@@ -145,8 +145,10 @@ impl Machine {
         Ok(())
     }
 
-    /// Cancels the blocked sends of a closing connection, and rolls back its unfinished transactions. An XA
-    /// branch that another connection has joined is at most marked rollback-only.
+    /// Cancels the blocked sends of a closing connection, and rolls back its unfinished transactions.
+    ///
+    /// An XA branch that another connection has joined is not rolled back. It is marked rollback-only if the
+    /// closing connection was still working on it or had a blocked send in it.
     pub(super) fn abandon_work(&mut self, connection: ConnectionKey, cause: &Cause) {
         let blocked = self.admission.blocked_from(connection).into_iter();
         let incomplete: Vec<_> = blocked

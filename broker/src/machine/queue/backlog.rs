@@ -30,12 +30,12 @@ pub(crate) const MAX_LOADS: usize = 256;
 #[derive(Clone, Copy, Debug)]
 pub struct BrowseCursor {
     after: Option<Position>,
-    /// The exclusive upper bound on sequence numbers.
+    /// The cursor returns only messages whose sequence number is less than this value.
     end: u64,
 }
 
 impl BrowseCursor {
-    /// Encodes the browse position after `location` as a pagination token. [`Self::from_token`] decodes the
+    /// Returns a pagination token for resuming the browse after `location`. [`Self::from_token`] decodes the
     /// token into a cursor.
     pub(crate) fn token_after(self, location: Location) -> String {
         let position = location.at.position;
@@ -63,7 +63,8 @@ pub(crate) struct Backlog {
     entries: BTreeMap<Position, Entry>,
     pages: Pages,
     ready: BTreeSet<Position>,
-    /// Ready messages whose bodies are in memory. Only a queue that drops its oldest messages has this index.
+    /// The ready messages whose bodies are in memory. `None` unless the queue's policy is to drop its oldest
+    /// messages when it is full.
     evictable: Option<BTreeSet<Position>>,
     /// Messages requeued since the last dispatch. The dispatcher's cursors may already have moved past them.
     requeued: Vec<Position>,
@@ -101,7 +102,8 @@ impl Backlog {
         self.last_values.as_deref_mut()
     }
 
-    /// Returns whether a last-value queue has received a newer message with the same key.
+    /// Returns whether this is a last-value queue that has received a newer message with the same key as the
+    /// message at `position`.
     pub(crate) fn is_superseded(&self, position: Position) -> bool {
         self.last_values.as_ref().is_some_and(|index| index.is_superseded(position))
     }
@@ -115,7 +117,8 @@ impl Backlog {
         &self.due_jobs
     }
 
-    /// Sets a scheduled job's state, next delivery time and number of deliveries so far.
+    /// Updates the scheduled message at `position`. `time` is its next delivery time, and `firings` is the
+    /// number of times that it has been delivered.
     pub(crate) fn update_job(
         &mut self,
         position: Position,
@@ -135,7 +138,8 @@ impl Backlog {
         self.entries.len() as u64 + self.pages.count()
     }
 
-    /// Returns the number of messages that are not quarantined. Only these count towards limits.
+    /// Returns the number of messages, excluding those that were quarantined because they could not be read.
+    /// Quarantined messages do not count towards limits.
     pub(crate) fn deliverable(&self) -> u64 {
         self.len() - self.quarantined - self.pages.quarantined()
     }
@@ -220,8 +224,9 @@ impl Backlog {
         !self.groups.rewinds.is_empty() || !self.requeued.is_empty()
     }
 
-    /// Takes the messages that the dispatcher must examine again. Returns the skipped ranges of message
-    /// groups that may now be deliverable, and the positions of requeued messages.
+    /// Returns and clears the positions that the dispatcher must examine again. The first list holds ranges
+    /// that were skipped because of a message group and may now be deliverable. The second list holds
+    /// requeued messages.
     pub(super) fn take_rescan(&mut self) -> (Vec<Skipped>, Vec<Position>) {
         (take(&mut self.groups.rewinds), take(&mut self.requeued))
     }
@@ -419,8 +424,8 @@ impl Backlog {
         self.dead_letter_causes.extend(cause.map(|cause| (position, cause)));
     }
 
-    /// Requests a page-in for a message that is awaiting dead-lettering. Does nothing if the message is
-    /// already loading.
+    /// Requests that a paged-out message be loaded from the store, so that it can be dead-lettered. Does
+    /// nothing if the message is already loading.
     pub(crate) fn request_dead_letter_load(&mut self, position: Position) {
         if self.get(position).expected().is_some_and(|entry| !entry.is_loading) {
             self.dead_letter_loads.push_back(position);
@@ -453,7 +458,7 @@ impl Backlog {
     }
 
     /// Starts paging in `candidates`, then any messages awaiting dead-lettering. `max_bytes` limits the total
-    /// size of the loads in progress.
+    /// size of the loads in progress. Returns the messages that the caller must load from the store.
     pub(crate) fn read_ahead(
         &mut self,
         mut candidates: Vec<Position>,
@@ -479,8 +484,8 @@ impl Backlog {
         started
     }
 
-    /// Returns whether the message at `position` can be loaded within the read-ahead limits. If no load is in
-    /// progress, a message of any size is allowed.
+    /// Returns whether the body of the message at `position` can be paged in without exceeding `MAX_LOADS`
+    /// concurrent loads or `max_bytes` in total. If no load is in progress, a message of any size is allowed.
     fn can_load(&self, position: Position, max_bytes: u64) -> bool {
         let size = self.get(position).map_or(0, |entry| entry.message.size());
         self.loading == 0

@@ -15,8 +15,8 @@ const MAX_REVISITS: usize = 4_096;
 pub(super) struct Cursor {
     /// For each priority, the sequence number at which the scan resumes.
     next: [u64; Position::BANDS],
-    /// The positions of messages that were requeued behind the cursor and must be examined again. The set may
-    /// contain stale positions, whose messages have since been dispatched.
+    /// The positions of requeued messages that the cursor has already passed and must examine again. The set
+    /// may contain stale positions, whose messages have since been dispatched.
     revisits: BTreeSet<Position>,
 }
 
@@ -61,7 +61,8 @@ impl Cursor {
         position.sequence() < self.next[position.band()] && !self.revisits.contains(&position)
     }
 
-    /// Ensures that a requeued message is examined again.
+    /// Makes the cursor visit the requeued message at `position` again, even if the cursor has already passed
+    /// it.
     pub(super) fn revisit(&mut self, position: Position, backlog: &Backlog) {
         if position.sequence() < self.next[position.band()] {
             self.revisits.insert(position);

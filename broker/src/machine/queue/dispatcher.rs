@@ -22,10 +22,12 @@ use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 
-/// The number of messages that a queue or browser may skip before it yields to other work.
+/// The number of messages that a queue or browser may skip in one dispatch pass, for example because they do
+/// not match a selector. It then yields to other work.
 pub(crate) const SCAN_BUDGET: usize = 4_096;
-/// The maximum number of lanes that are cached after their last consumer closes. Some clients open a new
-/// consumer for every receive call. Reusing the cached lane's cursor avoids rescanning the queue each time.
+/// The maximum number of `Lane`s to keep after their last consumer has closed. Some clients open a new
+/// consumer for every receive call. If the new consumer has the same selector, it reuses the lane's cursor
+/// instead of rescanning the queue.
 const MAX_UNUSED_LANES: usize = 16;
 
 type LaneId = u64;
@@ -42,7 +44,8 @@ struct Rank {
 struct Member {
     rank: Rank,
     shared_lane: LaneId,
-    /// The consumer's current lane: either `shared_lane` or a private lane.
+    /// The consumer's current dispatch lane (its cursor into the queue). This is `shared_lane`, unless the
+    /// consumer has temporarily moved to a private lane.
     lane: LaneId,
     /// Whether the consumer has credit to receive another message from the queue.
     has_demand: bool,
@@ -52,8 +55,8 @@ struct Member {
 struct Lane {
     selector: Option<Selector>,
     cursor: Cursor,
-    /// The bit with which a message group records that this lane skipped its messages. A private lane uses
-    /// the same bit as the lane that it was forked from.
+    /// This lane's bit in a `LaneMask`. A message group sets the bit to record that this lane skipped some of
+    /// the group's messages. A private lane uses the same bit as the lane that it was forked from.
     mask: LaneMask,
     /// The consumer that has exclusive use of this dispatch lane, or `None` if the lane is shared.
     private_to: Option<ConsumerKey>,
@@ -70,11 +73,12 @@ struct Lane {
     skipped_in_scan: usize,
 }
 
-/// The action that the dispatcher takes for the next message in a lane.
+/// The action that the dispatcher takes for the next message at a `Lane`'s cursor.
 enum Action {
     Dispatch(Rank),
-    /// Skip the message. Either the selector does not match, or the message group is paused, or a consumer in
-    /// another lane owns the message group.
+    /// Skip the message, because the selector does not match, its message group is paused, or a consumer in
+    /// another lane owns the group. Holds the group's key if the lane must revisit the message when the group
+    /// is released.
     Skip(Option<GroupKey>),
     /// Move the consumer that owns the message group to a private lane, because that consumer has no credit
     /// and would stall the shared lane.
@@ -89,7 +93,8 @@ pub(crate) struct Dispatcher {
     members: BTreeMap<ConsumerKey, Member>,
     lanes: BTreeMap<LaneId, Lane>,
     last_lane: LaneId,
-    /// Lanes without consumers, least recently used first.
+    /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least recently used
+    /// first.
     unused_lanes: VecDeque<LaneId>,
     /// The exclusive consumers in failover order. The first consumer is active and the rest are on standby.
     exclusive: Vec<Rank>,
@@ -98,7 +103,8 @@ pub(crate) struct Dispatcher {
     has_yielded: bool,
     /// The messages that failed to match at least one selector in the current dispatch pass.
     unmatched: Vec<Position>,
-    /// Stalled consumers that have not been reported as slow yet.
+    /// Consumers that must acknowledge a message before they can receive another, and that have not been
+    /// reported as slow yet.
     stalled: BTreeSet<ConsumerKey>,
     /// Whether the queue is scheduled for dispatch.
     is_scheduled: bool,
@@ -293,7 +299,8 @@ impl Dispatcher {
         SCAN_BUDGET.div_ceil(self.lanes.len() - self.unused_lanes.len())
     }
 
-    /// Decides what a lane does with a ready message. Returns `None` if the message must be paged in first.
+    /// Decides what dispatch lane `id` (a group of consumers that scan the queue together) does with the
+    /// ready message at `position`. Returns `None` if the message must be paged in first.
     fn examine(&self, id: LaneId, position: Position, backlog: &Backlog) -> Option<Action> {
         let (lane, entry) = (self.lanes.get(&id)?, backlog.get(position)?);
         let matches = |lane: &Lane| entry.body().map(|body| entry.matches(lane.selector.as_ref(), body));
@@ -319,23 +326,25 @@ impl Dispatcher {
         Some(if matches(lane)? { action } else { Action::Skip(None) })
     }
 
-    /// Ends a dispatch pass. Returns whether a lane used up its scan budget and needs another pass.
+    /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the limit on
+    /// the number of messages that it may skip in one pass.
     pub(crate) fn end_pass(&mut self) -> bool {
         self.lanes.values_mut().for_each(|lane| lane.skipped_in_pass = 0);
         take(&mut self.has_yielded)
     }
 
-    /// Clears the `unmatched` list and returns the messages in it that every active lane has skipped.
+    /// Clears the `unmatched` list and returns those of its messages that no consumer wants, because every
+    /// lane in use has skipped them.
     pub(crate) fn take_unwanted(&mut self) -> Vec<Position> {
         let in_use = || self.lanes.values().filter(|lane| lane.members > 0 || lane.private_to.is_some());
         self.unmatched.retain(|position| in_use().all(|lane| lane.cursor.has_skipped(*position)));
         take(&mut self.unmatched)
     }
 
-    /// Returns the messages to page in, most urgent first.
+    /// Returns the positions of the messages to page in, starting with those that consumers need soonest.
     ///
-    /// Each lane reads ahead one message per unit of consumer credit. A lane that keeps skipping messages
-    /// reads further ahead, to speed up its search for a match.
+    /// Each `Lane` (the consumers that share a selector) reads ahead one message per unit of consumer credit.
+    /// A lane that keeps skipping messages reads further ahead, so that it finds a matching message sooner.
     pub(crate) fn read_ahead(&self, backlog: &Backlog, credit: impl Fn(ConsumerKey) -> u64) -> Vec<Position> {
         let mut wanted = Vec::new();
         for (id, lane) in self.lanes.iter().filter(|(_, lane)| !lane.eligible.is_empty()) {
@@ -351,8 +360,8 @@ impl Dispatcher {
         wanted.into_iter().map(|(.., position)| position).collect()
     }
 
-    /// Returns a consumer's lane if the lane still has ready messages to examine. Returns `None` otherwise,
-    /// or if another consumer has exclusive access to the queue.
+    /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has ready messages
+    /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
         let lane = self.lanes.get(&self.members.get(&key)?.lane)?;
         (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some()).then_some(lane)
@@ -371,12 +380,13 @@ impl Dispatcher {
         lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
     }
 
-    /// Returns whether a consumer's lane has ready messages but no consumer with credit to receive them.
+    /// Returns whether messages are waiting to be examined for consumer `key`, but neither it nor any
+    /// consumer that shares its cursor (its `Lane`) has credit.
     pub(crate) fn lacks_credit(&self, key: ConsumerKey, backlog: &Backlog) -> bool {
         self.unfinished_lane(key, backlog).is_some_and(|lane| lane.eligible.is_empty())
     }
 
-    /// Sets a consumer's stalled flag. Returns `true` if the flag changed.
+    /// Adds a consumer to the `stalled` set or removes it. Returns `true` if the set changed.
     pub(crate) fn set_stalled(&mut self, key: ConsumerKey, is_stalled: bool) -> bool {
         if is_stalled { self.stalled.insert(key) } else { self.stalled.remove(&key) }
     }

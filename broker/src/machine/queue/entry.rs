@@ -13,9 +13,10 @@ use crate::machine::timers::{Timer, Timers};
 use crate::status::MessageState;
 use crate::store::{Attempt, DeliveryState, RecoveredMessage, StoreOperation};
 
-/// The minimum delay before an undeliverable message is dispatched again.
+/// The minimum delay before a message is dispatched again after an `AckKind::Undeliverable` ack, for example
+/// because it could not be encoded for the consumer.
 ///
-/// The redelivery limit does not apply to undeliverable messages, so a zero delay would cause a busy loop.
+/// The redelivery limit does not apply to such messages, so a zero delay would cause a busy loop.
 const MIN_UNDELIVERABLE_DELAY: Duration = Duration::from_secs(60);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -67,7 +68,8 @@ pub(crate) struct Entry {
     pub(super) is_loading: bool,
     /// Whether the message was recovered from the store and has not been dispatched since.
     pub(super) is_recovered: bool,
-    /// Whether the current delivery has been written to the network, so that its body is no longer needed.
+    /// Whether the message has been written to the consumer's socket for the current delivery. If so, the
+    /// delivery no longer needs the body to be in memory.
     pub(super) is_written: bool,
     /// The number of deliveries that reached the application and were not acknowledged. For a scheduled job,
     /// this is the number of times that the job has been delivered.
@@ -263,7 +265,8 @@ impl Entry {
         is_counted && failure.policy.is_exhausted(self.failed_deliveries)
     }
 
-    /// Delays a message that could not be passed to its consumer. Does not increment `failed_deliveries`.
+    /// Delays the next delivery of a message that could not be passed to its consumer. Does not increment
+    /// `failed_deliveries`.
     pub(crate) fn delay_undeliverable(&mut self, policy: &RedeliveryPolicy, now: Timestamp) {
         let earliest = now.saturating_add(MIN_UNDELIVERABLE_DELAY);
         self.not_before = policy.next_delivery(now, 1, self.message.id().0).max(earliest);

@@ -28,7 +28,8 @@ pub(super) enum Access {
     Paused,
 }
 
-/// The reason why a message prevents its group from changing owner.
+/// The reason why a message group must stay with its current consumer: one of its messages is unsettled or
+/// delayed.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Hold {
     /// The message is in flight or reserved for redelivery.
@@ -36,17 +37,17 @@ pub(super) enum Hold {
     Delayed,
 }
 
-/// A bit set of the dispatcher's lanes (consumers that share a selector and a cursor). Several lanes can map
-/// to one bit, which at worst causes an unnecessary rescan.
+/// A bit set of the dispatcher's lanes. A lane is a set of consumers that share a selector and a cursor.
+/// Several lanes can map to one bit, which at worst causes an unnecessary rescan.
 pub(super) type LaneMask = u64;
 
 /// The range of a group's messages that the dispatcher has skipped.
 #[derive(Debug)]
 pub(super) struct Skipped {
-    /// The lowest skipped sequence number.
+    /// The lowest sequence number among the skipped messages.
     pub(super) from: u64,
     last: Position,
-    /// The lanes that skipped the messages.
+    /// The dispatch lanes (sets of consumers that share a cursor) that skipped the messages.
     pub(super) lanes: LaneMask,
 }
 
@@ -82,7 +83,8 @@ impl Group {
 pub(super) struct Groups {
     groups: BTreeMap<GroupKey, Group>,
     dispatch_count: u64,
-    /// The number of message groups that were still tracked after idle groups were last evicted.
+    /// The number of message groups that remained after the last eviction of idle groups. Determines when the
+    /// next eviction runs.
     retained: usize,
     /// The skipped messages that may have become deliverable. The dispatcher must rewind its cursors to them.
     pub(super) rewinds: Vec<Skipped>,
@@ -97,8 +99,8 @@ impl Groups {
         }
     }
 
-    /// Records that a cursor skipped a message because the message's group was paused or owned by another
-    /// consumer.
+    /// Records that the dispatcher skipped the message at `position`, because the message's group was paused
+    /// or owned by another consumer.
     pub(super) fn skip(&mut self, key: GroupKey, position: Position, lanes: LaneMask) {
         if let Some(group) = self.groups.get_mut(&key).expected() {
             let from = position.sequence();
@@ -144,9 +146,9 @@ impl Groups {
         self.retained = self.groups.len();
     }
 
-    /// Sets `JMSXGroupFirstForConsumer` if this is the first message of the group that the current owner
-    /// receives. Otherwise removes the property, because a forwarded message may still carry the value from
-    /// an earlier delivery.
+    /// Sets `JMSXGroupFirstForConsumer` if `message` is the first one that the group's current owner receives
+    /// from the group. Otherwise removes the property, because a forwarded message may still carry the value
+    /// from an earlier delivery.
     pub(super) fn flag_first(&self, key: GroupKey, position: Position, message: &mut Arc<Message>) {
         if self.groups.get(&key).is_some_and(|group| group.first == Some(position)) {
             Arc::make_mut(message)
@@ -177,8 +179,9 @@ impl Groups {
         owned.map(|(key, _)| *key).collect::<Vec<_>>().into_iter().for_each(|key| self.revoke(key));
     }
 
-    /// Applies `change` to a message group. If the change releases or unpauses the group, requests a cursor
-    /// rewind so that the dispatcher revisits the group's skipped messages.
+    /// Applies `change` to a message group. If the group is then no longer assigned to a consumer, or its
+    /// last delayed message is no longer delayed, requests a cursor rewind so that the dispatcher revisits
+    /// the group's skipped messages.
     fn update(&mut self, key: GroupKey, change: impl FnOnce(&mut Group)) {
         let Some(group) = self.groups.get_mut(&key).expected() else { return };
         let was_delayed = group.delayed > 0;

@@ -1,7 +1,8 @@
-//! The index of a last-value queue, which finds the newest message for each value of a key property.
+//! The index of a last-value queue. It maps each key (the value of a configured message property) to the
+//! newest message with that key.
 //!
-//! The store does not know the keys. The index therefore learns the key of a recovered or paged-out message when
-//! the body is loaded, and the queue does not dispatch while any key is unknown.
+//! The store does not index these keys, so the key of a recovered or paged-out message is unknown until its
+//! body is loaded. The queue does not dispatch while any key is unknown.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,9 +15,10 @@ use crate::machine::ids::Position;
 pub(crate) struct LastValues {
     property: String,
     newest: BTreeMap<Arc<str>, Position>,
-    /// The key of each message that has one, including superseded messages that are still in flight.
+    /// The last-value key of each message that has such a key, by queue position. Includes superseded
+    /// messages that are still in flight.
     keys: BTreeMap<Position, Arc<str>>,
-    /// The messages whose bodies must be loaded to learn their keys.
+    /// The messages whose last-value key is unknown until their body is loaded.
     unknown: BTreeSet<Position>,
     /// The messages that were superseded since the last dispatch pass.
     superseded: Vec<Position>,
@@ -48,7 +50,8 @@ impl LastValues {
         }
     }
 
-    /// Records the result of loading a body. An unreadable message is treated as having no key.
+    /// Records the last-value key of a message that has been loaded from the store. `body` is `None` if the
+    /// message is unreadable, in which case it is treated as having no key.
     pub(super) fn on_loaded(&mut self, position: Position, body: Option<&Arc<Message>>) {
         if self.unknown.remove(&position) && body.is_some() {
             self.insert(position, body);

@@ -75,10 +75,12 @@ pub(crate) struct Queue {
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
     backlog: Backlog,
-    /// The store's sequence number of the newest stored message, or `None` if it is no longer known.
+    /// The sequence number that the store assigned to this queue's newest stored message. `None` after
+    /// `forget_store_sequence` is called.
     last_store_sequence: Option<u64>,
     dispatcher: Dispatcher,
-    /// All counters except `pending` and `in_flight`, which the backlog provides.
+    /// The queue's statistics. The `pending` and `in_flight` fields are not maintained here, because they are
+    /// read from the backlog.
     stats: DestinationStats,
     lifetime_stats: LifetimeStats,
 }
@@ -134,7 +136,8 @@ impl Queue {
     /// Returns the physical destination that the message in `entry` came from.
     ///
     /// For a wildcard or composite subscription, the topic is read from the message's headers. If the message
-    /// is paged out or has no topic, returns the pattern with `*`, `>` and `,` replaced by `_`.
+    /// is paged out or its headers name no physical topic, returns a topic named after the subscription's
+    /// pattern, with `*`, `>` and `,` replaced by `_`.
     pub(crate) fn source_of(&self, entry: &Entry) -> Destination {
         if self.destination.is_physical() {
             return self.destination.clone();
@@ -157,8 +160,7 @@ impl Queue {
         &self.usage
     }
 
-    /// Returns the exceeded length limit if the queue is too long and must drop a message. Otherwise returns
-    /// `None`.
+    /// Returns the length limit that the queue exceeds, if any. The caller must then drop a message.
     pub(crate) fn overflow(&self) -> Option<Overflow> {
         let limits = &self.policy.limits;
         let is_exceeded = |limit: &u64| self.backlog.deliverable() - self.backlog.in_flight() > *limit;
@@ -170,7 +172,8 @@ impl Queue {
             .or(length.filter(is_exceeded).map(Overflow::Length))
     }
 
-    /// Reclassifies the last discarded message in the statistics as evicted by a limit.
+    /// Updates the statistics to count a message as `evicted` instead of `discarded`. Call this after
+    /// discarding a message to enforce a limit.
     pub(crate) fn count_eviction(&mut self) {
         self.stats.discarded -= 1;
         self.stats.evicted += 1;
@@ -263,8 +266,8 @@ impl Queue {
         self.backlog.begin_scan(page, subscription.unwrap_or_else(|| self.destination.clone().into()))
     }
 
-    /// Recreates a queue entry that was evicted from memory, and removes the message from its index page if
-    /// that page still exists.
+    /// Recreates a queue entry that was evicted from memory. If an index page (a summary of a range of
+    /// evicted entries) still covers the message, removes the message from that page.
     pub(crate) fn restore_unloaded(
         &mut self,
         position: Position,
@@ -322,7 +325,8 @@ impl Queue {
 
     /// Marks a message as in flight to `consumer`. Returns its entry and the message to deliver.
     ///
-    /// Delivering a reserved message changes neither the round-robin order nor the owner of its group.
+    /// If the message was reserved for redelivery to this consumer, the round-robin order and the owner of
+    /// the message group stay unchanged.
     pub(crate) fn begin_delivery(
         &mut self,
         position: Position,

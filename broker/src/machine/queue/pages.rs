@@ -108,7 +108,7 @@ pub(crate) struct Pages {
     /// The number of messages whose queue entries were evicted from memory. Includes messages in pages that
     /// were quarantined after a read error.
     count: u64,
-    /// The number of messages in pages that could not be scanned.
+    /// The number of messages that were quarantined because their page could not be read from the store.
     quarantined: u64,
 }
 
@@ -149,8 +149,8 @@ impl Pages {
         unloaded.into_iter().chain(resident).min()
     }
 
-    /// Returns the earliest time at which an unloaded message may expire, and the key of the page that holds
-    /// the message.
+    /// Returns the earliest time at which a message whose queue entry was evicted from memory may expire.
+    /// Also returns the key of the page that holds the entry.
     pub(crate) fn next_expiry(&self) -> Option<(Timestamp, Position)> {
         self.by_expiration.first().copied()
     }
@@ -186,8 +186,10 @@ impl Pages {
         self.add(key, summary.count.into(), summary.earliest_expiration);
     }
 
-    /// Records an evicted entry in the page that covers `position`, creating the page if necessary. Does
-    /// nothing and returns `false` if the page is being read from the store.
+    /// Adds a queue entry that is being evicted from memory to the page that covers `position`. If there is
+    /// no such page, creates one that covers at most `span` positions.
+    ///
+    /// Does nothing and returns `false` if the page is being read from the store.
     pub(crate) fn insert(
         &mut self,
         position: Position,
@@ -235,8 +237,8 @@ impl Pages {
         Some(page)
     }
 
-    /// Removes `position` from the page that covers it. Pass the message's id as `unloaded` if the page
-    /// currently holds that message, or `None` otherwise.
+    /// Removes `position` from the index page that covers it. If the message is still paged out, and so
+    /// included in the page's count, pass its id as `unloaded`. Otherwise, pass `None`.
     pub(super) fn exclude(&mut self, position: Position, store_sequence: u64, unloaded: Option<StoredId>) {
         let Some(page) = self.key_of(position).and_then(|key| self.pages.get_mut(&key)) else { return };
         page.positions.remove(position.sequence());
@@ -262,8 +264,11 @@ impl Pages {
         self.scanning.remove(&key);
     }
 
-    /// Finishes reading a page from the store: removes the page and returns its messages. If the read failed,
-    /// the messages cannot be delivered but are still included in the queue's size.
+    /// Finishes reading a page from the store. Removes the page and returns its messages, each with the
+    /// sequence number of its queue position.
+    ///
+    /// If the read failed, the messages are quarantined: they cannot be delivered, but still count towards
+    /// the queue's size.
     pub(crate) fn end_scan(
         &mut self,
         key: Position,

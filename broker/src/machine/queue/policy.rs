@@ -24,7 +24,8 @@ pub(crate) struct Policy {
     /// Whether the queue is a dead-letter queue.
     pub(crate) is_dlq: bool,
     pub(crate) limits: DestinationLimits,
-    /// For an internal queue of scheduled messages, their destination. `None` for any other queue.
+    /// If this is an internal queue of scheduled messages, the destination that they are delivered to. `None`
+    /// for any other queue.
     pub(crate) job_target: Option<Destination>,
     pub(crate) last_value_key: Option<String>,
     /// The time to live of the queue's dead letters, or `None` if they never expire.
@@ -110,7 +111,8 @@ fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
     }
 }
 
-/// Returns whether `name` matches a dead-letter queue name or strategy anywhere in the configuration.
+/// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
+/// whether broker-wide or in a destination policy.
 fn is_dlq(config: &BrokerConfig, name: &str) -> bool {
     let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
         Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),

@@ -50,8 +50,12 @@ impl Calendar {
         Ok(due)
     }
 
-    /// Returns the next delivery time, or `None` if the schedule has ended. Delivery number `count` was due
-    /// at `due` and takes place at `now`. Missed times are skipped, so downtime never causes a burst.
+    /// Returns the time of the next delivery, or `None` if the schedule has ended. The current delivery takes
+    /// place at `now` and was due at `due`. `count` is the number of deliveries so far, including the current
+    /// one.
+    ///
+    /// Delivery times that have already passed are skipped, so broker downtime never causes a burst of
+    /// deliveries.
     pub(crate) fn next(
         &self,
         schedule: &Schedule,
@@ -93,7 +97,7 @@ impl Calendar {
 mod tests {
     use super::*;
 
-    /// Returns the first `count` delivery times after `start`, as UTC day and time.
+    /// Returns the first `count` delivery times after `start`, formatted as `DDTHH:MM:SS` in UTC.
     fn deliveries(schedule: &Schedule, start: &str, count: usize) -> Vec<String> {
         // These are the rules of Europe/Berlin. The test machine may have no time zone database.
         let calendar = Calendar { zone: TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap() };

@@ -1,7 +1,7 @@
 //! Converts between a scheduled message and its stored form, the *job*.
 //!
-//! A job is persistent, is addressed to a job queue, and "expires" at the time of its first delivery. Private
-//! properties hold the original values of those headers.
+//! A job is a persistent message addressed to an internal job queue. Its expiration header holds the time of
+//! its first delivery. The original delivery mode and expiration are saved in private properties.
 
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::schedule::{CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, PERIOD, REPEAT};
@@ -13,7 +13,9 @@ const EXPIRATION: &str = "$corriere.expiration";
 const NON_PERSISTENT: &str = "$corriere.nonPersistent";
 const NEWEST_SUBSCRIPTION: &str = "$corriere.newestSubscription";
 
-/// Turns a scheduled message into a job that is addressed to the job queue `queue`.
+/// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the time of the
+/// first delivery. If `newest_subscription` is set, topic subscriptions newer than it do not receive the
+/// message.
 pub(crate) fn wrap(
     message: &mut Message,
     queue: Destination,
@@ -31,14 +33,16 @@ pub(crate) fn wrap(
     set(message, DELIVERIES, None);
 }
 
-/// Turns a message produced by [`listing`] back into a job, which resumes the schedule where it left off.
+/// Converts a scheduled message produced by [`listing`] back into its stored form, a job. The job resumes the
+/// schedule where it left off.
 pub(crate) fn restore(message: &mut Message, queue: Destination, now: Timestamp) {
     let (due, deliveries) = (get(message, NEXT_TIME).map_or(now, Timestamp), get(message, DELIVERIES));
     wrap(message, queue, due, None);
     set(message, DELIVERIES, deliveries);
 }
 
-/// Returns how many times a job has been delivered, including deliveries before an export and import.
+/// Returns how many times a scheduled message has been delivered in total. `firings` is the number of
+/// deliveries by this broker. An imported `job` also carries a count of its deliveries before the export.
 pub(crate) fn deliveries(job: &Message, firings: u32) -> u64 {
     get(job, DELIVERIES).unwrap_or(0) + u64::from(firings)
 }
@@ -47,7 +51,8 @@ pub(super) fn newest_subscription(job: &Message) -> Option<QueueKey> {
     get(job, NEWEST_SUBSCRIPTION).map(QueueKey)
 }
 
-/// Returns the message as it was sent, with properties that report the progress of its schedule.
+/// Returns the message that represents `job` in a list of scheduled messages. This is the original message,
+/// with added properties for the next delivery time and the number of deliveries so far.
 pub(crate) fn listing(job: &Message, target: &Destination, due: Timestamp, firings: u32) -> Message {
     let mut message = original(job, target);
     set(&mut message, NEXT_TIME, Some(due.0));
@@ -55,7 +60,8 @@ pub(crate) fn listing(job: &Message, target: &Destination, due: Timestamp, firin
     message
 }
 
-/// Returns the message that consumers receive as delivery number `count`.
+/// Builds the message that the scheduled `job` delivers to `target`. `count` is 1 for the job's first
+/// delivery, 2 for its second, and so on.
 pub(crate) fn delivery(
     job: &Message,
     target: &Destination,

@@ -12,26 +12,31 @@ use super::usage::UsageToken;
 use crate::config::BrokerConfig;
 use crate::store::StoredId;
 
-/// A delivery of a scheduled message that is waiting for its store write to complete.
+/// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
+/// complete.
 #[derive(Debug)]
 pub(crate) struct Firing {
     pub(crate) job: EntryKey,
-    /// The message to enqueue, or `None` if the job's temporary destination no longer exists.
+    /// The message to enqueue, or `None` if it was scheduled for a temporary destination that no longer
+    /// exists.
     pub(crate) routed: Option<RoutedMessage>,
-    /// The time of the job's next delivery, or `None` if this delivery is the last.
+    /// The time of the scheduled message's next delivery, or `None` if this delivery is the last.
     pub(crate) next: Option<Timestamp>,
     /// The key of the newest subscription that may receive the message, or `None` for all subscriptions.
     pub(crate) newest_subscription: Option<QueueKey>,
-    /// Counts this delivery as a consumer of the job queue, which is how deliveries in progress are tracked.
+    /// A guard that counts this delivery as a consumer of the queue of scheduled jobs. The scheduler uses
+    /// that queue's consumer count to limit the number of deliveries in progress.
     pub(crate) _usage: UsageToken,
 }
 
 #[derive(Debug)]
 pub(crate) struct Scheduler {
     calendar: Calendar,
-    /// The highest message id and the highest queue key at the end of recovery.
+    /// The highest message id and the highest queue key at the end of recovery. They identify the scheduled
+    /// messages and subscriptions that existed before the restart.
     recovered: (StoredId, QueueKey),
-    /// While a scheduled message is being enqueued, the key of the newest subscription that may receive it.
+    /// The key of the newest subscription that may receive the scheduled message being enqueued.
+    /// Subscriptions with a greater key were created after the message was sent. `None` if no limit applies.
     subscription_limit: Option<QueueKey>,
 }
 
@@ -49,8 +54,8 @@ impl Scheduler {
         self.recovered = (last_id, last_key);
     }
 
-    /// Returns the newest subscription that existed when `job` was sent, or `None` if it has no JMS delivery
-    /// time.
+    /// Returns the key of the newest subscription that existed when the scheduled message `job` was sent.
+    /// Later subscriptions do not receive the message. Returns `None` if `job` has no JMS delivery time.
     ///
     /// Queue keys do not survive a restart, so a recovered job is delivered to every recovered subscription.
     pub(crate) fn newest_subscription(&self, id: StoredId, job: &Message) -> Option<QueueKey> {

@@ -59,7 +59,7 @@ fn old_subscription_is_kept_if_recreating_it_fails() {
 }
 
 #[test]
-fn subscription_recreated_twice_keeps_the_last_settings_that_were_stored() {
+fn subscription_recreated_twice_keeps_the_settings_of_the_last_successful_write() {
     for (first, second, expected_topic) in
         [(true, true, "prices"), (true, false, "news"), (false, false, "prices")]
     {

@@ -38,7 +38,8 @@ impl Harness {
         (Consumer { connection, session, subscription }, outcome)
     }
 
-    /// Submits a subscribe request for the durable subscription `d` in session 1.
+    /// Submits a subscribe request in session 1 for the durable subscription named `d`. `number` is the
+    /// consumer's `SubscriptionId`.
     fn submit_durable(
         &mut self,
         connection: ConnectionKey,

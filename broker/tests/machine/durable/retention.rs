@@ -159,7 +159,7 @@ fn no_local_subscription_skips_messages_from_any_connection_with_the_same_client
 }
 
 #[test]
-fn publish_completes_after_the_store_write_and_duplicates_are_dropped() {
+fn publish_resent_during_its_store_write_is_delivered_once() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "d");

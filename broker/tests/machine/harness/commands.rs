@@ -61,7 +61,8 @@ impl Harness {
         request_id
     }
 
-    /// Runs an admin request that must complete immediately, and returns its result.
+    /// Runs an admin request on the messages whose sequence number matches `filter`, and returns its result.
+    /// Panics unless the request completes immediately.
     #[track_caller]
     pub(crate) fn run_admin(
         &mut self,
@@ -94,7 +95,7 @@ impl Harness {
         self.connect_as(None)
     }
 
-    /// Opens a connection with the given client id, session 1 and producer 1.
+    /// Opens a connection with the given client id, then creates a session and a producer, each with id 1.
     pub(crate) fn connect_as(&mut self, client_id: Option<&str>) -> ConnectionKey {
         self.last_connection += 1;
         let connection = ConnectionKey(self.last_connection);

@@ -48,7 +48,7 @@ pub(crate) struct Harness {
     pub(crate) operations: Vec<StoreOperation>,
     /// Whether batches wait for [`Harness::complete_batch`] instead of completing immediately.
     pub(crate) store_paused: bool,
-    /// The number of times the broker has told a previously full store to accept appends again.
+    /// The number of times the broker has told the store to accept appends again after the store was full.
     pub(crate) resume_count: u32,
     pub(crate) wake_at: Option<Timestamp>,
     /// The ids of the messages that are waiting to be paged in.
@@ -69,8 +69,8 @@ pub(crate) struct Harness {
     /// The slow-consumer events that the broker emitted, each with the connection that it was sent to.
     pub(crate) slow_consumers: Vec<(ConnectionKey, Event)>,
     pub(crate) admin_results: Vec<(RequestId, Result<Managed, ProviderError>)>,
-    /// The store's records of which messages were dispatched, keyed by slot number. A new record overwrites
-    /// its slot.
+    /// The bitmaps of dispatched messages that the broker has saved, keyed by the store slot that holds each.
+    /// Saving to a slot overwrites its previous bitmap.
     pub(crate) marks: BTreeMap<u32, DispatchMark>,
     /// All writes to the store's log of delivery attempts, in order. Each entry holds a consumer's slot in
     /// that log and the new value, where `None` clears the slot.
@@ -215,8 +215,8 @@ impl Harness {
         })
     }
 
-    /// Simulates a store scan of `range`. Supports only non-transacted sends, and still lists messages that
-    /// have been removed.
+    /// Simulates a store scan of `range`. Supports only non-transacted sends. Unlike a real store, it also
+    /// returns messages that have been removed.
     pub(crate) fn scan(&self, range: &ScanRange) -> Vec<RecoveredMessage> {
         let appended = self.operations.iter().filter_map(|operation| match operation {
             StoreOperation::Append { stored, queue, message, .. }

@@ -33,7 +33,7 @@ pub(super) async fn open(
     standby: &Standby,
 ) -> Result<SqlStore, SqlStoreError> {
     if let Some(unused) = journal.as_ref().map(|it| it.directory.join("journal")).filter(|it| it.exists()) {
-        tracing::warn!("messages in {} are not delivered while `broker.store.url` is set", unused.display());
+        tracing::warn!("ignoring the messages in {} because `broker.store.url` is set", unused.display());
     }
     let options = options(table, url, journal)?;
     loop {

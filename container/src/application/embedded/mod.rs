@@ -226,7 +226,8 @@ async fn open_store(
     }
 }
 
-/// Returns the options of a journal in the broker's directory, or `None` if no data directory is configured.
+/// Returns the options for a journal in `<data directory>/<broker name>`, or `None` if no data directory is
+/// configured.
 fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptions> {
     let configured = &table.store.data_directory.as_ref()?.value;
     // Use an absolute path so that logs and errors show the actual directory.
@@ -349,7 +350,7 @@ impl FailureWatch {
         self.error = Some((&mut self.future).await);
     }
 
-    /// Returns an error if the broker has failed, without waiting.
+    /// Returns an error if the broker has already failed. Does not wait for a failure.
     pub(super) async fn into_result(mut self) -> Result<(), Error> {
         if self.error.is_none() {
             tokio::select! {

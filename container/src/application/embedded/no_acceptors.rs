@@ -1,4 +1,4 @@
-//! Stub of the acceptors for builds without the `openwire` feature.
+//! A stub that replaces the network acceptors in builds without the `openwire` feature.
 
 use corriere_broker::Broker;
 

@@ -424,8 +424,8 @@ impl ApplicationBuilder {
     }
 }
 
-/// Forwards errors to the application's error handler, if any, when the broker rejects an asynchronous send
-/// or acknowledgement.
+/// Installs an exception listener on each connection factory, so that rejected asynchronous sends and
+/// acknowledgements reach the application's error handler. Does nothing if there is no error handler.
 fn report_asynchronous_failures(factories: &[NamedFactory], beans: &Beans) {
     let Ok(handler) = beans.named::<dyn ErrorHandler>(DEFAULT_ERROR_HANDLER) else { return };
     // The reference is weak because the handler may own a template, and thereby the factory.

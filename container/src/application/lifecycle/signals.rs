@@ -80,7 +80,8 @@ impl Signals {
         Ok(Self::default())
     }
 
-    /// Waits for the next non-duplicate signal and returns its name.
+    /// Waits for the next shutdown signal and returns its name. Ignores a repeat of the same signal within
+    /// `DEBOUNCE_WINDOW`.
     pub(super) async fn next(&mut self) -> Result<&'static str, Error> {
         loop {
             tokio::signal::ctrl_c().await.map_err(Error::Signals)?;
@@ -108,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn different_signal_counts_as_a_new_shutdown_request() {
+    fn sigint_right_after_sigterm_counts_as_a_new_shutdown_request() {
         let (mut requests, start) = (Requests::default(), Instant::now());
         assert!(requests.is_new("SIGTERM", start));
         assert!(requests.is_new("SIGINT", start + ONE_MILLI));

@@ -64,7 +64,7 @@ impl PlannedConverter {
     }
 }
 
-/// Returns a bean dependency on the message converter that the setting names.
+/// Returns a dependency on the message converter bean whose name is the value of `named`.
 pub(crate) fn converter_dependency(named: &Setting<String>) -> Dependency {
     Dependency {
         injection_point: InjectionPoint::Key { name: "message_converter", location: named.location.clone() },
@@ -164,7 +164,8 @@ impl BeanPlan {
         self.add(name, owner, vec![BeanRequest::of::<JmsTemplate>()], dependencies, source);
     }
 
-    /// Adds a bean defined by `[data_sources.NAME]`. `factory` is `None` if its error has already been reported.
+    /// Adds a bean defined by `[data_sources.NAME]`. `factory` is `None` if the data source's connection
+    /// factory could not be resolved, in which case the caller has already reported the error.
     pub(crate) fn add_data_source(
         &mut self,
         name: &str,
@@ -244,7 +245,8 @@ impl BeanPlan {
         nodes.map(|node| &*node.name)
     }
 
-    /// Resolves all dependencies. Returns `None` if any bean is invalid.
+    /// Resolves the dependencies of every bean and of `dependents`, and adds any errors to `problems`.
+    /// Returns `None` if a dependency cannot be resolved or a bean is invalid.
     pub(crate) fn wire(self, dependents: &[Dependent], problems: &mut ConfigErrors) -> Option<WiredBeans> {
         match wire(&self.nodes, dependents) {
             Ok(wiring) => {
@@ -265,8 +267,8 @@ impl BeanPlan {
         }
     }
 
-    /// Adds a bean of the type `found`, which is the result of [`bean_type`]. If that lookup failed, adds a
-    /// placeholder bean, so that its dependents do not report follow-up errors.
+    /// Adds a configured bean. `found` is the result of looking up its type with [`bean_type`]. If the lookup
+    /// failed, adds a placeholder instead, to avoid cascading errors in the beans that depend on this bean.
     fn add_of_type(
         &mut self,
         name: &str,
@@ -295,8 +297,8 @@ impl BeanPlan {
         );
     }
 
-    /// Adds a converter that is created from a registered [`ConverterType`]. If `delegates` is not empty, the
-    /// result is a composite converter that forwards to them.
+    /// Adds a converter of the registered [`ConverterType`] `found`. If `delegates` is not empty, adds a
+    /// composite converter that forwards to the delegates instead.
     pub(super) fn add_plain_converter(
         &mut self,
         name: &str,

@@ -111,7 +111,8 @@ pub(crate) fn record<T, E: fmt::Display>(result: &Result<T, E>) {
     CHECKS.lock().record(result);
 }
 
-/// Prints any `CORRIERE_CHECK` errors and returns the exit code, or `None` if no validation ran.
+/// Prints the errors found by `CORRIERE_CHECK` validation and returns the process exit code. Returns `None`
+/// if no validation ran.
 pub(crate) fn exit_code() -> Option<ExitCode> {
     let checks = CHECKS.lock();
     let Err(failed) = checks.outcome()? else { return Some(ExitCode::SUCCESS) };

@@ -23,7 +23,7 @@ struct Keys {
     converters: Option<Vec<String>>,
 }
 
-/// The validated settings of a converter that is not a `#[corriere::bean]`.
+/// The validated settings of a built-in message converter.
 #[derive(Debug)]
 pub(super) struct ConverterSettings {
     /// The names of the converters that a composite converter delegates to. Empty if the `converters` key is

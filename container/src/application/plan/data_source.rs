@@ -28,8 +28,8 @@ impl PoolType {
         }
     }
 
-    /// Returns the `sqlx::Any` pool type and, if its Cargo feature is enabled, the pool type specific to
-    /// `dialect`. An unused pool opens no connections.
+    /// Returns the `sqlx::Any` pool type, plus the pool type specific to `dialect` if that dialect's Cargo
+    /// feature is enabled. Providing both is cheap, because an unused pool opens no connections.
     fn all(dialect: Dialect) -> Vec<Self> {
         let types = [
             (dialect, Self::of::<Any>()),
@@ -44,8 +44,8 @@ impl PoolType {
     }
 }
 
-/// Returns every type that a data source can be injected as. An invalid data source is assumed to provide all
-/// of them, so that its dependents report no follow-up errors.
+/// Returns every type that a data source can be injected as. A misconfigured data source is assumed to
+/// provide all of these types, so that the beans that depend on it do not cause further errors.
 pub(super) fn possible_types() -> Vec<BeanRequest> {
     let pools = [Dialect::Postgres, Dialect::MySql, Dialect::Sqlite].into_iter().flat_map(PoolType::all);
     pools.map(|pool| pool.request).chain([BeanRequest::of::<Outbox>()]).collect()

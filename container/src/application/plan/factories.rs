@@ -32,8 +32,8 @@ impl NamedFactory {
         PlannedFactory { name: self.name.clone(), url }
     }
 
-    /// Replaces the default values in the configuration listing with the values that this factory gets from
-    /// its URL options or from the broker preset.
+    /// Updates `listing` to show the values that this factory actually uses, where a URL option or the
+    /// embedded broker's `preset` overrides a default.
     pub(crate) fn update_defaults(&self, listing: &mut EffectiveConfig, configuration: &Configuration) {
         let table = configuration.connection_factories.get(&self.name);
         let Some(table) = table.filter(|_| self.location.is_some()) else { return };
@@ -202,8 +202,8 @@ fn invalid_option(error: &Error) -> Option<&str> {
     }
 }
 
-/// Appends the preset's prefetch options to a URL that points at the embedded broker. Options already in the
-/// URL take precedence.
+/// If `url` points at the embedded broker, appends the prefetch options defined by `broker.preset`. Options
+/// already in the URL take precedence.
 fn with_preset<'a>(url: &'a str, configuration: &Configuration) -> Cow<'a, str> {
     let (address, options) = url.split_once('?').unwrap_or((url, ""));
     let Some(preset) = preset_of(address, configuration) else { return url.into() };
@@ -221,8 +221,8 @@ fn preset_of(address: &str, configuration: &Configuration) -> Option<Preset> {
     embedded.and_then(|broker| broker.preset)
 }
 
-/// Returns the name under which the query string `options` sets `option`: either `option` itself or, for a
-/// prefetch option, `jms.prefetchPolicy.all`. Returns `None` if neither is present.
+/// Looks for `option` in the query string `options`, and returns the name that was found. For a prefetch
+/// option, `jms.prefetchPolicy.all` also matches, because it sets every prefetch size.
 fn effective_option<'a>(options: &str, option: &'a str) -> Option<&'a str> {
     let has_option = |name: &str| options.split('&').any(|option| option.split('=').next() == Some(name));
     let all = option.ends_with("Prefetch").then_some("jms.prefetchPolicy.all");

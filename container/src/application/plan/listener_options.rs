@@ -9,7 +9,7 @@ use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 
 impl Planner<'_> {
     /// Stores the listener's effective options in `settings`. Returns a dependency for each bean that the
-    /// options refer to, such as an error handler or a key store.
+    /// options refer to, such as an error handler or an idempotency key store.
     pub(super) fn apply_options(
         &mut self,
         listener: &ListenerDef,
@@ -51,8 +51,9 @@ impl Planner<'_> {
         dependencies
     }
 
-    /// Describes the conflict if a listener with an `Inbox` argument and its data source use different
-    /// connection factories. The outbox could then publish the handler's messages to the wrong broker.
+    /// Detects a listener whose connection factory differs from the factory of the data source behind its
+    /// `Inbox` argument. The outbox could then publish the handler's messages to the wrong broker. Returns
+    /// the `found` and `expected` texts for the error.
     #[cfg(feature = "sql")]
     fn inbox_conflict(
         &self,

@@ -32,9 +32,9 @@ const DEFAULT_CONTAINER: &str = "default";
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub struct PlannedListener {
-    /// The listener definition.
+    /// The listener as it is defined in code, before the configuration is applied.
     pub listener: ListenerDef,
-    /// The container name.
+    /// The name of the listener's container, as in `[listener_containers.NAME]`.
     pub container: String,
     /// The connection factory name.
     pub connection_factory: String,

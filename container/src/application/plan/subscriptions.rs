@@ -1,4 +1,4 @@
-//! Resolves the named subscriptions and client ids of listeners.
+//! Resolves each listener's durable or shared subscription, including its client id.
 
 use corriere_core::Destination;
 use corriere_core::client::validate_name;

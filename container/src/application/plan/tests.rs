@@ -84,7 +84,7 @@ struct Key {
     schema: &'static KeySchema,
 }
 
-/// Returns the keys of all tables that have at least one default.
+/// Returns all keys of every configuration table in which at least one key has a default.
 fn keys() -> Vec<Key> {
     let mut keys = Vec::new();
     for table in TABLES {
@@ -154,7 +154,7 @@ fn documented_defaults_match_actual_defaults() {
 }
 
 #[test]
-fn documented_preset_values_match_actual_values() {
+fn activemq_preset_sets_the_documented_values() {
     let with_preset = config_text(|key| (key.schema.name == "preset").then(|| "\"activemq\"".to_owned()));
     let documented = |key: Key| key.schema.activemq.map(str::to_owned);
     assert_eq!(effective_settings(&config_text(documented)), effective_settings(&with_preset));

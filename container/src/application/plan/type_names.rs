@@ -5,8 +5,8 @@ use corriere_templates::ConverterType;
 use crate::beans::BeanType;
 use crate::config::{ConfigError, Setting, unknown_name};
 
-/// Checks that exactly one type is registered under the configured name. `registered` yields (name, Rust
-/// type) pairs.
+/// Checks that exactly one Rust type is registered under the type name in `named`. `registered` yields
+/// (registered name, Rust type) pairs.
 pub(super) fn check_type_name(
     kind: &'static str,
     named: &Setting<String>,

@@ -64,7 +64,8 @@ fn definition(name: &str, behaviour: Behaviour, log: &Log) -> BeanDefinition {
     }
 }
 
-/// Wires `count` beans with the given dependency edges.
+/// Wires `count` beans. An edge `(a, b)` means that bean `a` depends on bean `b`. On failure, returns the
+/// number of wiring errors.
 fn wiring(count: usize, edges: &HashSet<(usize, usize)>) -> Result<Wiring, usize> {
     let dependencies = |from: usize| {
         let to = edges.iter().filter(move |edge| edge.0 == from).map(|edge| Dependency {

@@ -41,7 +41,7 @@ pub enum ConfigError {
     },
     /// An active profile has no configuration file.
     #[error(
-        "no file for profile `{profile}` in `CORRIERE_PROFILE`: expected `{}`{}; {}{}",
+        "profile `{profile}` (from `CORRIERE_PROFILE`) has no file: expected `{}`{}; {}{}",
         path.display(), did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
     MissingProfile {
@@ -68,7 +68,7 @@ pub enum ConfigError {
         /// The invalid name.
         profile: String,
     },
-    /// Profiles are active, but the configuration was not loaded from a file.
+    /// `CORRIERE_PROFILE` selects a profile, but the configuration was not loaded from a file.
     #[error("`CORRIERE_PROFILE` requires a configuration loaded from a file")]
     ProfileWithoutFile,
     /// A table or key is unknown.
@@ -114,7 +114,7 @@ pub enum ConfigError {
         /// The names of the two environment variables that set the key.
         variables: [String; 2],
     },
-    /// A value is invalid.
+    /// A configuration key has an invalid value.
     #[error("{location} is {found}; expected {expected}{}", location.excerpt())]
     Value {
         /// Where the invalid value is set.
@@ -152,7 +152,7 @@ pub enum ConfigError {
         kind: &'static str,
         /// The unknown name.
         name: String,
-        /// The available names.
+        /// The names of the existing components of this kind.
         known: Vec<String>,
         /// The most similar available name.
         nearest: Option<String>,
@@ -212,7 +212,7 @@ pub enum ConfigError {
     MissingListener {
         /// Where the configuration lists the listener as required.
         location: Location,
-        /// The listener id.
+        /// The id of the missing listener.
         id: String,
         /// The available listener ids.
         known: Vec<String>,
@@ -307,7 +307,7 @@ pub enum ConfigError {
     Pattern {
         /// The location of the key that contains the invalid pattern.
         location: Location,
-        /// The error message.
+        /// Why the pattern was rejected.
         reason: String,
     },
     /// The broker rejects a setting, such as an unknown time zone or a cycle of dead-letter queues.
@@ -346,7 +346,7 @@ const REFERENCED_TABLES: [&str; 6] =
 
 impl ConfigError {
     /// Returns the configuration key that caused this error, or `None` if the error cannot be attributed to a
-    /// particular table.
+    /// key in a known table.
     fn key(&self) -> Option<&str> {
         let location = match self {
             Self::Value { location, .. }
@@ -402,8 +402,8 @@ impl ConfigErrors {
         }
     }
 
-    /// Adds the errors from a later validation pass, except for likely consequences of errors that have
-    /// already been collected.
+    /// Adds the errors from a later validation pass. Skips any error that was probably caused by an error
+    /// that has already been collected.
     pub(crate) fn add_later(&mut self, later: Self) {
         let invalid_keys: Vec<Option<&str>> = self.0.iter().map(ConfigError::key).collect();
         let follows =
@@ -455,8 +455,8 @@ pub(crate) fn known_names(label: &str, known: &[String]) -> String {
 }
 
 impl Location {
-    /// Builds an error about the value at this location. The error normally comes from `detailed`. If the
-    /// value is secret, the error instead hides the value and states only what was `expected`.
+    /// Builds an error about the value at this location by calling `detailed`. If the value is secret, builds
+    /// a generic error instead, which hides the value and includes only the text returned by `expected`.
     pub(crate) fn error(
         &self,
         expected: impl FnOnce() -> String,

@@ -5,8 +5,8 @@ use corriere_net::BindError;
 
 use super::location::Location;
 
-/// Formats a bind error as a suffix that the caller appends to the configuration key's location. The listen
-/// address is redacted if it may contain a secret.
+/// Formats a bind error for display directly after `location`, the place where the address was configured.
+/// The listen address is redacted if it may contain a secret.
 pub(crate) fn describe_bind_error(location: &Location, error: &BindError) -> String {
     match location.redaction() {
         None => format!(": {error}"),

@@ -51,8 +51,8 @@ pub enum Origin {
 }
 
 impl Location {
-    /// Creates a location for a key that is set in code, or that is missing from a configuration built in
-    /// code.
+    /// Creates a location for `key` that refers to code rather than to a file. Use it for a key that is set
+    /// in code, or that is missing from a configuration built in code.
     #[must_use]
     pub fn in_code(key: impl Into<String>) -> Self {
         Self::new(key.into(), Origin::Code)
@@ -100,7 +100,7 @@ impl Location {
         &self.0.notes
     }
 
-    /// Returns the text to show instead of the value if the value is secret.
+    /// Returns the text to display in place of a secret value, or `None` if the value is not secret.
     pub(crate) fn redaction(&self) -> Option<&str> {
         self.0.redaction.as_deref()
     }

@@ -41,7 +41,7 @@ pub(crate) enum Substitution<'a> {
     Variable(Cow<'a, str>),
     /// A `${file:…}` placeholder. Holds the file path as written.
     File(Cow<'a, str>),
-    /// Another configuration key.
+    /// A configuration key that the placeholder refers to.
     Key(Cow<'a, str>),
 }
 
@@ -56,17 +56,18 @@ pub(crate) fn definition(location: &str) -> String {
     format!("{DEFINITION}{location}")
 }
 
-/// Encodes the origin of a value set by an environment variable.
+/// Returns the origin string for a value that is set by the environment variable `name`.
 pub(crate) fn variable(name: &str) -> String {
     format!("{VARIABLE}{name}")
 }
 
-/// Encodes the origin of a value from the configuration file with index `number`.
+/// Returns the origin string for values that are set in the configuration file with index `number`.
 pub(crate) fn file(number: usize) -> String {
     format!("{FILE}{number}")
 }
 
-/// Returns the origin string `before`, extended with the source of each expanded placeholder.
+/// Appends the source of each expanded placeholder to `before`, the string that records where a value was
+/// set. `None` means that the value was set in code.
 pub(crate) fn with_substitutions(before: Option<&str>, substitutions: &[Substitution<'_>]) -> String {
     let mut origin = before.unwrap_or(CODE).to_owned();
     for substitution in substitutions {

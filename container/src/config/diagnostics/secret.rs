@@ -165,7 +165,7 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
     found
 }
 
-/// Masks a placeholder's default value if the key is secret.
+/// Masks the default value in `placeholder` if the configuration key at `path` holds a secret.
 pub(crate) fn mask_default(path: &[String], placeholder: String) -> String {
     if !path.iter().skip(1).any(|name| is_secret_name(name)) || is_reference(&placeholder) {
         return placeholder;

@@ -104,7 +104,8 @@ fn value_schema(kind: Kind) -> Map<String, Value> {
     }
 }
 
-/// Returns a schema that accepts a bounded number or a string matching `pattern`.
+/// Returns a schema that accepts either a number between `min` and `max` or a string matching `pattern`.
+/// `number` is the name of the numeric JSON Schema type, such as `integer`.
 fn bounded(number: &str, min: Value, max: Option<Value>, pattern: &str) -> Value {
     let mut object = Map::new();
     object.insert("type".to_owned(), json!([number, "string"]));

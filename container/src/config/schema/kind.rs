@@ -35,8 +35,8 @@ pub(crate) enum Kind {
     /// The name of another component. The field holds a description for error messages, such as "a
     /// destination".
     Name(&'static str),
-    /// A list of strings. The field describes the items, for use in error messages. In an environment
-    /// variable, the list may be written as comma-separated values.
+    /// A list of strings. The `&str` describes the list items in error messages. In an environment variable,
+    /// the list may be written as comma-separated values.
     List(&'static str),
     /// Nested tables with user-defined names.
     Tables(&'static [KeySchema]),

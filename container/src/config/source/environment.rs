@@ -27,7 +27,8 @@ const CHECK: &str = "CORRIERE_CHECK";
 /// warning, because operators often set them in the shell that starts the broker.
 const CLI_VARIABLES: [&str; 4] = ["CORRIERE_ADMIN", "CORRIERE_CA", "CORRIERE_USER", "CORRIERE_PASSWORD"];
 
-/// Returns the name and value of the profile variable, if it is set and not empty.
+/// Returns the name and value of the `CORRIERE_PROFILE` variable, if it is set and not empty. The name is
+/// matched case-insensitively.
 pub(crate) fn profiles(environment: &HashMap<String, String>) -> Option<(&str, &str)> {
     let found = environment.iter().find(|(variable, _)| variable.eq_ignore_ascii_case(PROFILE));
     found
@@ -58,8 +59,10 @@ pub(crate) fn is_check_requested(environment: &HashMap<String, String>) -> Resul
     }
 }
 
-/// Applies all `CORRIERE__` environment variables to `tree` as overrides. `named` is the configuration merged
-/// from files and code, and is used to recognize user-defined table names in the variable names.
+/// Applies all `CORRIERE__` environment variables to `tree` as overrides.
+///
+/// `named` is the configuration merged from files and code. It supplies the user-defined table names that can
+/// appear in a variable's name.
 pub(crate) fn overlay(
     tree: &mut Map<String, Value>,
     named: &Map<String, Value>,
@@ -124,7 +127,8 @@ fn with_two_underscores(named: &Map<String, Value>, variable: &str, listeners: &
     all.into_iter().find(|known| collapse(known) == collapse(variable))
 }
 
-/// Appends the environment variable name of every known configuration key to `all`.
+/// Appends the environment variable name of every known configuration key to `all`. The user-defined table
+/// names in these keys are taken from the configuration in `named` and from the listener ids in `listeners`.
 fn known_variables(named: &Map<String, Value>, listeners: &[&str], all: &mut Vec<String>) {
     for table in schema::table_names().into_iter().filter_map(schema::table) {
         let mut names: Vec<&str> = match named.get(table.name).map(|value| &value.kind) {
@@ -174,7 +178,7 @@ struct Target {
     is_list: bool,
 }
 
-/// Describes why a variable matches no key, with a suggested correction.
+/// Describes why an environment variable matches no configuration key, with a suggested correction.
 struct Mismatch {
     /// Index of the first segment of the variable name that matches no configuration key.
     at: usize,

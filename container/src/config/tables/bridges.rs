@@ -54,7 +54,7 @@ pub(super) const KEYS: &[KeySchema] = &[
     KeySchema::new(
         "prefetch",
         Kind::Integer { min: 1, max: MAX_PREFETCH as i64 },
-        "The maximum number of unconfirmed messages per destination.",
+        "The maximum number of messages per destination that the target broker has not confirmed yet.",
     )
     .default("100")
     .equivalent("`prefetchSize`"),
@@ -83,7 +83,7 @@ pub struct BridgeConfig {
     pub static_destinations: Vec<Destination>,
     /// The maximum number of bridges that a message may cross to reach a consumer.
     pub max_hops: Option<u8>,
-    /// The maximum number of unconfirmed messages per destination.
+    /// The maximum number of messages per destination that the target broker has not confirmed yet.
     pub prefetch: Option<u32>,
 }
 

@@ -262,7 +262,7 @@ pub struct EmbeddedBrokerConfig {
     pub policies: Vec<PolicyConfig>,
     /// The bridges to other brokers, from the `[broker.bridges.NAME]` tables.
     pub bridges: Vec<BridgeConfig>,
-    /// Whether the broker waits for a store that another broker has locked.
+    /// Whether the broker waits as a standby if another broker has locked the store.
     pub standby: bool,
     /// How often a standby broker tries to lock the store.
     pub lock_acquire_interval: Duration,

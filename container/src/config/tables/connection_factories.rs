@@ -152,8 +152,8 @@ pub struct ConnectionFactoryConfig {
     pub durable_prefetch: Option<u32>,
     /// Prefetch size of queue browsers, in messages.
     pub browser_prefetch: Option<u32>,
-    /// Whether the growth of the prefetch window is capped. The window grows as the application receives
-    /// messages without acknowledging them.
+    /// Whether the prefetch window may grow by at most half the prefetch size, rather than without limit. The
+    /// window grows as the application receives messages without acknowledging them.
     pub bounded_extension: Option<bool>,
     /// Whether auto-acknowledge sessions send their acks in batches.
     pub optimize_acknowledge: Option<bool>,

@@ -33,7 +33,7 @@ static SCHEMA: TableSchema = TableSchema {
 pub struct MessageConverterConfig {
     /// Where this converter's table is defined in the configuration.
     pub location: Location,
-    /// The type name under which the converter is registered.
+    /// The converter type from the `type` key, such as `"json"` or the name of a bean type.
     pub converter_type: Setting<String>,
     /// The settings to pass to the converter's constructor: every key in the table except `type`.
     pub settings: BeanSettings,

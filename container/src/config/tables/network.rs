@@ -169,7 +169,7 @@ pub struct PermissionConfig {
     pub admin: Vec<String>,
 }
 
-/// `[broker.tls]`: the broker's PEM files.
+/// `[broker.tls]`: the paths of the broker's TLS certificates and private key, in PEM format.
 #[derive(Clone, Debug, PartialEq)]
 #[non_exhaustive]
 pub struct TlsConfig {
@@ -211,8 +211,9 @@ impl NetworkConfig {
         }
     }
 
-    /// Returns the configuration location of the first permission rule, falling back to that of
-    /// `temporary_destination_groups` or `xa_groups`. Returns `None` if none is configured.
+    /// Returns the place where the configuration first restricts access, for use in error messages. Checks
+    /// the permission rules, then `temporary_destination_groups`, then `xa_groups`. Returns `None` if none of
+    /// them is configured.
     #[cfg(feature = "embedded")]
     pub(crate) fn restriction_location(&self) -> Option<&crate::config::Location> {
         let rule = self.permissions.first().map(|rule| &rule.pattern.location);

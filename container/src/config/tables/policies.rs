@@ -100,7 +100,7 @@ pub struct PolicyConfig {
     pub dead_letter_non_persistent: Option<bool>,
     /// The name of the dead-letter queue.
     pub dead_letter_queue: Option<Setting<String>>,
-    /// How long a message stays in its dead-letter queue.
+    /// How long a dead letter stays in the dead-letter queue before it expires.
     pub dead_letter_expiration: Option<Duration>,
     /// The name of the key property of a last-value queue. For each value of this property, only the newest
     /// waiting message is kept.
@@ -116,7 +116,8 @@ pub struct PolicyConfig {
     pub full_policy: Option<FullPolicyConfig>,
     /// Number of recent messages that a topic keeps for retroactive consumers.
     pub retained_messages: Option<u32>,
-    /// Number of messages kept for a non-durable subscriber in addition to its prefetch.
+    /// The maximum number of messages buffered for a non-durable subscriber, in addition to its prefetched
+    /// messages.
     pub pending_limit: Option<u32>,
     /// Whether a subscriber that exceeds `pending_limit` is closed.
     pub disconnect_slow_subscribers: Option<bool>,
@@ -134,7 +135,7 @@ pub enum FullPolicyConfig {
     DropOldest,
 }
 
-/// Reads the policies, sorted by name.
+/// Reads the `[broker.policies.NAME]` tables and returns the policies, sorted by name.
 pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
     let mut policies: Vec<(&str, PolicyConfig)> = Vec::new();
     let mut tables = broker.tables("policies");

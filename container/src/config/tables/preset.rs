@@ -33,7 +33,7 @@ impl Preset {
         }
     }
 
-    /// Returns the dead-letter strategy.
+    /// Returns the dead-letter strategy that this preset selects.
     #[must_use]
     pub const fn dead_letter_strategy(self) -> DeadLetterConfig {
         match self {

@@ -14,7 +14,7 @@ const DEFAULT_FILE_LENGTH: u64 = 32 << 20;
 const DEFAULT_LEASE_DURATION: Duration = Duration::from_secs(10);
 /// The names of the files and subdirectories that the store reserves in its directory.
 const RESERVED_NAMES: [&str; 5] = ["lock", "attempts", "journal", "kr-store", "tmp-storage"];
-/// The keys that have no meaning for a SQL store without a journal.
+/// The configuration keys that apply only to a journal. They have no meaning for a SQL store without one.
 const JOURNAL_KEYS: [&str; 8] = [
     "sync_on_write",
     "max_file_length",

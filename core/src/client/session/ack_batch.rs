@@ -71,8 +71,8 @@ impl SessionInner {
         true
     }
 
-    /// Adds an ack to the batch. Flushes the batch if it is full, has timed out or may contain the ack of a
-    /// redelivered message. Returns `true` if the batch was flushed.
+    /// Adds the ack of delivery `number` to the batch. Flushes the batch if it is full, has timed out or may
+    /// contain the ack of a redelivered message. Returns `true` if the batch was flushed.
     pub(super) fn batch_ack(
         &self,
         subscription: SubscriptionId,
@@ -99,8 +99,8 @@ impl SessionInner {
         }
     }
 
-    /// Flushes an idle consumer's batched acks if `flush_on_idle` is set, so that a later crash does not
-    /// redeliver processed messages.
+    /// Flushes an idle consumer's batched acks if `flush_on_idle` is set, so that processed messages are not
+    /// redelivered after a crash.
     pub(super) fn flush_on_idle(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         if tracker.batching().is_some_and(|batching| batching.flush_on_idle) {
             self.flush_batch(subscription, tracker);

@@ -12,11 +12,11 @@ use super::settlement::remove_if_settled;
 use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
 
-/// The maximum time for which acks are batched if the listener's task never suspends.
+/// The maximum time that an ack waits in the batch while the listener processes messages without yielding.
 const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
 
 impl Session {
-    /// Runs a receive loop, `future`, and flushes the acks that the loop queues with
+    /// Runs `future`, which is a receive loop, and flushes the acks that it queues with
     /// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
     ///
     /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.

@@ -13,8 +13,8 @@ use crate::provider::Credit;
 pub(in crate::client) struct AckPolicy {
     pub(super) mode: AcknowledgeMode,
     pub(super) is_topic: bool,
-    /// Whether the prefetch window can be extended by at most half the prefetch size. Applies in `Client` and
-    /// `Individual` mode.
+    /// Whether the extension of the prefetch window is limited to half the prefetch size. The limit applies
+    /// in `Client` and `Individual` mode.
     pub(super) is_bounded: bool,
     pub(super) optimize: Option<OptimizeAcknowledge>,
 }

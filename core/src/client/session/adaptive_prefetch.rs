@@ -48,8 +48,8 @@ impl AdaptivePrefetch {
         self.minimum.max(2).min(self.maximum)
     }
 
-    /// Records that the application has requested a message. `bytes` is the size of that message, or `None` if
-    /// no message was available. Returns the new prefetch size if it should change from `current`.
+    /// Records that the application has called `receive`. `bytes` is the size of the message that it got, or
+    /// `None` if no message was available. Returns the new prefetch size if it should change from `current`.
     pub(super) fn on_request(&mut self, now: Duration, bytes: Option<usize>, current: u32) -> Option<u32> {
         self.sample_bytes += bytes.unwrap_or(0);
         let since = std::mem::replace(&mut self.busy_since, bytes.map(|_| now))?;
@@ -77,7 +77,9 @@ impl AdaptivePrefetch {
 mod tests {
     use super::*;
 
-    /// Simulates a consumer whose messages arrive one second apart. Returns each new prefetch size, in order.
+    /// Simulates a consumer that waits one second for each message of size `bytes`, then processes it for the
+    /// next of `durations_micros`. The prefetch size starts at `initial`. Returns each new prefetch size, in
+    /// order.
     fn changes(initial: u32, bytes: usize, durations_micros: impl IntoIterator<Item = u64>) -> Vec<u32> {
         let (mut adaptive, mut now, mut changes) =
             (AdaptivePrefetch::new(1, None), Duration::ZERO, Vec::new());

@@ -233,8 +233,8 @@ impl Session {
         self.inner.redelivery_requests.load(Ordering::Relaxed)
     }
 
-    /// Returns all unsettled messages to the broker for immediate redelivery. The current delivery does not
-    /// count towards the redelivery limit. A transacted session also discards its uncommitted sends.
+    /// Returns all unsettled messages to the broker for immediate redelivery. Their current delivery attempts
+    /// do not count towards the redelivery limit. A transacted session also discards its uncommitted sends.
     ///
     /// Once the future has been polled, dropping it does not cancel the operation.
     ///

@@ -19,7 +19,7 @@ use crate::schedule::{Schedule, SchedulerRequest};
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
 /// producer up to this limit. Sends to any additional destinations are synchronous.
 const MAX_ASYNC_PRODUCERS: usize = 256;
-/// The maximum number of a session's asynchronous producers that get a full-size producer window. Further
+/// The maximum number of asynchronous producers per session that get a full-size producer window. Further
 /// producers get a smaller window, so that all blocked sends fit in the broker's per-connection buffer.
 const MAX_FULL_WINDOWS: usize = 16;
 const REDUCED_WINDOW_DIVISOR: usize = 16;
@@ -77,7 +77,8 @@ impl SessionInner {
         Some(producer)
     }
 
-    /// Returns the size of the producer window, or `None` if the send must not be asynchronous.
+    /// Returns the producer window size in bytes if this send can be asynchronous, or `None` if it must wait
+    /// for the broker's confirmation.
     fn window_size(
         &self,
         state: &SessionState,
@@ -133,8 +134,8 @@ impl SessionInner {
         Ok(id)
     }
 
-    /// Assigns the sequence number and submits the command under the same lock, so that a producer's messages
-    /// reach the provider in sequence order.
+    /// Assigns the message's sequence number and submits the send command. Both steps run under one lock, so
+    /// that a producer's messages reach the provider in sequence order.
     fn submit_send(
         &self,
         producer: Option<&Arc<ProducerIdentity>>,

@@ -32,10 +32,11 @@ pub(super) struct DeliveryTracker {
     pub(super) unsettled: BTreeSet<u64>,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
-    /// Total size of the messages passed to the application. Reset when it reaches `PREFETCH_REPORT_BYTES` or
-    /// the latest delivery is acknowledged.
+    /// Running total of the bytes passed to the application. When the total reaches `PREFETCH_REPORT_BYTES`,
+    /// a `MarkDelivered` command is due and the total is reset. Acknowledging the latest delivery also resets
+    /// the total.
     unreported_bytes: u64,
-    /// Deliveries whose acks are batched and have not yet been sent to the broker.
+    /// The delivery numbers of the messages whose acks are batched and have not been sent to the broker yet.
     pub(super) batched: Vec<u64>,
     /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
     /// immediately instead of being batched.
@@ -81,8 +82,9 @@ impl DeliveryTracker {
         self.batched.len() as u64 >= u64::from(self.buffer.prefetch().div_ceil(2))
     }
 
-    /// Records that delivery `number` was acknowledged. An ack implies that the application has received all
-    /// earlier messages, so acknowledging the latest delivery resets the counters of unreported deliveries.
+    /// Records that delivery `number` was acknowledged. An ack tells the provider that the application has
+    /// also received all earlier messages. Acknowledging the latest delivery therefore resets the counters
+    /// that trigger the next `MarkDelivered` command.
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
             (self.unreported, self.unreported_bytes) = (0, 0);
@@ -199,7 +201,8 @@ impl SessionInner {
     }
 
     /// Frees space in the prefetch window so that the provider can keep dispatching. Sends `MarkDelivered` if
-    /// enough deliveries are unreported, and flushes the ack batch if it is full.
+    /// the application has received enough messages since the previous `MarkDelivered`. Flushes the ack batch
+    /// if it is full.
     pub(super) fn replenish_credit(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         if tracker.is_report_due() {
             tracker.unreported = 0;
@@ -209,7 +212,7 @@ impl SessionInner {
         self.flush_if_full(subscription, tracker);
     }
 
-    /// Returns `true` if the application has received the delivery and not settled it.
+    /// Returns `true` if the application has received delivery `number` but has not settled it yet.
     pub(in crate::client) fn is_unsettled(&self, subscription: SubscriptionId, number: u64) -> bool {
         self.state
             .lock()
@@ -218,8 +221,9 @@ impl SessionInner {
             .is_some_and(|tracker| tracker.unsettled.contains(&number))
     }
 
-    /// Clears the prefetch buffer. Call this before releasing messages for redelivery, because the provider
-    /// then requeues the prefetched messages too. `last` is the highest delivery number being released.
+    /// Clears the prefetch buffer. Call this before releasing messages for redelivery, because a release also
+    /// makes the provider requeue all prefetched messages. `last` is the highest delivery number being
+    /// released.
     pub(super) fn recall(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker, last: u64) {
         tracker.buffer.recall();
         self.redelivery_requests.fetch_add(1, Ordering::Relaxed);
@@ -373,7 +377,7 @@ impl SessionInner {
     }
 
     /// Closes a consumer. Messages that the application has already received from the consumer can still be
-    /// settled through the session.
+    /// settled through the session. Returns `None` if the consumer is already closed.
     pub(in crate::client) fn close_subscription(&self, subscription: SubscriptionId) -> Option<Receipt> {
         let mut state = self.state.lock();
         let tracker = state.subscriptions.get_mut(&subscription)?;

@@ -73,8 +73,8 @@ impl SessionInner {
         outcome.map(drop).map_err(Error::from)
     }
 
-    /// Stops tracking the deliveries of a completed transaction. If the transaction was rolled back, releases
-    /// them for redelivery with the given cause.
+    /// Stops tracking the deliveries of a completed transaction. `rollback` is the cause if the transaction
+    /// was rolled back, in which case the deliveries are released for redelivery.
     pub(super) fn finish_ranges(&self, ranges: Vec<Range>, rollback: Option<&Cause>) {
         let mut state = self.state.lock();
         for (subscription, first, last) in ranges {
@@ -140,7 +140,8 @@ impl SessionInner {
     }
 }
 
-/// The command that a call to `commit` submitted to the provider: a commit, a rollback or nothing.
+/// The action that `commit` took. It submits a commit to the provider, a rollback if the transaction is
+/// rollback-only, or no command at all.
 enum Submission {
     Nothing,
     Commit(Commit),

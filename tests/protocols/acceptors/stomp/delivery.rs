@@ -163,7 +163,7 @@ async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_r
 }
 
 #[tokio::test]
-async fn blocked_sends_of_a_disconnected_client_do_not_time_out_or_hold_its_transaction_open() {
+async fn disconnect_rolls_back_the_transaction_but_keeps_blocked_sends_waiting() {
     let server = small_server().await;
     let mut producer = Peer::stomp(server.url()).await;
     producer.send("/queue/input", &["order"]).await;

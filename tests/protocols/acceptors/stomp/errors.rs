@@ -42,7 +42,7 @@ async fn invalid_frame_is_reported_after_the_receipts_of_earlier_frames() {
 }
 
 #[tokio::test]
-async fn client_is_rejected_unless_it_sends_connect_first_and_before_the_timeout() {
+async fn client_is_rejected_if_its_first_frame_is_late_or_is_not_connect() {
     let server = Server::start("stomp", "").await;
     Peer::open(server.url())
         .await

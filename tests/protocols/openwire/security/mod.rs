@@ -16,13 +16,13 @@ use crate::peer::Peer;
 const EXAMPLE: &str = include_str!("../../../../examples/secure_broker/config.toml");
 const PASSWORD: &str = "hunter2";
 
-/// Starts a broker. `keys` is appended to the `[broker]` table.
+/// Starts a broker. `keys` is TOML text to append to the `[broker]` configuration table.
 async fn start(name: &str, keys: &str) -> Application {
     let document = Document::from_text("config.toml", &format!("[broker]\nname = '{name}'\n{keys}")).unwrap();
     Application::from_document(document).listeners([]).start().await.unwrap()
 }
 
-/// Starts the `secure_broker` example on a free port.
+/// Starts the `secure_broker` example on a free port, with `name` as the broker name.
 async fn start_example(name: &str) -> Application {
     let variables = ["SYSTEM_PASSWORD", "USER_PASSWORD", "GUEST_PASSWORD"].map(|name| (name, PASSWORD));
     let builder = Application::from_document(

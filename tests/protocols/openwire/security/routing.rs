@@ -47,7 +47,7 @@ async fn wildcard_composite_and_virtual_destinations_need_permission_on_every_po
 }
 
 #[tokio::test]
-async fn shared_subscription_is_unreachable_for_other_users() {
+async fn user_cannot_access_the_shared_subscription_of_another_user() {
     let app = start("shared-owner", CONFIG).await;
     let (alice, bob) = (session(&app, "alice").await, session(&app, "bob").await);
     let topic = Destination::topic("VirtualTopic.public").unwrap();

@@ -32,8 +32,9 @@ impl Clients {
 }
 
 impl Harness {
-    /// Opens a consumer on the client's durable subscription `d{number}`. Does nothing if an earlier request
-    /// for that subscription is still pending.
+    /// Opens a consumer on the client's durable subscription `d{number}`. If `definition` is `None`, the
+    /// subscription keeps its current definition. Does nothing if an earlier request for that subscription is
+    /// still pending.
     pub(crate) fn subscribe_durable(
         &mut self,
         session: usize,

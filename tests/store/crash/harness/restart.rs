@@ -59,8 +59,8 @@ impl Harness {
         }
     }
 
-    /// Saves the log of disk operations before a restart, and adds the recycled journal segments and
-    /// large-message files in that log to the coverage counters.
+    /// Saves the log of disk operations before a restart. Also updates the coverage counters with the number
+    /// of journal segments that were recycled and large-message files that were created.
     fn save_disk_log(&mut self) {
         self.previous_disk_log = self.disk.log();
         let count = |operation: &str, fragment: &str| {
@@ -147,7 +147,8 @@ impl Harness {
     }
 
     /// Checks that the recovered state equals the result of applying some prefix of the submitted batches.
-    /// That prefix must include every batch that the store reported as durable.
+    /// The prefix must include every batch that the store reported as durable. If only the process crashed
+    /// (`is_process_crash`), it must also include every batch reported as written.
     fn check_store(&mut self, recovered: &Recovered, is_process_crash: bool) -> CheckResult {
         let batches: Vec<&SubmittedBatch> = self.submitted.iter().collect();
         let confirmed_len =
@@ -188,8 +189,8 @@ impl Harness {
     }
 
     /// Returns whether `found` is a valid failed-delivery count for message `stored` after recovery. The
-    /// count must be at least `failed`, the value in the store batches. It may be higher only if a delivery
-    /// attempt record accounts for the difference.
+    /// count must be at least `failed`, the count that the broker wrote to the store before the restart. It
+    /// may be higher only if a recorded delivery attempt accounts for the difference.
     fn is_valid_count(&self, stored: StoredId, failed: u32, found: u32, is_process_crash: bool) -> bool {
         let recorded = |writes: &[AttemptWrite]| {
             let mut slots = BTreeMap::new();

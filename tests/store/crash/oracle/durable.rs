@@ -151,7 +151,8 @@ impl Oracle {
         })
     }
 
-    /// Returns two coverage counters: recreated subscriptions, and message copies excluded by `no_local`.
+    /// Returns two coverage counters: the number of subscriptions that were recreated, and the number of
+    /// message copies that `no_local` excluded.
     pub(crate) fn durable_coverage(&self) -> (u64, u64) {
         (self.durable.recreated, self.durable.no_local_excluded)
     }
@@ -187,7 +188,8 @@ impl Oracle {
         Some(generation)
     }
 
-    /// Records that a new subscription may receive topic messages whose sends are still pending.
+    /// Records that the new subscription `name` may or may not get a copy of each topic message whose send is
+    /// still awaiting a response.
     fn add_pending_publishes(&mut self, name: &SubscriptionName, definition: &Definition, generation: u64) {
         self.durable.pending.retain(|(request_id, ..)| !self.responses.0.contains_key(request_id));
         for (_, id, transaction_key, sender) in &self.durable.pending {
@@ -261,8 +263,8 @@ impl Oracle {
         }
     }
 
-    /// Looks up a consumed message and returns its record and location. `from` is the source queue or
-    /// subscription.
+    /// Returns the oracle's record and the `Location` of the message `id`, which was consumed from the queue
+    /// or subscription `from`.
     pub(super) fn find_record(
         &mut self,
         from: &Origin,
@@ -410,8 +412,8 @@ impl Oracle {
         Ok(located)
     }
 
-    /// Returns whether `location` is valid for a subscription's copy of a topic message, given the known
-    /// transaction outcomes.
+    /// Returns whether a subscription's copy of a topic message may be at `location`, given the known
+    /// transaction outcomes. A `location` of `None` means that the copy was not found.
     pub(super) fn is_valid_location(
         &self,
         copy: &CopyKey,

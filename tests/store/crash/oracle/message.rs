@@ -8,7 +8,7 @@ use corriere_core::{Destination, Message, Timestamp};
 use super::location_set::LocationSet;
 use super::{CheckResult, Guarantees, Outcome, Responses, SnapshotMessage, TransactionKey, Violation};
 
-/// The location of a message.
+/// Where a message is in its life cycle, such as queued, dead-lettered or consumed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Location {
     NotEnqueued,
@@ -53,7 +53,7 @@ pub(crate) struct MessageRecord {
     pub(super) events: Vec<Event>,
     pub(super) counts: Deliveries,
     pub(super) dlq_counts: Deliveries,
-    /// The observed dead-letter cause.
+    /// The failure cause that the test observed on the dead-lettered message, if any.
     pub(super) cause: Option<Arc<str>>,
 }
 
@@ -64,8 +64,8 @@ pub(super) struct Deliveries {
     /// The failed deliveries that were reported to the broker, as `(step, count)`. `step` is the state
     /// machine step that handled the report, and `count` is the message's failure count after that step.
     pub(super) recorded: Vec<(u64, u32)>,
-    /// The number of failures that are known to be persisted. The failure count after recovery must not be
-    /// lower.
+    /// The number of failed deliveries that are known to be persisted. After recovery, the message's failure
+    /// count must be at least this value.
     pub(super) floor: u32,
     /// Whether a client or the last recovery set the message's redelivered flag without incrementing its
     /// failure count.

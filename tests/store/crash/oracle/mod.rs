@@ -37,9 +37,10 @@ pub(crate) struct Guarantees {
     /// Whether this was a process crash rather than a power failure. After a process crash, written data
     /// survives even if it was not fsynced.
     pub(crate) is_process_crash: bool,
-    /// The latest state machine step for which the store has written all batches.
+    /// The latest state machine step whose store batches have all been written, though not necessarily
+    /// fsynced.
     pub(crate) written: u64,
-    /// The latest state machine step for which the store has fsynced all batches.
+    /// The number of the latest state machine step whose batches have all been fsynced by the store.
     pub(crate) durable: u64,
 }
 
@@ -183,7 +184,8 @@ impl Oracle {
         Ok(())
     }
 
-    /// Checks at the end of a step that no message was dispatched before it was durable.
+    /// Checks that every message dispatched in this state machine step had its send confirmed, which means
+    /// that the message was durable. Call this at the end of each step.
     pub(crate) fn check_step(&mut self) -> CheckResult {
         for id in std::mem::take(&mut self.seen) {
             let record = &self.records[&id];
@@ -218,7 +220,8 @@ impl Oracle {
         deliveries.floor = deliveries.floor.max(deliveries.failures_after(count));
     }
 
-    /// Records that a client flagged the message as redelivered.
+    /// Records that a client reported the message as possibly delivered, which makes the broker flag it as
+    /// redelivered.
     pub(crate) fn record_flag(&mut self, from: &Origin, id: &MessageId) {
         let Some((record, location)) = self.find_record(from, id) else { return };
         record.deliveries(location).is_flagged = true;

@@ -81,7 +81,8 @@ impl Instance {
         Self { files, broker, acceptor }
     }
 
-    /// Stops the broker gracefully and returns the file system to restart it from.
+    /// Stops the broker gracefully. Returns the file system to use for the restart, which contains only the
+    /// synced data.
     async fn stop(&self, oracle: &Oracle) -> SimFileSystem {
         check_conserved(&broker_stats::collect(&self.broker), oracle);
         oracle.record_graceful_stop();

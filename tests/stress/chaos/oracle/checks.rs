@@ -146,8 +146,8 @@ impl Oracle {
     }
 }
 
-/// The messages of an in-doubt transaction, grouped by whether their history shows that the commit was
-/// applied.
+/// The messages of an in-doubt transaction, split into those that prove the transaction committed and those
+/// that prove it did not.
 #[derive(Debug, Default)]
 struct Evidence {
     applied: Vec<MessageKey>,
@@ -183,8 +183,9 @@ impl State {
         evidence
     }
 
-    /// Returns `true` if the send of this message was definitely not committed. A committed persistent
-    /// message with a recipient is always delivered, so a missing delivery proves that the commit failed.
+    /// Returns `true` if the transaction that sent this message definitely did not commit. Once committed, a
+    /// persistent message that has a recipient is always delivered. If such a message was never delivered,
+    /// the commit must have failed.
     fn is_provably_absent(&self, entry: &Entry) -> bool {
         let is_required = |enqueued: &QueueCopy| self.is_required(entry, enqueued.queue);
         entry.is_persistent

@@ -87,7 +87,7 @@ pub(super) struct State {
     /// All messages, indexed by producer and then by sequence number.
     pub(super) messages: Vec<Vec<Entry>>,
     pub(super) transactions: Vec<Transaction>,
-    /// The subscription state of each queue, indexed by queue number.
+    /// Tracks when each queue or durable subscription existed, indexed by queue number.
     pub(super) subscribed: Vec<SubscriptionState>,
     /// The generation numbers of the broker instances that shut down gracefully.
     pub(super) graceful_generations: BTreeSet<u64>,
@@ -164,7 +164,8 @@ impl State {
         self.subscribed[queue].active_since.is_some_and(|from| entry.at > from)
     }
 
-    /// Returns whether the message is known to have been sent before the subscription was removed.
+    /// Returns whether the message is known to have reached the broker before the durable subscription with
+    /// index `queue` was last removed.
     pub(super) fn is_removed(&self, name: MessageKey, queue: usize) -> bool {
         let entry = self.entry(name);
         let responded_at = match entry.sent {
@@ -189,7 +190,9 @@ impl QueueCopy {
         self.deliveries.iter().any(|delivery| !delivery.is_stale)
     }
 
-    /// Checks whether the broker was allowed to deliver this copy over `link` with delivery count `count`.
+    /// Checks whether the broker was allowed to deliver this copy of the message over `link` with delivery
+    /// count `count`. `graceful_generations` identifies the broker instances that shut down gracefully.
+    ///
     /// Returns a description of the violation, or `None` if the delivery is valid.
     pub(super) fn check_delivery(
         &self,

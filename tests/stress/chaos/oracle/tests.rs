@@ -137,7 +137,7 @@ fn detects_undelivered_message() {
 }
 
 #[test]
-fn detects_missing_redelivery() {
+fn detects_a_released_message_that_is_never_redelivered() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let order = fixture.send(TO_ORDERS);
     fixture.release(fixture.receive(&consumer, ORDERS, order, 1, AckState::Unsettled));

@@ -15,7 +15,8 @@ pub(crate) struct Output {
     /// The number of bytes at the start of `buffer` that have been written to the socket.
     written: usize,
     max_frame_bytes: usize,
-    /// Consecutive accepted deliveries, which are confirmed with a single frame.
+    /// A run of consecutive deliveries that the broker has accepted. A single `disposition` frame confirms
+    /// them all.
     accepted: Option<AcceptedRange>,
 }
 

@@ -63,13 +63,15 @@ impl<'a> Encoded<'a> {
         self.0
     }
 
-    /// Returns the content of a binary value or a string, without validating the string again.
+    /// Returns the raw bytes of a binary or string value, or `None` for any other type. Does not repeat the
+    /// UTF-8 validation of a string.
     pub(crate) fn content(self) -> Option<&'a [u8]> {
         let (&code, mut rest) = self.0.split_first()?;
         take_content(code, &mut rest).filter(|_| matches!(code, BINARY8 | BINARY32 | STRING8 | STRING32))
     }
 
-    /// Returns the described value if this value has the given descriptor.
+    /// If this value is an AMQP described type with the descriptor `expected`, returns the value that it
+    /// wraps.
     pub(crate) fn described_as(self, expected: Descriptor) -> Option<Self> {
         match self.0 {
             [DESCRIBED, SMALL_ULONG, code, value @ ..] => (*code == expected.0).then_some(Self(value)),
@@ -187,7 +189,7 @@ impl<'a> Iterator for Items<'a> {
 
 impl ExactSizeIterator for Items<'_> {}
 
-/// Splits off the first value of validated input.
+/// Removes the first encoded value from `input` and returns it. `input` must already have been validated.
 fn skip<'a>(input: &mut &'a [u8]) -> Option<Encoded<'a>> {
     let (start, mut remaining) = (*input, 1);
     while remaining > 0 {
@@ -207,7 +209,8 @@ fn validate(input: &mut &[u8], mut depth: usize) -> Result<()> {
     validate_content(code, input, depth)
 }
 
-/// Validates the descriptors that precede a format code, and returns the code. Each descriptor adds to `depth`.
+/// Validates the descriptors that precede a format code, and returns the code. Increments the nesting `depth`
+/// once per descriptor.
 fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
     while *depth <= MAX_DEPTH {
         let code = *input.split_off_first().ok_or_else(truncated)?;
@@ -270,7 +273,8 @@ fn take_content<'a>(code: u8, input: &mut &'a [u8]) -> Option<&'a [u8]> {
     input.split_off(..length)
 }
 
-/// Splits off a size or count field.
+/// Reads a size or count field from the front of `input`. The type code `code` determines whether the field
+/// is 1 or 4 bytes wide.
 fn take_size(code: u8, input: &mut &[u8]) -> Option<usize> {
     let width = if code & WIDE == 0 { 1 } else { 4 };
     usize::try_from(number(input.split_off(..width)?)).ok()

@@ -3,7 +3,7 @@
 use super::format_code::*;
 use super::reader::{Descriptor, Encoded};
 
-/// A writer that counts its values, so that it can fill in the header of a list or map.
+/// An encoder that counts the values it writes, so that it can fill in the element count of a list or map.
 pub(crate) struct Writer<'a> {
     buffer: &'a mut Vec<u8>,
     count: u32,
@@ -119,7 +119,7 @@ numbers! {
     uuid: u128 = UUID;
 }
 
-/// Appends a string or binary value that has the format code of `template` and the given `content`.
+/// Appends `content` as a string or binary value, using the same AMQP format code as `template`.
 pub(crate) fn write_with_content(buffer: &mut Vec<u8>, template: Encoded<'_>, content: &[u8]) {
     Writer::new(buffer).variable(template.as_bytes()[0], content);
 }

@@ -1,4 +1,5 @@
-//! Merges consecutive acknowledgements, because most clients send one frame per message.
+//! Merges consecutive acknowledgements into one provider command. Most clients acknowledge each message in a
+//! separate frame.
 
 use corriere_core::provider::{Ack, AckKind, Command};
 use corriere_core::{SubscriptionId, TransactionId};

@@ -12,7 +12,7 @@ use fe2o3_amqp_types::performatives::{Attach, Flow};
 
 use super::session::{LinkKey, Session};
 
-/// The number of messages to request while their size is unknown.
+/// The number of messages that a new consumer requests from the provider, before their size is known.
 const INITIAL_BATCH: u32 = 16;
 const MAX_BATCH: u64 = 1_024;
 
@@ -21,7 +21,7 @@ pub(super) struct Consumer {
     pub(super) is_browser: bool,
     /// Whether the client requested at-most-once delivery.
     pub(super) is_presettled: bool,
-    /// The outcome of a delivery that the client settles without an outcome.
+    /// The outcome to assume if the client settles a delivery but does not specify an outcome.
     pub(super) default_outcome: Option<Outcome>,
     pub(super) max_message_bytes: u64,
     pub(super) is_scheduled: bool,
@@ -30,12 +30,14 @@ pub(super) struct Consumer {
     credit: u32,
     /// The messages that the provider has dispatched and the connection has not written yet.
     queue: VecDeque<Dispatch>,
-    /// The credit that the provider has not used yet.
+    /// The credit granted to the provider that it has not used yet, in messages.
     granted: u32,
-    /// The limit for `granted` plus the length of `queue`.
+    /// The maximum number of messages to prefetch from the provider, counting both `granted` and `queue`.
+    /// Adapts to the size of the latest message.
     batch: u32,
     drain: Drain,
-    /// Whether a `Drain` command is in flight. The provider revokes `granted` when the command completes.
+    /// Whether a `Drain` command is in flight. When it completes, the provider revokes the unused credit in
+    /// `granted`.
     is_revoking: bool,
 }
 
@@ -44,7 +46,7 @@ pub(super) struct Consumer {
 enum Drain {
     Off,
     Requested,
-    /// The provider is dispatching a batch for the request.
+    /// The provider is dispatching a batch of messages in response to the drain request.
     Running,
     /// The provider has no more messages.
     Exhausted,
@@ -101,7 +103,8 @@ impl Consumer {
         self.credit > 0 && !self.queue.is_empty()
     }
 
-    /// Takes the next message, which uses one credit.
+    /// Removes the next queued message and deducts one link credit. Returns `None` if the queue is empty or
+    /// the link has no credit.
     pub(super) fn pop(&mut self) -> Option<Dispatch> {
         let dispatch = self.queue.pop_front_if(|_| self.credit > 0)?;
         self.credit -= 1;
@@ -109,15 +112,16 @@ impl Consumer {
         Some(dispatch)
     }
 
-    /// Removes a queued message after the client has withdrawn its credit. The caller requeues the message
-    /// for other consumers.
+    /// Removes a queued message that cannot be sent because the client has withdrawn its link credit. The
+    /// caller requeues the message for other consumers.
     pub(super) fn pop_excess(&mut self) -> Option<Dispatch> {
         // While the provider has credit, it would dispatch the message to this consumer again.
         let is_excess = self.credit == 0 && self.granted == 0 && !self.is_browser;
         self.queue.pop_front_if(|_| is_excess)
     }
 
-    /// Adjusts the provider's credit to the client's credit.
+    /// Returns the credit grant or drain that brings the provider's credit into line with the client's link
+    /// credit.
     pub(super) fn request_credit(&mut self) -> CreditRequest {
         let queued = self.queue.len() as u32;
         let grant = self.credit.min(self.batch).saturating_sub(queued + self.granted);
@@ -136,8 +140,8 @@ impl Consumer {
         request
     }
 
-    /// Records that a `Drain` command has completed. Call `push` first for every message that the command
-    /// dispatched.
+    /// Records that a `Drain` command has completed, which revokes the provider's unused credit. Call `push`
+    /// first for every message that the command dispatched.
     pub(super) fn on_revoked(&mut self) {
         if self.drain == Drain::Running {
             self.drain = if self.granted > 0 { Drain::Exhausted } else { Drain::Requested };
@@ -145,7 +149,8 @@ impl Consumer {
         (self.granted, self.is_revoking) = (0, false);
     }
 
-    /// Discards the unused credit if the client's drain request is complete, and returns the response.
+    /// Completes the client's drain request by discarding the unused link credit. Returns the `flow` frame to
+    /// send in response, or `None` if no drain request is ready to complete.
     pub(super) fn finish_drain(&mut self, session: &Session) -> Option<Flow> {
         let is_complete = self.credit == 0 || (self.drain == Drain::Exhausted && self.queue.is_empty());
         if self.drain == Drain::Off || !is_complete || session.is_writing() {

@@ -14,10 +14,11 @@ use super::session::{LinkKey, Session};
 use super::transactions::TransactionNumber;
 use crate::error::{Condition, Result};
 
-/// The credit that a new link receives before its message size is known.
+/// The credit that a new producer link receives, before the size of its messages is known.
 const INITIAL_WINDOW: u32 = 100;
 const MAX_WINDOW: usize = 2_000;
-/// The approximate size of the messages that a link may send before the provider confirms them.
+/// The approximate total size of the messages that a client may send on one link before the provider confirms
+/// them.
 const WINDOW_BYTES: usize = 2 * 1024 * 1024;
 
 pub(super) enum Target {
@@ -28,12 +29,12 @@ pub(super) enum Target {
     Coordinator,
 }
 
-/// A message from the client that awaits its outcome.
+/// A message from the client for which the broker has not yet sent an outcome (accepted or rejected).
 #[derive(Clone, Copy)]
 pub(super) struct IncomingDelivery {
     pub(super) producer: ProducerId,
     pub(super) id: u32,
-    /// Whether the client expects no outcome.
+    /// Whether the client sent the message pre-settled, and therefore expects no response.
     pub(super) is_settled: bool,
     pub(super) transaction: Option<TransactionNumber>,
 }
@@ -45,9 +46,9 @@ pub(super) struct Producer {
     last_message_id: MessageId,
     delivery_count: u32,
     credit: u32,
-    /// The number of deliveries that have begun and have no outcome yet.
+    /// The number of deliveries that the client has started to transfer and that have no outcome yet.
     unconfirmed: u32,
-    /// The limit for `credit` plus `unconfirmed`.
+    /// The upper limit on the sum of `credit` and `unconfirmed`.
     window: u32,
     /// The delivery whose last frame has not arrived yet.
     pub(super) incomplete: Option<IncomingDelivery>,
@@ -136,12 +137,13 @@ impl Producer {
         Ok(IncomingDelivery { producer: self.id, id, is_settled: false, transaction: None })
     }
 
-    /// Records that a delivery has an outcome.
+    /// Records that one of the client's deliveries has finished, which frees space in the credit window.
     pub(super) fn confirm(&mut self) {
         self.unconfirmed -= 1;
     }
 
-    /// Renews the credit if half of the window is free. Returns whether the client must be notified.
+    /// Tops up the link credit if the remaining credit and the unconfirmed sends together fill at most half
+    /// of the window. Returns `true` if it did, in which case the client must be notified.
     pub(super) fn renew_credit(&mut self) -> bool {
         let is_due = self.credit + self.unconfirmed <= self.window / 2;
         if is_due {

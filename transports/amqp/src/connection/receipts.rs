@@ -1,4 +1,4 @@
-//! The commands that the provider has not completed yet.
+//! Tracks the commands that the provider has not completed yet.
 
 use corriere_core::SubscriptionId;
 use corriere_core::provider::Receipt;
@@ -17,7 +17,8 @@ pub(super) enum Operation {
     /// A send, with the size of its message in bytes.
     Send(IncomingDelivery, usize),
     Commit(IncomingDelivery, Transaction),
-    /// An outcome for which the client awaits confirmation.
+    /// The client's outcome for a delivery, such as `accepted`. The client is waiting for the broker to
+    /// confirm it.
     Settle(Delivery, Outcome),
     Drain(SubscriptionId),
 }

@@ -15,11 +15,12 @@ use crate::error::{Condition, Error, Result};
 pub(crate) const MAX_CHANNEL: u16 = 4_095;
 /// Maximum number of links on one connection.
 const MAX_LINKS: usize = 16_384;
-/// The session window that the broker advertises, in frames. Link credit limits the producers instead, because
-/// a closed window would block every link of the session.
+/// The session window that the broker advertises, in frames. It is effectively unlimited, because an
+/// exhausted window would block every link in the session. The broker throttles producers with link credit
+/// instead.
 const WINDOW: u32 = i32::MAX as u32;
 
-/// The numbers that identify a link on the wire.
+/// Identifies a link on the wire by its session's channel number and its link handle.
 #[derive(Clone, Copy)]
 pub(super) struct LinkKey {
     pub(super) channel: u16,
@@ -49,7 +50,7 @@ pub(super) struct Sessions {
 }
 
 impl Sessions {
-    /// Begins a session and returns the response.
+    /// Begins a session on `channel`. Returns the `begin` frame to send in response.
     pub(super) fn begin(&mut self, channel: u16, begin: &Begin) -> Result<Begin> {
         if channel > MAX_CHANNEL || self.by_channel.contains_key(&channel) {
             return Err(Condition::FRAMING_ERROR.error(format_args!(
@@ -128,11 +129,11 @@ pub(super) struct Delivery {
     /// The id by which the client refers to the delivery.
     pub(super) id: u32,
     pub(super) subscription: SubscriptionId,
-    /// The number by which the provider refers to the delivery.
+    /// The delivery's sequence number within the provider subscription.
     pub(super) number: u64,
     /// Whether the client expects no further frames about the delivery.
     pub(super) is_settled: bool,
-    /// Whether an open transaction holds the outcome of the delivery.
+    /// Whether the client has given the delivery an outcome in a transaction that is still open.
     pub(super) is_transacted: bool,
 }
 
@@ -148,7 +149,7 @@ pub(super) struct Session {
     /// The delivery that is being written, and the number of bytes of `payload` that have been written.
     current: Option<(Delivery, usize)>,
     payload: Vec<u8>,
-    /// The consumers that wait for the client to open its window.
+    /// The consumers that cannot send until the client's incoming session window has space again.
     pub(super) blocked: BTreeSet<SubscriptionId>,
 }
 
@@ -197,7 +198,7 @@ impl Session {
         self.current.is_some()
     }
 
-    /// Returns the empty buffer in which to encode the message for `start_delivery`.
+    /// Clears and returns the payload buffer. Encode the message into it before calling `start_delivery`.
     pub(super) fn payload_buffer(&mut self) -> &mut Vec<u8> {
         self.payload.clear();
         &mut self.payload
@@ -232,7 +233,8 @@ impl Session {
         self.current.take().map(|(delivery, _)| delivery)
     }
 
-    /// Returns the first unsettled delivery from `first` to `last`. Delivery ids wrap around.
+    /// Returns the first unsettled delivery whose id is in the range `first..=last`. The range may wrap
+    /// around at `u32::MAX`.
     pub(super) fn first_unsettled(&self, first: u32, last: u32) -> Option<Delivery> {
         let entry = if first <= last {
             self.unsettled.range(first..=last).next()
@@ -242,7 +244,8 @@ impl Session {
         entry.map(|(_, delivery)| *delivery)
     }
 
-    /// Forgets a consumer. Returns the lowest and the highest number of its unsettled deliveries.
+    /// Removes a consumer from the session. Returns the lowest and highest delivery numbers among its
+    /// unsettled deliveries, or `None` if it has none.
     pub(super) fn remove_consumer(&mut self, id: SubscriptionId) -> Option<(u64, u64)> {
         self.current.take_if(|(delivery, _)| delivery.subscription == id);
         self.blocked.remove(&id);

@@ -19,7 +19,8 @@ pub(crate) struct Connection {
     pub(super) inbound: UnboundedReceiver<Inbound>,
     pub(super) output: Output,
     pub(super) container_id: String,
-    /// The authenticated user, which is empty for an anonymous client, or `None` if the broker has no users.
+    /// The name of the authenticated user. The name is empty for an anonymous client. `None` if the broker
+    /// has no users configured.
     pub(super) user: Option<String>,
     pub(super) max_message_bytes: usize,
     pub(super) sessions: Sessions,
@@ -65,7 +66,8 @@ impl Connection {
         }
     }
 
-    /// Schedules a consumer and returns it, unless it has been detached.
+    /// Queues a consumer for the next `write_deliveries` call and returns the consumer. Returns `None` if its
+    /// link has been detached.
     pub(super) fn schedule(&mut self, id: SubscriptionId) -> Option<&mut Consumer> {
         let consumer = self.consumers.get_mut(&id)?;
         if !std::mem::replace(&mut consumer.is_scheduled, true) {

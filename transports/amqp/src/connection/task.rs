@@ -1,4 +1,4 @@
-//! The event loop of a connection, and its shutdown.
+//! Runs the event loop of an AMQP connection and shuts the connection down.
 
 use std::ops::ControlFlow;
 use std::pin::pin;
@@ -15,15 +15,17 @@ use crate::codec::{FrameKind, Output};
 use crate::error::{Condition, Error};
 use crate::socket::{Disconnect, Socket, SocketReader};
 
-/// Reading pauses when this much output is unwritten, because further requests would add more responses.
+/// The number of unwritten output bytes at which the connection stops reading. Reading more requests would
+/// only queue more responses.
 const MAX_OUTPUT_BYTES: usize = 1024 * 1024;
-/// Reading pauses when unconfirmed messages exceed this total size. Link credit normally blocks producers
-/// first.
+/// The connection stops reading from the socket when the sends that the provider has not confirmed exceed
+/// this total size. Producers normally run out of link credit before the limit is reached.
 const MAX_UNCONFIRMED_BYTES: usize = 32 * 1024 * 1024;
-/// How long reading may stay paused before the connection is considered deadlocked and is closed.
+/// How long reading may stay paused if only the client can unblock it, or if other connections are waiting.
+/// After this time, the connection is closed.
 const STALL_TIMEOUT: Duration = Duration::from_secs(60);
-/// How long a closing connection waits for its blocked sends if the broker has no memory budget left to keep
-/// them.
+/// How long a closing connection waits for sends that flow control has blocked before it discards them.
+/// Applies only if no memory could be reserved for these sends.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl Connection {
@@ -96,7 +98,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles the frames that have been read. Breaks when the client closes the connection.
+    /// Handles the frames that have been read. Returns `ControlFlow::Break` if the client closes the
+    /// connection.
     async fn handle_frames(&mut self, reader: &mut SocketReader) -> Result<ControlFlow<()>, Error> {
         while let Some(frame) = reader.buffered_frame(FrameKind::Amqp)? {
             let (channel, incomplete_bytes) = (frame.channel, self.incomplete_bytes);
@@ -160,7 +163,8 @@ async fn close(socket: Socket, mut output: Output, error: Option<Error>) {
     socket.close(&mut output).await;
 }
 
-/// Waits until the broker requires the connection to close.
+/// Waits until the broker shuts down, or until the client's user is removed or its groups change. Returns the
+/// error with which to close the connection.
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     Condition::CONNECTION_FORCED.error(tokio::select! {

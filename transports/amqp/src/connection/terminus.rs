@@ -16,12 +16,13 @@ pub(crate) const SHARED_SUBSCRIPTIONS: &str = "SHARED-SUBS";
 const NO_LOCAL_FILTER: (u64, &str) = (0x0000_468c_0000_0003, "apache.org:no-local-filter:list");
 const SELECTOR_FILTER: (u64, &str) = (0x0000_468c_0000_0004, "apache.org:selector-filter:string");
 
-/// Returns the kind of destination that the capabilities of a terminus request.
+/// Returns the destination kind that is named in the capabilities of a link's source or target, if any.
 pub(super) fn requested_kind(capabilities: Option<&Array<Symbol>>) -> Option<DestinationKind> {
     KINDS.iter().find(|(_, name)| has_symbol(capabilities, name)).map(|(kind, _)| *kind)
 }
 
-/// Rejects an outcome that adds annotations to its message, because the broker cannot change a stored message.
+/// Rejects a `modified` outcome that carries message annotations, because the broker cannot change a stored
+/// message.
 pub(super) fn check_outcome(outcome: Option<&Outcome>) -> Result<()> {
     match outcome {
         Some(Outcome::Modified(Modified { message_annotations: Some(annotations), .. }))
@@ -73,7 +74,8 @@ fn filter_value<'a>(filter: &'a Value, (code, name): (u64, &str)) -> Option<&'a 
     is_match.then_some(&filter.value)
 }
 
-/// Returns the subscription that a link to `destination` requests.
+/// Returns the kind of subscription (unnamed, durable or shared) that a client requests with a link's
+/// `source`.
 pub(super) fn subscription_kind(
     source: &Source,
     destination: &Destination,
@@ -92,8 +94,9 @@ pub(super) fn subscription_kind(
     }
 }
 
-/// Returns the broker-wide name of a shared subscription. Clients append `|` and a suffix to the subscription
-/// name, because the names of their links must be unique.
+/// Derives the broker-wide name of a shared subscription from a link name. Clients make their link names
+/// unique by appending `|` and a suffix, which this function strips. Unless the subscription is `global`, the
+/// result is prefixed with the container id.
 pub(super) fn shared_name(
     link_name: &str,
     container_id: &str,

@@ -11,7 +11,7 @@ use crate::error::{Condition, Error, Result};
 
 const MAX_OPEN_TRANSACTIONS: usize = 4_096;
 
-/// The number of a transaction on its connection, starting at 1.
+/// A sequence number that identifies a transaction within its connection. The first transaction is number 1.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct TransactionNumber(u64);
 

@@ -18,7 +18,8 @@ const BYTES: i8 = 3;
 const STREAM: i8 = 4;
 const TEXT: i8 = 5;
 
-/// Converts the body. Returns `None` if no JMS body type can represent it.
+/// Converts the body sections of an AMQP message to a JMS body. Returns `None` if no JMS body type can
+/// represent them.
 pub(super) fn decode(sections: &Sections<'_>, content_type: Option<&str>) -> Option<Body> {
     let declared = sections.annotation(TYPE_ANNOTATION).and_then(Value::integer);
     let from_bytes = |bytes: &[u8]| decode_bytes(bytes, declared.or_else(|| content_type.map(implied_type)));
@@ -67,7 +68,7 @@ fn decode_bytes(bytes: &[u8], body_type: Option<i8>) -> Body {
     if body_type == Some(OBJECT) { Body::Object(ObjectBody::new(bytes)) } else { Body::bytes(bytes) }
 }
 
-/// Returns the body type of binary content that has the given media type.
+/// Infers the JMS body type (`OBJECT`, `TEXT` or `BYTES`) of a binary body from its content type.
 fn implied_type(content_type: &str) -> i8 {
     let media_type = content_type.split(';').next().unwrap_or_default().trim();
     if media_type == JAVA_OBJECT_CONTENT_TYPE {

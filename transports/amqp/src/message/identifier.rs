@@ -1,4 +1,5 @@
-//! Converts correlation ids. JMS has only string ids, so a prefix records the AMQP type.
+//! Converts correlation ids between AMQP and JMS. A JMS id is always a string, so other AMQP types are marked
+//! with a prefix such as `ID:AMQP_UUID:`.
 
 use std::fmt::Write;
 use std::sync::Arc;

@@ -27,8 +27,9 @@ const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
     ("x-opt-delivery-cron", schedule::CRON),
 ];
 
-/// Checks that a message names no sender other than `user`. Qpid JMS presents `user-id` as `JMSXUserID`, and
-/// the broker cannot correct the field because it is part of the bare message.
+/// Checks that the message's `user-id` is unset or equals `user`. Qpid JMS exposes this field as
+/// `JMSXUserID`, so it must not be forged. The broker cannot overwrite the field, because AMQP makes the bare
+/// message immutable.
 pub(crate) fn check_user_id(bytes: &[u8], user: &str) -> Result<()> {
     if Sections::parse(bytes)?.user_id_matches(user) {
         return Ok(());
@@ -70,7 +71,8 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
     Ok(message)
 }
 
-/// Converts the annotations and the bare message. Also returns the `to` address.
+/// Converts the sections of an AMQP message (its annotations and bare message) to a `Message`. Also returns
+/// the `to` address.
 pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'a str>)> {
     let mut fields = sections.properties.clone();
     let message_id = fields.field("message-id", Some)?;

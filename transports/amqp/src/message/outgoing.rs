@@ -14,7 +14,7 @@ use crate::address::{self, KINDS};
 use crate::codec::{Encoded, Value, Writer};
 
 const USER_ID: &str = "JMSXUserID";
-/// The prefix of an annotation that holds a property which the broker added to an AMQP message.
+/// The name prefix for the message annotations that carry properties added by the broker.
 const ANNOTATION_PREFIX: &str = "x-opt-";
 /// The prefixes of the properties that brokers and bridges add, change or remove while they route a message.
 const BROKER_PROPERTY_PREFIXES: &[&str] =
@@ -36,8 +36,9 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, message: &Message, delivery_count: u3
     }
 }
 
-/// Appends the sections that an AMQP client sent. Returns `None`, and appends nothing, if the message has no
-/// such sections or if they no longer describe the message because an application changed and forwarded it.
+/// Appends the message's original AMQP sections, as its producer sent them, to `buffer`. Returns `None` and
+/// appends nothing if the message has no original sections, or if they are outdated because an application
+/// changed and forwarded the message.
 fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
     let JmsValue::Bytes(bytes) = message.properties().get(ORIGINAL_SECTIONS)? else { return None };
     let sections = Sections::parse(bytes).ok()?;
@@ -79,8 +80,9 @@ fn has_same_application_properties(original: &Properties, current: &Properties) 
     original.iter().chain(current.iter()).all(|(name, _)| is_managed_by_broker(name) || is_same(name))
 }
 
-/// Writes the sender's annotations. The bare message must not change, so the properties that the broker added,
-/// such as the cause of a dead letter, are also written as annotations.
+/// Writes the sender's message annotations, plus an annotation for each property that the broker added or
+/// changed, such as the dead-letter cause. The broker cannot send these as properties, because AMQP forbids
+/// changes to the bare message, which includes the properties.
 fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Properties, current: &Properties) {
     let added: BTreeMap<_, _> = current
         .iter()

@@ -6,7 +6,8 @@ use crate::address::KINDS;
 use crate::codec::{Descriptor, Encoded, Items, Value, write_with_content};
 use crate::error::{Condition, Result};
 
-/// The name of the message property that holds the original sections.
+/// The name of the message property that preserves the original AMQP sections. Content that is copied
+/// verbatim into the JMS body is omitted.
 pub(super) const ORIGINAL_SECTIONS: &str = "JMS_AMQP_SECTIONS";
 
 pub(super) const DESTINATION_ANNOTATION: &str = "x-opt-jms-dest";
@@ -34,11 +35,12 @@ pub(crate) struct Sections<'a> {
     pub(super) properties: Items<'a>,
     pub(super) application_properties: Items<'a>,
     pub(super) body: BodySections<'a>,
-    /// The encoding of the message annotations.
+    /// The message annotations section, as encoded bytes.
     pub(super) encoded_annotations: &'a [u8],
-    /// The encoding of the body sections.
+    /// The raw bytes of the body sections.
     pub(super) encoded_body: &'a [u8],
-    /// The encoding of the bare message and the footer.
+    /// The encoded bytes of the AMQP bare message (properties, application properties and body) and the
+    /// footer.
     immutable: &'a [u8],
     footer_bytes: usize,
 }
@@ -49,7 +51,8 @@ pub(super) enum BodySections<'a> {
     Data(Encoded<'a>),
     Sequence(Encoded<'a>),
     Value(Encoded<'a>),
-    /// Several data sections or several sequence sections.
+    /// The body consists of several `data` sections or several `amqp-sequence` sections. The descriptor
+    /// identifies which kind.
     Multiple(Descriptor),
 }
 
@@ -107,18 +110,21 @@ impl<'a> Sections<'a> {
         entries.find(|(key, _)| key.value().text() == Some(name)).map(|(_, value)| value.value())
     }
 
-    /// Returns the kind of destination that the annotation `name` specifies.
+    /// Reads the message annotation `name` as a destination kind. Returns `None` if the annotation is missing
+    /// or invalid.
     pub(super) fn destination_kind(&self, name: &str) -> Option<DestinationKind> {
         KINDS.get(self.annotation(name)?.integer::<usize>()?).map(|(kind, _)| *kind)
     }
 
-    /// Returns the body if it is a single string or binary value, whose content the JMS body holds verbatim.
+    /// Returns the body if it is a single string or binary value. The content of such a value becomes the JMS
+    /// message body without conversion.
     pub(super) fn verbatim_body(&self) -> Option<Encoded<'a>> {
         let (BodySections::Data(body) | BodySections::Value(body)) = self.body else { return None };
         body.content().is_some().then_some(body)
     }
 
-    /// Copies the annotations, the bare message and the footer, but omits the content of a verbatim body.
+    /// Copies the annotations, the bare message and the footer. If the body is a single string or binary
+    /// value, the copy omits its content, which the JMS body already holds.
     pub(super) fn copy_without_content(&self) -> Box<[u8]> {
         let omitted = self.verbatim_body().and_then(Encoded::content).unwrap_or_default().len();
         let mut copy = Vec::with_capacity(self.encoded_annotations.len() + self.immutable.len() - omitted);
@@ -127,7 +133,8 @@ impl<'a> Sections<'a> {
         copy.into_boxed_slice()
     }
 
-    /// Appends the bare message and the footer. `content` replaces the content of a verbatim body.
+    /// Appends the bare message and the footer to `buffer`. If the body is a single string or binary value,
+    /// writes `content` in place of its content.
     pub(super) fn write_immutable(&self, buffer: &mut Vec<u8>, content: &[u8]) {
         let Some(body) = self.verbatim_body() else { return buffer.extend_from_slice(self.immutable) };
         let (bare, footer) = self.immutable.split_at(self.immutable.len() - self.footer_bytes);
@@ -137,10 +144,10 @@ impl<'a> Sections<'a> {
     }
 }
 
-/// A position between two sections.
+/// Reads the sections of an encoded AMQP message in order.
 struct Cursor<'a> {
     rest: &'a [u8],
-    /// The first section of `rest`.
+    /// The first section in the unread bytes (`rest`), or `None` at the end of the message.
     next: Option<Encoded<'a>>,
 }
 
@@ -149,7 +156,7 @@ impl<'a> Cursor<'a> {
         Ok(Self { rest, next: if rest.is_empty() { None } else { Some(Encoded::read(&mut &*rest)?) } })
     }
 
-    /// Returns the bytes between an earlier position and this position.
+    /// Returns the bytes that have been consumed since `earlier` was the remaining input.
     fn consumed_of(&self, earlier: &'a [u8]) -> &'a [u8] {
         &earlier[..earlier.len() - self.rest.len()]
     }

@@ -50,13 +50,13 @@ fn bare_message_and_footer_are_preserved_byte_for_byte() {
 }
 
 #[test]
-fn binary_body_is_stored_once() {
+fn binary_body_is_not_duplicated_in_memory() {
     let message = receive(&build(|writer| writer.described(DATA).binary(&[0; 10_000])));
     assert!(message.size() < 11_000);
 }
 
 #[test]
-fn changes_by_a_forwarding_application_replace_the_original_sections() {
+fn body_and_header_changes_by_a_forwarding_application_reach_the_consumer() {
     let original = receive(&build(|writer| writer.described(VALUE).string("order")));
     let (mut new_body, mut new_header) = (original.clone(), original);
     *new_body.body_mut().unwrap() = Body::bytes(vec![0xff]);
@@ -66,7 +66,7 @@ fn changes_by_a_forwarding_application_replace_the_original_sections() {
 }
 
 #[test]
-fn properties_that_a_forwarding_application_changes_reach_the_consumer() {
+fn forwarded_message_is_delivered_with_its_modified_properties() {
     let original = receive(&build(|writer| {
         writer.described(APPLICATION_PROPERTIES).map(|map| {
             map.string("status");

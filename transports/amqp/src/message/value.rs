@@ -1,4 +1,4 @@
-//! Converts the values of properties, map entries and stream items.
+//! Converts message properties, map entries and stream items between AMQP and JMS value types.
 
 use bytes::Bytes;
 use corriere_core::Value as JmsValue;

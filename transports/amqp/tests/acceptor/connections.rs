@@ -14,7 +14,7 @@ async fn amqp_0_9_1_client_receives_the_supported_protocol_header() {
 }
 
 #[tokio::test]
-async fn container_may_have_several_connections_unless_it_demands_a_sole_connection() {
+async fn connections_may_share_a_container_id_unless_sole_connection_is_requested() {
     let server = Server::start("").await;
     let mut peers = [Peer::open(&server).await, Peer::open(&server).await];
     for peer in &mut peers {
@@ -28,7 +28,7 @@ async fn container_may_have_several_connections_unless_it_demands_a_sole_connect
 }
 
 #[tokio::test]
-async fn connection_limit_and_shutdown_are_reported() {
+async fn close_frame_tells_the_client_about_the_connection_limit_or_broker_shutdown() {
     let server = Server::start("?maximumConnections=1").await;
     let mut peer = Peer::open(&server).await;
     peer.attach(sender(0, "orders")).await;
@@ -54,7 +54,7 @@ async fn broker_sends_heartbeats_and_closes_a_connection_that_never_completes_it
 }
 
 #[tokio::test]
-async fn client_that_never_opens_is_disconnected() {
+async fn client_that_never_sends_an_open_frame_is_disconnected() {
     let server = Server::start("?wireFormat.connectAttemptTimeout=2000").await;
     Peer::connect(&server, PROTOCOL_HEADER).await.0.expect_close("connectAttemptTimeout").await;
 }

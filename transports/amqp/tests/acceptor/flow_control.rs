@@ -5,7 +5,7 @@ use fe2o3_amqp_types::definitions::SenderSettleMode;
 use crate::support::*;
 
 #[tokio::test]
-async fn drain_delivers_a_backlog_of_several_batches_before_it_discards_the_credit() {
+async fn drain_delivers_all_of_a_large_backlog_before_discarding_unused_credit() {
     let server = Server::start("").await;
     server.fill("orders", 100, &data(50_000)).await;
     let mut peer = Peer::open(&server).await;

@@ -1,4 +1,5 @@
-//! Tests the acceptor with Qpid Proton, and with raw frames where a client library hides the behaviour.
+//! Tests the AMQP acceptor with the Qpid Proton client. Behaviour that a client library would hide is tested
+//! with raw frames.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 

@@ -1,4 +1,4 @@
-//! Dispositions, failed consumers and failed transactions.
+//! Tests of AMQP dispositions, consumer failures and failed transactions.
 
 use fe2o3_amqp_types::definitions::{Fields, Handle, Role};
 use fe2o3_amqp_types::messaging::{Accepted, AmqpValue, DeliveryState, Modified, Outcome, TargetArchetype};
@@ -19,7 +19,8 @@ async fn consume(server: &Server, count: u32) -> Peer {
     peer
 }
 
-/// Declares a transaction. Returns the state that enlists a delivery, and the message that commits.
+/// Declares a transaction. Returns the delivery state that accepts a delivery within the transaction, and the
+/// encoded `Discharge` message that commits the transaction.
 async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
     let target = Some(Box::new(TargetArchetype::Coordinator(Coordinator { capabilities: None })));
     peer.attach(Attach { target, ..sender(COORDINATOR, "") }).await;
@@ -32,7 +33,7 @@ async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn disposition_applies_to_its_range_and_is_confirmed_if_unsettled() {
+async fn broker_applies_a_disposition_to_its_whole_range_and_confirms_an_unsettled_one() {
     let server = Server::start("").await;
     server.fill("orders", 5, &data(1)).await;
     let mut peer = consume(&server, 5).await;
@@ -82,7 +83,7 @@ async fn malformed_message_rolls_back_its_transaction() {
 }
 
 #[tokio::test]
-async fn detaching_the_coordinator_rolls_back() {
+async fn detaching_the_coordinator_link_rolls_back_the_open_transaction() {
     let server = Server::start("").await;
     server.fill("orders", 1, &data(1)).await;
     let mut peer = consume(&server, 1).await;

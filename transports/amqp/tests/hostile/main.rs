@@ -1,6 +1,7 @@
-//! Checks that hostile clients receive an error, use little memory and do not affect other clients.
+//! Tests that hostile clients receive an error, cannot make the broker use much memory, and do not affect
+//! other clients.
 //!
-//! This binary has a single test, because the allocator measures the whole process.
+//! This binary has a single test, because memory use is measured for the whole process.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 

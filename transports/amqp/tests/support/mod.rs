@@ -1,4 +1,4 @@
-//! A broker with an AMQP listener, and a client that exchanges raw frames with it.
+//! Test helpers: a broker with an AMQP listener, and a client that exchanges raw frames with it.
 
 #![allow(dead_code, reason = "each test binary uses a part of the helpers")]
 
@@ -77,7 +77,7 @@ impl Server {
 pub(crate) struct Peer(pub(crate) TcpStream);
 
 impl Peer {
-    /// Exchanges protocol headers, and returns the header of the broker.
+    /// Connects and sends the protocol header `header`. Returns the peer and the broker's protocol header.
     pub(crate) async fn connect(server: &Server, header: &[u8]) -> (Self, [u8; 8]) {
         let (mut socket, mut response) =
             (TcpStream::connect(server.listener.local_address()).await.unwrap(), [0; 8]);
@@ -242,7 +242,8 @@ pub(crate) fn transfer(handle: u32, id: u32) -> Transfer {
     Transfer { handle: Handle(handle), delivery_id: Some(id), ..minimal }
 }
 
-/// Opens the session window and allows a link to receive `total` messages since it was attached.
+/// Builds a `flow` frame that opens the session window and grants credit to the link `handle`. `total` counts
+/// all messages since the link was attached.
 pub(crate) fn credit(handle: u32, total: u32) -> Flow {
     let minimal = serde_amqp::from_slice(b"\0\x53\x13\xc0\x05\x04\x40\x43\x43\x43").unwrap();
     Flow { handle: Some(Handle(handle)), link_credit: Some(total), incoming_window: u32::MAX, ..minimal }

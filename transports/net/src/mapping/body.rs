@@ -1,4 +1,5 @@
-//! Converts between opaque bodies and the JMS body types. Maps and streams are represented as JSON.
+//! Converts message bodies between raw bytes and the JMS body types. Maps and streams are represented as
+//! JSON.
 
 use std::borrow::Cow;
 use std::str::FromStr;

@@ -33,8 +33,9 @@ impl Failures {
         is_allowed
     }
 
-    /// Undoes the last `charge` after a successful login. Earlier failures stay recorded, so that a
-    /// legitimate login does not reset the limit for an attacker at the same address.
+    /// Removes the failure that `charge` recorded in advance for a login that has now succeeded. Earlier
+    /// failures stay recorded, so that a legitimate login does not reset the limit for an attacker at the
+    /// same address.
     pub(super) fn refund(&mut self) {
         self.until -= FAILURE_DECAY;
     }

@@ -1,4 +1,4 @@
-//! Selects the cryptographic library.
+//! Selects the rustls crypto provider.
 
 use std::sync::Arc;
 

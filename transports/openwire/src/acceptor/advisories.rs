@@ -29,7 +29,7 @@ pub(super) struct AdvisoryInterest {
 
 impl AdvisoryInterest {
     /// Determines which advisories a consumer of `destination` wants. Returns `None` unless `destination` is
-    /// made up of the advisory topics for temporary destinations.
+    /// the advisory topic for temporary queues, the one for temporary topics, or a composite of them.
     pub(super) fn from_destination(destination: &wire::Destination) -> Option<Self> {
         let mut interest = Self { queues: false, topics: false };
         let mut count = 0;

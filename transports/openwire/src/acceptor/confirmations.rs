@@ -41,10 +41,11 @@ pub(super) enum PendingAction {
     /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses a flow
     /// control window.
     Sent { responder: Responder, producer_ack: Option<Box<wire::ProducerAck>>, send_info: SendInfo },
-    /// Applies a transaction's acks on commit, or reverts them on rollback.
+    /// Responds to a commit or rollback. A successful commit makes the transaction's acks final. Otherwise,
+    /// the deliveries become unacknowledged again.
     TransactionEnded { transaction: TransactionId, is_commit: bool, responder: Responder },
     /// Responds to an XA request. `joined` is set if the request is a `Begin` that added the branch to this
-    /// connection, so that a failure can remove it again.
+    /// connection. The branch is removed again if the request fails.
     Xa { joined: Option<TransactionId>, responder: Responder },
     /// Runs when the provider has dispatched all available messages in response to a drain request. If the
     /// client is still waiting, sends an empty `MessageDispatch` to signal that there are no more messages.

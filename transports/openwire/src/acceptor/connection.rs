@@ -46,8 +46,8 @@ pub(super) struct Producer {
 /// is accepted.
 #[derive(Debug)]
 pub(super) struct Upstream {
-    /// This field is declared first so that the provider connection is dropped before `_registration`
-    /// releases the connection id.
+    /// The connection to the provider. Declared first so that it is dropped before `_registration` releases
+    /// the connection id.
     pub(super) provider: Arc<dyn ProviderConnection>,
     pub(super) id: Arc<str>,
     _registration: Registration,
@@ -319,7 +319,7 @@ impl Connection {
         }
     }
 
-    /// Returns the client id for logging.
+    /// Returns the client id for use in log messages, or `none` if the connection has no client id.
     pub(super) fn client_id(&self) -> &str {
         self.client_id.as_deref().unwrap_or("none")
     }

@@ -45,15 +45,16 @@ impl Outgoing {
     }
 }
 
-/// A message for a consumer.
+/// A message that is waiting to be written to a consumer's connection.
 #[derive(Debug)]
 pub(super) struct Delivery {
     consumer: wire::ConsumerId,
     sequence: i64,
-    /// Whether the delivery is for a pull consumer (zero prefetch). No prefetch window bounds such
-    /// deliveries, so the `max_queued_responses` limit applies to them instead.
+    /// Whether the delivery is for a pull consumer (zero prefetch). Pull consumers have no prefetch window,
+    /// so their deliveries are limited by `max_queued_responses` instead.
     is_pulled: bool,
-    /// Whether to send `MarkWritten` to the provider when this delivery leaves the outbox.
+    /// Whether to send `MarkWritten` to the provider when this delivery is taken from the outgoing queue to
+    /// be written to the socket.
     is_reported: bool,
     pub(super) dispatch: Dispatch,
 }
@@ -68,7 +69,8 @@ pub(super) enum ConnectionEvent {
     /// The writer task has caught up with a pull consumer's deliveries. The connection can now grant the
     /// provider more credit for that consumer, or complete a pending drain request.
     CreditReady { subscription: SubscriptionId },
-    /// The writer task has processed a third-party consumer's deliveries up to `number`.
+    /// The writer task has dequeued the deliveries up to `number` for a consumer of a non-Corriere client.
+    /// The connection reports this to the provider with `MarkWritten`.
     Written { subscription: SubscriptionId, number: u64 },
     /// An XA branch that this connection joined was committed or rolled back.
     BranchCompleted { transaction: TransactionId, is_committed: bool },
@@ -105,8 +107,8 @@ pub(super) struct Consumer {
     /// Outgoing items that are held back so that they cannot reach the client before the response to its
     /// `ConsumerInfo`. `None` once that response has been queued.
     buffered: Option<Vec<Outgoing>>,
-    /// Bytes queued since the last delivery that triggers a `MarkWritten` command. `None` for a Corriere
-    /// client, which reports its own progress.
+    /// The total size of the messages queued since a delivery last triggered a `MarkWritten` command. `None`
+    /// for a Corriere client, which reports its own progress.
     unreported_bytes: Option<u64>,
 }
 
@@ -132,8 +134,8 @@ impl Consumer {
         }
     }
 
-    /// Adds the message's size to `unreported_bytes`. Returns whether this delivery must trigger
-    /// `MarkWritten`.
+    /// Adds the message's size to `unreported_bytes`. When that total reaches `PREFETCH_REPORT_BYTES`, resets
+    /// it and returns `true`. A `MarkWritten` command must then be submitted for this delivery.
     fn is_report_due(&mut self, dispatch: &Dispatch) -> bool {
         let Some(bytes) = &mut self.unreported_bytes else { return false };
         *bytes += dispatch.message.size() as u64;
@@ -198,7 +200,8 @@ impl Deliveries {
         state.consumers.get_mut(&subscription)?.grants.next(credit_slice)
     }
 
-    /// Records that a delivery has left the outbox, whether or not it could be encoded.
+    /// Records that a delivery was taken from the connection's outgoing queue, whether or not it could be
+    /// encoded.
     pub(super) fn on_dequeued(&self, delivery: &Delivery) {
         if delivery.is_reported {
             let Dispatch { subscription, number, .. } = delivery.dispatch;
@@ -241,7 +244,8 @@ impl Deliveries {
         self.outbox.push(outgoing);
     }
 
-    /// Queues the items that were buffered while the consumer was being opened.
+    /// Moves the output that was buffered while the consumer was being opened to the connection's outgoing
+    /// queue. Later deliveries are no longer buffered.
     pub(super) fn start_dispatch(&self, subscription: SubscriptionId) {
         let mut state = self.lock();
         if let Some(consumer) = state.consumers.get_mut(&subscription) {

@@ -26,8 +26,8 @@ pub(super) const MAX_HANDSHAKE_FRAME_BYTES: usize = SMALL_FRAME_BYTES;
 pub struct ConnectionLimits {
     /// Maximum total size of in-flight asynchronous sends from a third-party client. Default: 1 MiB.
     pub max_async_send_bytes: usize,
-    /// Maximum total size of the in-flight commands that `max_async_send_bytes` does not cover. Default: 16
-    /// MiB.
+    /// Maximum total size of in-flight commands, excluding the asynchronous sends that count towards
+    /// `max_async_send_bytes`. Default: 16 MiB.
     pub max_request_bytes: usize,
     /// Maximum number of responses and advisories waiting to be written. Default: 4096.
     pub max_queued_responses: usize,
@@ -63,7 +63,7 @@ pub(super) struct InFlight {
     request_bytes: usize,
 }
 
-/// The memory, in bytes, that an in-flight command counts against the connection's limits.
+/// The number of bytes charged to the connection's memory limits for one in-flight command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum MemoryUsage {
     /// The bytes used by an asynchronous send, for which the client expects no response.

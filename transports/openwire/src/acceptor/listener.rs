@@ -1,4 +1,4 @@
-//! The handle of a running OpenWire server.
+//! The `Acceptor` type, which starts and stops an OpenWire server.
 
 use std::net::SocketAddr;
 use std::sync::Arc;

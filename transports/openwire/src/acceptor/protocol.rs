@@ -21,7 +21,7 @@ use crate::extensions;
 pub struct OpenWire(Arc<Shared>);
 
 impl OpenWire {
-    /// Creates the protocol for the listener that is bound to `url`.
+    /// Creates the OpenWire protocol handler for the listener that is bound to `url`.
     #[must_use]
     pub fn new(
         provider: Arc<dyn Provider>,

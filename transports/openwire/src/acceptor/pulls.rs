@@ -70,8 +70,9 @@ impl Pulls {
 /// or two.
 const MAX_QUEUED_REQUESTS: usize = 1_024;
 
-/// Tracks the credit granted by a Corriere consumer. The credit is forwarded to the provider in batches as
-/// deliveries are written. This bounds memory use if the client grants a lot of credit but stops reading.
+/// Tracks the credit granted by a consumer that uses the Corriere client. The credit is forwarded to the
+/// provider in batches, as earlier deliveries are written to the socket. This bounds memory use if the client
+/// grants a lot of credit but stops reading.
 #[derive(Debug, Default)]
 pub(super) struct Grants {
     /// Credit that the client has granted but that has not been forwarded to the provider yet.
@@ -81,8 +82,8 @@ pub(super) struct Grants {
     /// The number of deliveries waiting to be written to the socket.
     unwritten: u32,
     drain: Drain,
-    /// Whether credit was restored during the current drain because a message failed to encode. The drain
-    /// does not cover that credit, so it must be repeated.
+    /// Whether credit was restored during the current drain because a message failed to encode. If so, the
+    /// drain must be repeated, because it does not cover the restored credit.
     credit_restored: bool,
     /// Credit requests that are waiting for the current drain to complete.
     queued: VecDeque<Request>,
@@ -112,8 +113,8 @@ pub(super) enum CreditAction {
     Drained,
 }
 
-/// A request to grant or drain credit. Used both for requests from the client and for requests to the
-/// provider.
+/// A request to grant or drain credit. The acceptor receives these requests from the client and also submits
+/// them to the provider.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Request {
     Grant(u32),
@@ -121,8 +122,8 @@ pub(super) enum Request {
 }
 
 impl Grants {
-    /// Applies a credit request from the client, or queues the request if a drain is in progress. Returns
-    /// `false` if the queue is full.
+    /// Handles a client's request to grant or drain credit. While a drain is in progress, the request is
+    /// queued instead. Returns `false` if too many requests are already queued.
     pub(super) fn request(&mut self, request: Request) -> bool {
         if self.drain == Drain::None {
             self.apply(request);
@@ -151,7 +152,8 @@ impl Grants {
         self.unwritten += 1;
     }
 
-    /// Restores the credit used by an undeliverable message, and repeats any drain in progress.
+    /// Restores the credit that an undeliverable message consumed. If a drain is in progress, it will be
+    /// repeated so that the restored credit is used.
     pub(super) fn on_undeliverable(&mut self) {
         self.unwritten = self.unwritten.saturating_sub(1);
         self.outstanding += 1;
@@ -162,7 +164,8 @@ impl Grants {
         }
     }
 
-    /// Records a written delivery and returns whether [`Self::next`] has work to do.
+    /// Records that a delivery was written to the socket. Returns whether [`Self::next`] now has an action to
+    /// return. `slice` is the maximum number of messages in flight to this consumer.
     pub(super) fn on_written(&mut self, slice: u32) -> bool {
         self.unwritten = self.unwritten.saturating_sub(1);
         match self.drain {
@@ -172,7 +175,8 @@ impl Grants {
         }
     }
 
-    /// Returns the next action. After each state change, call this until it returns `None`.
+    /// Returns the next flow control action. After each state change, call this until it returns `None`.
+    /// `slice` is the maximum number of messages in flight to this consumer.
     pub(super) fn next(&mut self, slice: u32) -> Option<CreditAction> {
         match self.drain {
             Drain::None | Drain::Requested => self.next_request(slice).map(CreditAction::Submit),
@@ -198,8 +202,8 @@ impl Grants {
         })
     }
 
-    /// Records that the provider has completed a drain. If the provider did not use all of its credit, it has
-    /// run out of messages, so any credit that has not been forwarded yet is discarded as well.
+    /// Records that the provider has completed a drain. Unused credit means that the provider has run out of
+    /// messages. In that case, the credit that has not been forwarded yet is discarded too.
     pub(super) fn on_drained(&mut self) {
         if std::mem::take(&mut self.credit_restored) {
             self.drain = Drain::Requested;
@@ -222,8 +226,8 @@ impl Grants {
     }
 
     /// Returns how much credit can be forwarded to the provider now. `slice` is the maximum number of
-    /// messages in flight to this consumer. Returns 0 while more than half of `slice` is in use, to avoid
-    /// many small grants.
+    /// messages that may be in flight to this consumer. To avoid many small grants, returns 0 until at most
+    /// half that many are in flight.
     fn available_credit(&self, slice: u32) -> u32 {
         let used = self.outstanding.saturating_add(self.unwritten);
         if used <= slice / 2 { slice - used } else { 0 }
@@ -238,7 +242,7 @@ pub(super) struct PullTimers {
 }
 
 impl PullTimers {
-    /// Sets a consumer's timer, or cancels it if `at` is `None`.
+    /// Sets the time at which a consumer's `MessagePull` times out, or cancels the timeout if `at` is `None`.
     pub(super) fn set(&mut self, subscription: SubscriptionId, at: Option<Instant>) {
         if let Some(earlier) = self.by_subscription.remove(&subscription) {
             self.by_deadline.remove(&(earlier, subscription));
@@ -270,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn late_drain_completion_for_a_satisfied_pull_does_not_end_the_next_pull() {
+    fn drain_that_completes_after_its_pull_got_a_message_does_not_end_the_next_pull() {
         let mut pulls = Pulls::default();
         assert!(pulls.begin() && pulls.expire());
         pulls.on_delivery();

@@ -148,7 +148,8 @@ impl Connection {
         tokio::join!(close_socket, finish_sends);
     }
 
-    /// Logs a client-initiated disconnect and the number of requeued messages.
+    /// Logs a client-initiated disconnect and the number of requeued messages. Logs nothing if `is_graceful`
+    /// is `None`, which means that the client did not initiate the disconnect.
     fn log_disconnect(&self, is_graceful: Option<bool>) {
         let (peer, client_id, returned) = (self.peer, self.client_id(), self.returned);
         match is_graceful {
@@ -350,8 +351,8 @@ fn has_lasting_effect(command: &Structure) -> bool {
     !matches!(command, Structure::ConnectionInfo(_) | Structure::ConsumerInfo(_) | Structure::MessagePull(_))
 }
 
-/// Returns whether a command is a send or an ack that requires no response. Clients do not resend such
-/// commands after a failover.
+/// Returns whether a command is a send or an ack for which the client expects no response. Clients do not
+/// resend such commands after a failover.
 fn is_oneway(command: &Structure) -> bool {
     matches!(command, Structure::Message(_) | Structure::MessageAck(_)) && !command.response_required()
 }

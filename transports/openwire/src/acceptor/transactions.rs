@@ -31,7 +31,8 @@ impl Transactions {
         is_new
     }
 
-    /// Removes a transaction and returns the ranges of deliveries that were acknowledged in it.
+    /// Removes a transaction. Returns the deliveries that were acknowledged in it, as `(subscription, first,
+    /// last)` ranges of delivery numbers.
     pub(super) fn remove(&mut self, transaction: &TransactionId) -> Vec<(SubscriptionId, u64, u64)> {
         self.0.remove(transaction).unwrap_or_default().ranges
     }

@@ -17,7 +17,7 @@ pub(super) struct UnackedDeliveries {
     deliveries: BTreeMap<u64, Entry>,
     by_id: HashMap<MessageId, DeliveryNumbers>,
     epoch: u32,
-    /// The highest delivery number that the client reported as delivered to the application.
+    /// The sequence number of the latest delivery that the client reported as passed to the application.
     last_delivered: u64,
     /// Whether tracking is off because the client never acknowledges.
     is_disabled: bool,
@@ -30,12 +30,13 @@ pub(super) struct UnackedDeliveries {
 #[derive(Debug)]
 struct DeliveryNumbers {
     oldest: u64,
-    /// Boxed because duplicates are rare, and small entries make the hash table faster.
+    /// The later deliveries with the same message id. Boxed because duplicates are rare, and small entries
+    /// make the hash table faster.
     duplicates: Option<Box<Duplicates>>,
 }
 
-/// An index of the second and later deliveries that have the same message id. The index keeps ack lookups
-/// fast even if a producer reuses an id many times.
+/// An index of the deliveries whose message id duplicates that of an earlier delivery. The index keeps ack
+/// lookups fast even if a producer reuses an id many times.
 #[derive(Debug, Default)]
 struct Duplicates {
     /// Maps each delivery number to the `brokerSequenceId` that was sent to the client.
@@ -175,8 +176,8 @@ impl UnackedDeliveries {
     /// Returns the delivery number for a message id.
     ///
     /// If several deliveries have the same message id, prefers the delivery whose broker sequence id matches
-    /// `id`. If none matches, searches from delivery number `from` for the first delivery that has not been
-    /// acknowledged in a transaction.
+    /// the one in `id`. If none matches, picks the first delivery at or after number `from` that has not been
+    /// acknowledged in a transaction. Falls back to the oldest delivery.
     fn find(&self, id: &wire::MessageId, from: u64) -> Option<u64> {
         let DeliveryNumbers { oldest, duplicates } = self.lookup(id)?;
         let Some(duplicates) = duplicates else { return Some(*oldest) };
@@ -263,14 +264,13 @@ impl UnackedDeliveries {
         }
     }
 
-    /// Returns the oldest delivery that is not acknowledged in an open transaction.
+    /// Returns the number of the oldest delivery, skipping any that were acknowledged in an open transaction.
     pub(super) fn oldest(&self) -> Option<u64> {
         self.deliveries.iter().find(|(_, entry)| entry.transaction.is_none()).map(|(number, _)| *number)
     }
 
-    /// Marks the consumer as closed, so that no new deliveries are recorded. Deliveries after
-    /// `last_delivered` are discarded. Earlier deliveries are kept so that the client can still acknowledge
-    /// them.
+    /// Marks the consumer as closed, so that no new deliveries are recorded. Discards the deliveries after
+    /// `last_delivered`, and keeps the rest so that the client can still acknowledge them.
     pub(super) fn close(&mut self, last_delivered: u64) {
         self.is_closed = true;
         self.remove_after(last_delivered);
@@ -281,28 +281,28 @@ impl UnackedDeliveries {
         self.is_closed && self.deliveries.is_empty()
     }
 
-    /// Returns the last delivery whose broker sequence id is at most `sequence`.
+    /// Returns the delivery number of the last delivery whose broker sequence id is at most `sequence`.
     pub(super) fn up_to(&self, sequence: i64) -> Option<u64> {
         self.deliveries.iter().rev().find(|(_, entry)| entry.sequence <= sequence).map(|(number, _)| *number)
     }
 
     /// Builds a command that tells the provider to set the redelivered flag on every delivery whose broker
     /// sequence id is at most `last`. If `last` is [`LAST_DELIVERED_UNKNOWN`], the command covers all
-    /// deliveries.
+    /// deliveries. Returns `None` if no delivery qualifies.
     pub(super) fn flag_up_to(&self, subscription: SubscriptionId, last: i64) -> Option<Command> {
         let last = self.up_to(if last == LAST_DELIVERED_UNKNOWN { i64::MAX } else { last })?;
         let kind = AckKind::PossiblyDelivered;
         Some(Command::Acknowledge(Ack { subscription, first: 1, last, kind, transaction: None }))
     }
 
-    /// Returns the delivery whose broker sequence id equals `sequence`.
+    /// Returns the delivery number of the message whose broker sequence id equals `sequence`.
     pub(super) fn find_by_sequence(&self, sequence: i64) -> Option<u64> {
         self.up_to(sequence)
             .filter(|number| self.deliveries.get(number).is_some_and(|entry| entry.sequence == sequence))
     }
 
-    /// Returns the number of the latest delivery that is known to have reached the application. Returns 0 if
-    /// there is none.
+    /// Returns the highest delivery number that is known to have reached the application, or 0 if there is
+    /// none.
     pub(super) fn last_delivered(&self) -> u64 {
         self.last_delivered
     }

@@ -309,7 +309,8 @@ impl State {
         Ok(self.remove(consumer, last_delivered))
     }
 
-    /// Removes a subscription. Sends `RemoveInfo` if it has not been sent yet.
+    /// Removes a subscription, and sends `RemoveInfo` if it has not been sent yet. Returns a receipt for the
+    /// broker's response only if `is_awaited` is set and this call sent the command.
     pub(super) fn remove_subscription(&mut self, id: SubscriptionId, is_awaited: bool) -> Option<Receipt> {
         self.fail_drains(id);
         let subscription = self.subscriptions.remove(&id)?;

@@ -125,7 +125,8 @@ async fn close_timeout(shared: &Shared) -> LinkError {
     LinkError::Closed
 }
 
-/// Writes queued commands until the outbox is closed, then waits for the broker to disconnect.
+/// Writes queued commands until the outbox is closed, then gives the broker `close_timeout` to disconnect.
+/// Returns the reason why the connection ended.
 async fn write_loop(
     shared: &Shared,
     outbox: &Outbox<Structure>,

@@ -141,8 +141,8 @@ impl MockPeer {
         assert!(matches!(result, Err(LinkError::Frame(_))), "{result:?}");
     }
 
-    /// Buffers a command without flushing it. The next call to `send` writes both commands to the socket at
-    /// once.
+    /// Buffers a command without flushing it. The next call to `send` writes the buffered command and its own
+    /// command to the socket together.
     pub(super) fn put(&mut self, structure: impl Into<Structure>) {
         self.writer.put(&structure.into()).unwrap();
     }

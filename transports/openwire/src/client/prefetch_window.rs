@@ -122,7 +122,8 @@ mod tests {
 
     const SUBSCRIPTION: SubscriptionId = SubscriptionId(2);
 
-    /// Opens a consumer with a prefetch of 10.
+    /// Opens a consumer with a prefetch of 10. If `is_corriere` is set, the mock broker announces Corriere's
+    /// protocol extensions.
     async fn consumer(is_corriere: bool) -> (Client, MockPeer, ConsumerId) {
         let mut wire_options = WireFormatOptions::default();
         if is_corriere {

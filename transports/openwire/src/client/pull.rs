@@ -46,7 +46,7 @@ pub(super) enum Request {
 }
 
 impl Request {
-    /// Returns the value for `MessagePull.timeout`.
+    /// Returns the value for `MessagePull.timeout`: 0 to wait indefinitely, or -1 not to wait.
     pub(super) fn timeout(self) -> i64 {
         match self {
             Self::Wait => 0,
@@ -93,8 +93,9 @@ impl Pull {
         self.awaits_response = false;
     }
 
-    /// Returns the next pull request to send, if any. Must be called after every state change. The confirmers
-    /// of any completed drains are appended to `drained`.
+    /// Returns the next pull request to send, if any. Must be called after every state change. For each drain
+    /// request that has completed, appends its `Confirmer` to `drained` so that the caller can report the
+    /// completion.
     ///
     /// `is_blocked` means that a message is waiting for redelivery. No new messages are pulled in that case.
     pub(super) fn next_request(&mut self, is_blocked: bool, drained: &mut Vec<Confirmer>) -> Option<Request> {
@@ -119,7 +120,7 @@ impl Pull {
         (can_pull && self.credit > 0).then(|| self.request(Request::Wait))
     }
 
-    /// Returns all pending drains so that the caller can fail them.
+    /// Returns the `Confirmer` of each pending drain request, so that the caller can fail the requests.
     pub(super) fn into_drains(self) -> impl Iterator<Item = Confirmer> {
         let queued = self.queued.into_iter().filter_map(|step| match step {
             Step::Grant(_) => None,

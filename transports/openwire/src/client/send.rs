@@ -10,12 +10,13 @@ use super::error::RequestContext;
 use super::state::{PendingAction, State, not_found};
 use crate::codec::structures::Message;
 
-/// Size of a transacted send window in bytes. Transacted sends are asynchronous, except for the send that
-/// fills a window. Waiting for its response provides backpressure, which limits how much data a full broker
-/// must buffer. Non-transacted sends are limited by the producer window instead.
+/// The size in bytes of a window of transacted sends. Transacted sends are asynchronous, but the client waits
+/// for the response to the send that fills a window. This limits how much data the broker must buffer while
+/// flow control blocks the sends. Non-transacted sends are limited by the producer window instead.
 const MAX_ASYNC_SEND_BYTES: usize = 256 * 1024;
-/// Number of unconfirmed send windows at which all transacted sends become synchronous. Without this limit,
-/// blocked producers could fill the broker's buffer for the connection and stop it from reading acks.
+/// Once this many send windows (see `MAX_ASYNC_SEND_BYTES`) are unconfirmed, all transacted sends become
+/// synchronous. Without this limit, blocked producers could fill the broker's buffer for the connection and
+/// stop the broker from reading acks.
 const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 
 impl State {

@@ -74,7 +74,8 @@ pub(super) struct State {
     /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the client makes
     /// one synchronous send and resets the total.
     pub(super) async_send_bytes: usize,
-    /// The number of transacted send windows whose final, synchronous send is still awaiting its response.
+    /// The number of synchronous sends triggered by `async_send_bytes` that are still awaiting a response.
+    /// Each response confirms one window of asynchronous transacted sends.
     pub(super) unconfirmed_send_windows: usize,
     /// Whether the connection has made an asynchronous send that the broker may not have accepted yet. The
     /// flag is cleared only when the broker responds to a close request. Other responses do not prove
@@ -113,14 +114,16 @@ pub(super) struct PendingRequest {
 pub(super) enum PendingAction {
     /// Completes the caller's receipt with the given `Confirmation` if the request succeeded.
     Confirm(Confirmation),
-    /// Completes the synchronous send that ends a transacted send window. See `MAX_ASYNC_SEND_BYTES`.
+    /// Completes a transacted send that was made synchronous for backpressure, because the preceding
+    /// asynchronous sends and this send together reached `MAX_ASYNC_SEND_BYTES`.
     SendWindowEnded,
     SubscriptionOpened(SubscriptionId),
     TransactionEnded {
         acknowledged: Vec<TransactedAcks>,
         is_commit: bool,
     },
-    /// Applies or reverts an XA branch's acks if the response shows that the branch has completed.
+    /// Handles the response to an XA request. If the branch has completed, applies or reverts the acks made
+    /// in it.
     Branch {
         transaction: TransactionId,
         request: BranchRequest,
@@ -128,7 +131,7 @@ pub(super) enum PendingAction {
     /// Completes the caller's receipt with the list of in-doubt XA branches.
     Recovered,
     PullCompleted(SubscriptionId),
-    /// Handles the broker's response to opening the advisory consumer.
+    /// Handles the broker's response to the request that opens the advisory consumer.
     WatchStarted,
     /// Handles the broker's response to closing the connection.
     Closed,

@@ -180,7 +180,7 @@ pub enum EncodeErrorKind {
         /// The maximum allowed nesting depth.
         maximum: usize,
     },
-    /// The negotiated OpenWire version does not support this structure type.
+    /// The negotiated OpenWire version does not support the type of structure being encoded.
     #[error("structure is not supported in OpenWire version {version}")]
     Version {
         /// The negotiated version.

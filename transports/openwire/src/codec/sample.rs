@@ -10,7 +10,7 @@ use crate::codec::version::Version;
 
 const MAX_DEPTH: usize = 3;
 
-/// The source of randomness for samples. Yields zeros once its bytes run out.
+/// The random bytes from which test structures are generated. Yields zeros once the bytes run out.
 #[derive(Debug)]
 pub(crate) struct Source {
     bytes: std::vec::IntoIter<u8>,

@@ -1,4 +1,5 @@
-//! Executes commands in submission order, or forwards them to the publisher or to a source.
+//! Processes a connection's commands in submission order. The router executes each command itself, or
+//! forwards it to the publisher or to the task that consumes the queue (see the `source` module).
 
 mod subscriptions;
 

@@ -58,7 +58,8 @@ impl Subscriptions {
         Ok(Self { context, topology, routes, temporaries, client_id_lock, finished_sender, finished })
     }
 
-    /// Registers a subscription and returns its source, which is started if necessary.
+    /// Registers a subscription and returns a handle to the task that consumes its RabbitMQ queue. Starts the
+    /// task if necessary.
     pub(super) async fn open(
         &mut self,
         subscribe: &Subscribe,
@@ -116,7 +117,8 @@ impl Subscriptions {
         Ok(source)
     }
 
-    /// Declares and binds `queue`. Returns `false` if other consumers use the subscription with another topic.
+    /// Declares `queue` and, for a topic subscription, binds it to the topic. Returns `false` if the
+    /// subscription already exists for a different topic and cannot be replaced because it has consumers.
     async fn declare(&mut self, queue: &ShortString, subscribe: &Subscribe) -> lapin::Result<bool> {
         let (topology, Subscribe { destination, kind, .. }) = (&mut self.topology, subscribe);
         if !destination.is_topic() {
@@ -208,7 +210,7 @@ impl Subscriptions {
         Ok(())
     }
 
-    /// Waits until the sources and the publisher have finished, then closes the AMQP connection.
+    /// Waits until the consuming and publishing tasks have finished, then closes the AMQP connection.
     pub(super) async fn close(mut self) {
         self.routes.clear();
         self.context.finish_tasks().await;

@@ -31,7 +31,8 @@ pub(crate) struct QueueChannel {
 struct AmqpConsumer {
     deliveries: lapin::Consumer,
     prefetch: u16,
-    /// The consumer's first delivery tag. Lower tags belong to cancelled consumers.
+    /// The consumer's first delivery tag. Lower tags belong to earlier, cancelled consumers on the same
+    /// channel.
     first_tag: u64,
     unacked: usize,
 }
@@ -55,7 +56,8 @@ impl QueueChannel {
         self.consumer.as_ref().map_or(0, |consumer| consumer.prefetch)
     }
 
-    /// Returns `true` if the prefetch window is full or there is no consumer. No message is then in transit.
+    /// Returns `true` if the prefetch window is full or there is no consumer. In either case, no message can
+    /// be on its way from RabbitMQ.
     pub(super) fn is_full(&self) -> bool {
         self.consumer.as_ref().is_none_or(|consumer| consumer.unacked >= consumer.prefetch.into())
     }
@@ -91,7 +93,8 @@ impl QueueChannel {
         Ok(())
     }
 
-    /// Cancels the AMQP consumer and returns its remaining deliveries. Its messages can still be settled.
+    /// Cancels the AMQP consumer and returns the deliveries that had not been read from it yet. Messages that
+    /// were delivered to the consumer can still be settled afterwards.
     pub(super) async fn cancel(&mut self) -> Result<Vec<Delivery>> {
         let Some(AmqpConsumer { deliveries, .. }) = self.consumer.take() else { return Ok(Vec::new()) };
         self.channel.basic_cancel(deliveries.tag(), BasicCancelOptions::default()).await?;
@@ -135,8 +138,9 @@ impl QueueChannel {
         self.channel.basic_qos(0, BasicQosOptions::default()).await
     }
 
-    /// Marks `tags` as settled. Returns the tag and the `multiple` flag of each frame to send. One frame covers
-    /// all tags below the oldest delivery that remains unacknowledged.
+    /// Marks the delivery tags in `tags` as settled. Returns the tag and the `multiple` flag of each
+    /// acknowledgement frame to send. Tags that precede the oldest unacknowledged delivery are combined into
+    /// one frame.
     fn settle(&mut self, mut tags: Vec<u64>) -> impl Iterator<Item = (u64, bool)> + use<> {
         tags.sort_unstable();
         tags.retain(|tag| self.unacked.remove(tag));
@@ -148,7 +152,8 @@ impl QueueChannel {
         tags.into_iter().skip(covered.saturating_sub(1)).map(move |tag| (tag, tag < oldest))
     }
 
-    /// Closes the channel, which requeues the unacknowledged messages.
+    /// Closes the channel, which requeues the unacknowledged messages. If `delete_queue` is set, deletes the
+    /// queue first.
     pub(super) async fn close(&mut self, delete_queue: bool) -> Result<()> {
         self.cancel().await?;
         if delete_queue {

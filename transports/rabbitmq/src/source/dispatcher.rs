@@ -10,12 +10,14 @@ use corriere_core::{Message, RedeliveryPolicy, SessionId, SubscriptionId};
 use lapin::BasicProperties;
 use tokio::time::Instant;
 
-/// The number of requeues beyond the redelivery limit after which a message is assumed to crash its
-/// consumers. The margin is needed because RabbitMQ also counts requeues of merely prefetched messages.
+/// How far a message's requeue count may exceed the redelivery limit before the message is assumed to be
+/// crashing its consumers. The margin is needed because RabbitMQ also counts the requeues of messages that
+/// were only prefetched.
 const REQUEUE_MARGIN: u32 = 20;
-/// While this many messages await redelivery, no more messages are requested from RabbitMQ.
+/// The number of messages awaiting redelivery at which the dispatcher stops requesting more from RabbitMQ.
 const MAX_DELAYED_MESSAGES: usize = 1_000;
-/// The ready messages count as a surplus once they exceed the consumers' total prefetch by this factor.
+/// The dispatcher has buffered too many messages if the number that are ready for delivery exceeds this
+/// multiple of the consumers' total prefetch.
 const SURPLUS_FACTOR: usize = 8;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
@@ -49,7 +51,7 @@ struct Consumer {
     granted: usize,
     policy: RedeliveryPolicy,
     is_open: bool,
-    /// The end of a blocking redelivery delay.
+    /// The time until which the consumer receives no messages, because it is waiting out a redelivery delay.
     blocked_until: Option<Instant>,
     epoch: u32,
     last_number: u64,
@@ -111,8 +113,8 @@ impl Consumer {
     }
 }
 
-/// The local state of one queue. After passing in messages and commands, the caller calls [`Self::dispatch`] and
-/// then takes the contents of `acks` and `dead_letters`.
+/// Distributes the messages of one RabbitMQ queue among the connection's consumers. The caller passes in
+/// messages and commands, calls [`Self::dispatch`], and then takes the contents of `acks` and `dead_letters`.
 #[derive(Debug, Default)]
 pub(super) struct Dispatcher {
     consumers: BTreeMap<SubscriptionId, Consumer>,
@@ -264,7 +266,8 @@ impl Dispatcher {
         self.delayed.len() < MAX_DELAYED_MESSAGES && self.consumers.values().any(Consumer::has_credit)
     }
 
-    /// Returns the AMQP prefetch count that fills the windows of all open consumers.
+    /// Returns the prefetch count to request from RabbitMQ: the sum of the prefetch windows of all open
+    /// consumers.
     pub(super) fn prefetch(&self) -> u16 {
         let windows = self.consumers.values().filter(|consumer| consumer.is_open).map(Consumer::window);
         windows.sum::<usize>().try_into().unwrap_or(u16::MAX)
@@ -278,8 +281,9 @@ impl Dispatcher {
         self.consumers.keys().copied()
     }
 
-    /// Returns `true` if far more messages are ready than the consumers can take. A single prefetching consumer
-    /// never has a surplus, because requeueing would change the order of its messages.
+    /// Returns `true` if far more messages are ready than the consumers can take, so the surplus should be
+    /// returned to RabbitMQ. Always `false` for a single prefetching consumer, because requeueing would
+    /// reorder its messages.
     pub(super) fn has_surplus(&self) -> bool {
         if self.prefetch() == 0 {
             return !self.ready.is_empty();

@@ -30,9 +30,11 @@ use crate::context::Context;
 use crate::publisher::{Batch, Publisher};
 use crate::{error, message};
 
-/// How long surplus messages wait for a local consumer before they are requeued.
+/// How long the client keeps prefetched messages that its consumers have no capacity for, before it requeues
+/// them to RabbitMQ.
 const SURPLUS_LINGER: Duration = Duration::from_secs(1);
-/// The time limit for `fill`. A non-empty queue may deliver nothing if it is reserved for another consumer.
+/// The time limit for `Task::fill`. The limit is needed because a non-empty queue may be reserved for another
+/// consumer, in which case no messages arrive.
 const FILL_TIMEOUT: Duration = Duration::from_secs(5);
 const FILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
 /// The minimum number of deliveries between attempts to increase the prefetch count.
@@ -41,7 +43,8 @@ const GROWTH_CHECK_DELIVERIES: u64 = 64;
 const SHRINK_FACTOR: u16 = 3;
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
-/// A handle to a source task. The task ends when every handle is dropped and no message awaits redelivery.
+/// A handle to the task that consumes one RabbitMQ queue. The task ends when all handles have been dropped
+/// and no message awaits redelivery.
 #[derive(Clone)]
 pub(crate) struct Source(mpsc::UnboundedSender<(Command, Confirmer)>);
 
@@ -89,11 +92,12 @@ struct Task {
     config: SourceConfig,
     channel: QueueChannel,
     dispatcher: Dispatcher,
-    /// The handles for confirming the commands that take effect with the next `flush`.
+    /// The confirmers of the commands that will take effect at the next `flush`.
     confirmers: Vec<Confirmer>,
     /// The tasks that publish dead letters. A task that succeeds returns the delivery tag to acknowledge.
     dead_letters: JoinSet<Option<u64>>,
-    /// The time at which the surplus of ready messages is requeued. See `Dispatcher::has_surplus`.
+    /// The time at which to return the ready messages to RabbitMQ. Set only while far more messages are ready
+    /// than the consumers can take (see `Dispatcher::has_surplus`).
     requeue_at: Option<Instant>,
     /// The value of `channel.received()` at which the source may next try to increase the prefetch count.
     next_growth_check: u64,
@@ -168,7 +172,8 @@ impl Task {
         Ok(())
     }
 
-    /// Dispatches messages, sends the pending acks and adapts the AMQP consumer to the local consumers.
+    /// Dispatches messages and sends the pending acks. Also starts, cancels or resizes the AMQP consumer to
+    /// match the demand of the local consumers.
     async fn flush(&mut self) -> Result<()> {
         self.receive_buffered()?;
         self.cancel_if_resized().await?;
@@ -199,7 +204,8 @@ impl Task {
         Ok(())
     }
 
-    /// Cancels the AMQP consumer if its prefetch count is far too large, or is too small for the backlog.
+    /// Cancels the AMQP consumer if its prefetch count is far too large or too small, so that it can be
+    /// replaced. The prefetch count of an existing AMQP consumer cannot be changed.
     async fn cancel_if_resized(&mut self) -> Result<()> {
         let (current, target) = (self.channel.prefetch(), self.dispatcher.prefetch());
         let is_too_large = current > target.saturating_mul(SHRINK_FACTOR);
@@ -240,7 +246,8 @@ impl Task {
         self.receive_buffered()
     }
 
-    /// Accepts the deliveries that have already arrived, then runs the dispatcher.
+    /// Takes the deliveries that have already arrived from RabbitMQ, then dispatches messages to local
+    /// consumers.
     fn receive_buffered(&mut self) -> Result<()> {
         while let Some(delivery) = self.channel.next().now_or_never() {
             self.accept(delivery?);
@@ -278,8 +285,9 @@ impl Task {
     }
 }
 
-/// Publishes `entry` to its dead-letter queue, and returns its delivery tag once RabbitMQ has confirmed the copy.
-/// Retries until the connection closes, in which case RabbitMQ requeues the original.
+/// Publishes a copy of `entry` to its dead-letter queue, retrying on failure. Returns the original's delivery
+/// tag once RabbitMQ has confirmed the copy. Returns `None` if the connection closes first, in which case
+/// RabbitMQ requeues the original.
 async fn dead_letter(context: Arc<Context>, publisher: Publisher, entry: Entry, cause: Cause) -> Option<u64> {
     loop {
         let result = match message::dead_letter(&entry.message, &entry.properties, &cause, entry.failures) {

@@ -11,8 +11,10 @@ use crate::error::{Error, Result};
 /// The length of the longest command, `UNSUBSCRIBE`.
 const MAX_COMMAND_BYTES: usize = 11;
 
-/// An incremental decoder. It never allocates for a declared length, and it resumes its search where the
-/// previous call stopped, so a frame that arrives byte by byte still takes linear time.
+/// An incremental STOMP frame decoder.
+///
+/// The decoder never allocates memory based on a frame's `content-length` header. Each call resumes scanning
+/// where the previous call stopped, so decoding takes linear time even if a frame arrives byte by byte.
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
     /// The input that has not been returned as a frame yet. The caller appends to it.

@@ -17,7 +17,8 @@ pub(crate) enum Framing {
 #[derive(Debug)]
 pub(crate) struct Encoder {
     pub(crate) buffer: Vec<u8>,
-    /// The negotiated version. It is 1.0 until `CONNECTED` has been encoded, because that frame is not escaped.
+    /// The STOMP version, which determines how headers are escaped. It stays at 1.0 (no escaping) until the
+    /// `CONNECTED` frame has been encoded, because that frame's headers must not be escaped.
     pub(crate) version: Version,
     framing: Framing,
 }
@@ -105,8 +106,8 @@ impl FrameBuilder<'_> {
     }
 }
 
-/// Escapes a header name or value. Characters that the version cannot represent are replaced as well, because
-/// a producer could otherwise inject headers or frames into a consumer's connection.
+/// Escapes a header name or value. Line feeds and NUL bytes are replaced even if the STOMP version defines no
+/// escape for them. Otherwise a producer could inject headers or frames into a consumer's connection.
 struct Escaper<'a> {
     buffer: &'a mut Vec<u8>,
     version: Version,

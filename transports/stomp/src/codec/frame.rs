@@ -97,7 +97,7 @@ impl Frame<'_> {
         Ok(self.get(name).map(|value| parse_value(name, value, expected)).transpose()?)
     }
 
-    /// Returns the value of a boolean header, which is `false` by default.
+    /// Returns the value of a boolean header, or `false` if the header is absent.
     pub(crate) fn flag(&self, name: &str) -> Result<bool> {
         match self.get(name).unwrap_or("false") {
             value if value.eq_ignore_ascii_case("true") => Ok(true),

@@ -1,4 +1,4 @@
-//! Reads and writes the socket of a connection.
+//! Socket I/O for a STOMP connection.
 
 mod reader;
 mod writer;

@@ -1,4 +1,4 @@
-//! Reads frames within the limits on memory and time.
+//! Reads STOMP frames from a socket, enforcing memory limits and timeouts.
 
 use std::time::Duration;
 
@@ -13,7 +13,8 @@ use crate::error::{Error, Result};
 
 /// The smallest read buffer. It is small so that idle connections are cheap.
 const MIN_READ_BYTES: usize = 1024;
-/// The time limit for sending a small frame. `FrameReservation` sets the deadline for a large frame.
+/// The time that a client has to finish sending a small frame. `FrameReservation` sets the deadline for a
+/// large frame.
 const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) struct Reader {
@@ -49,7 +50,8 @@ impl Reader {
         self.restart_timers();
     }
 
-    /// Restarts the timeouts, so that a period of backpressure does not count against the client.
+    /// Restarts the read timeouts, so that the client does not time out because the broker paused reading to
+    /// apply backpressure.
     pub(crate) fn restart_timers(&mut self) {
         (self.last_read, self.frame_started) = (Instant::now(), Instant::now());
     }

@@ -10,12 +10,12 @@ use tokio::time::{Instant, sleep_until, timeout};
 use crate::codec::websocket::{Control, NORMAL_CLOSURE};
 use crate::codec::{Encoder, Framing};
 
-/// The buffer capacity that a connection keeps between batches.
+/// The maximum capacity that the write buffer keeps after a batch of frames has been written.
 const MAX_RETAINED_BYTES: usize = 256 * 1024;
 
 pub(crate) struct Writer {
     stream: WriteHalf,
-    /// The frames of the next batch.
+    /// Encodes and buffers the frames for the next batch to be written.
     pub(crate) encoder: Encoder,
     /// The period without output after which a heartbeat is written.
     pub(crate) heartbeat: Option<Duration>,
@@ -44,7 +44,8 @@ impl Writer {
         self.batch.is_empty() && !self.has_failed
     }
 
-    /// Makes the encoded frames the current batch, unless a batch is still being written.
+    /// Moves the encoder's buffered frames into a new batch for `advance` to write. Does nothing if the
+    /// previous batch is still being written.
     pub(crate) fn start_batch(&mut self) {
         if self.batch.is_empty() {
             std::mem::swap(&mut self.batch, &mut self.encoder.buffer);
@@ -86,7 +87,7 @@ impl Writer {
         }
     }
 
-    /// Writes all encoded frames and closes the socket, within [`CLOSE_LINGER`].
+    /// Writes all encoded frames and closes the socket. Gives up after [`CLOSE_LINGER`].
     pub(crate) async fn close(mut self, mut input: ReadHalf) {
         self.encoder.control(Control::Close, &NORMAL_CLOSURE);
         let close = async {

@@ -10,7 +10,7 @@ use corriere_net::Upstream;
 use super::limit;
 use crate::error::Result;
 
-/// The prefixes with which a client gives its own names to its temporary destinations.
+/// The prefixes that mark a destination name as a client-chosen alias for a temporary destination.
 const ALIAS_PREFIXES: [(&str, DestinationKind); 2] =
     [("/temp-queue/", TemporaryQueue), ("/temp-topic/", TemporaryTopic)];
 
@@ -42,7 +42,8 @@ impl Destinations {
         Ok(destination)
     }
 
-    /// Returns the name under which this connection knows `destination`.
+    /// Returns the STOMP name of `destination`, such as `/queue/orders`. For a temporary destination that
+    /// this connection created, returns the alias that the client chose.
     pub(super) fn name(&self, destination: &Destination) -> impl Display {
         fmt::from_fn(move |f| match self.aliases.get(destination) {
             Some(alias) => f.write_str(alias),

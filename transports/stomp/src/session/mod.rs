@@ -1,4 +1,4 @@
-//! Translates the frames of a connected client to the provider SPI.
+//! Translates a connected client's STOMP frames into provider SPI commands.
 
 mod destinations;
 mod limit;
@@ -40,7 +40,8 @@ struct Transaction {
 struct Settlement {
     subscription: SubscriptionId,
     deliveries: Vec<Delivery>,
-    /// The effect of a `NACK`. It is deferred until the commit, because the broker cannot roll it back.
+    /// The ack kind to submit for a `NACK`, or `None` for an `ACK`. A `NACK` is deferred until the commit,
+    /// because the broker cannot roll it back.
     nack: Option<AckKind>,
 }
 
@@ -163,7 +164,7 @@ impl Session {
         }))
     }
 
-    /// Accepts deliveries and events from the broker.
+    /// Passes a delivery or event from the broker to the session's subscriptions.
     pub(crate) fn receive(&mut self, inbound: Inbound) -> Result {
         self.subscriptions.receive(inbound)
     }
@@ -181,7 +182,8 @@ impl Session {
         self.subscriptions.has_unacked()
     }
 
-    /// Aborts the open transactions to free their messages early, because blocked sends can delay `close`.
+    /// Aborts the open transactions. Call this before `close`, which blocked sends can delay, so that the
+    /// transactions' messages are released promptly.
     pub(crate) fn abort_transactions(&mut self) {
         while let Some(name) = self.transactions.keys().next().cloned() {
             drop(self.end(&name, false));

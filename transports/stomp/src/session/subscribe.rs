@@ -1,4 +1,4 @@
-//! Translates the headers of a `SUBSCRIBE` frame.
+//! Translates the headers of a `SUBSCRIBE` frame into a provider subscription.
 
 use corriere_core::destination::MAXIMUM_PREFETCH;
 use corriere_core::nearest::{did_you_mean, nearest};
@@ -23,7 +23,8 @@ const PRIORITY: &str = "activemq.priority";
 const RETROACTIVE: &str = "activemq.retroactive";
 const NO_LOCAL: &str = "activemq.noLocal";
 const DURABLE_NAME: &str = "activemq.subscriptionName";
-/// The misspelling that early versions of ActiveMQ required, and that client libraries still send.
+/// A misspelling of `activemq.subscriptionName` that early versions of ActiveMQ required, and that client
+/// libraries still send.
 const LEGACY_DURABLE_NAME: &str = "activemq.subcriptionName";
 /// A header that is accepted but ignored. It only affects threading inside ActiveMQ.
 const DISPATCH_ASYNC: &str = "activemq.dispatchAsync";
@@ -38,7 +39,8 @@ const EXTENSIONS: &[&str] = &[
     DISPATCH_ASYNC,
 ];
 
-/// Returns the client's id for a subscription. STOMP 1.0 identifies a subscription by its destination instead.
+/// Returns the name by which the client identifies a subscription: the frame's `id` header or, failing that,
+/// its `destination` header, as STOMP 1.0 allows.
 pub(super) fn name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
     frame.get("id").or_else(|| frame.get("destination"))
 }
@@ -47,7 +49,8 @@ pub(super) fn durable_name<'a>(frame: &'a Frame<'_>) -> Option<&'a str> {
     frame.get(DURABLE_NAME).or_else(|| frame.get(LEGACY_DURABLE_NAME))
 }
 
-/// Returns the state of a new subscription called `name`, and the command that opens it.
+/// Translates a `SUBSCRIBE` frame. Returns the state of the new subscription, which the client calls `name`,
+/// and the provider command that opens it.
 pub(super) fn translate(
     frame: &Frame<'_>,
     name: &str,

@@ -1,4 +1,4 @@
-//! The deliveries of one subscription, from encoding to acknowledgement.
+//! Encodes the deliveries of one subscription and tracks them until they are acknowledged.
 
 use std::collections::BTreeMap;
 
@@ -6,7 +6,7 @@ use corriere_core::provider::{Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
 use corriere_net::{Upstream, abandon_subscription};
 
-/// The way in which the messages of a subscription are acknowledged.
+/// A subscription's acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Mode {
     /// A message is acknowledged when it has been written to the socket.
@@ -18,7 +18,7 @@ pub(super) enum Mode {
     Browse,
 }
 
-/// The number and the message id of an unacknowledged delivery.
+/// The sequence number and message id of an unacknowledged delivery.
 pub(super) type Delivery = (u64, Option<MessageId>);
 
 #[derive(Debug)]
@@ -29,12 +29,12 @@ pub(super) struct Subscription {
     pub(super) destination: Destination,
     pub(super) mode: Mode,
     pub(super) prefetch: u32,
-    /// See [`Dispatch::epoch`].
+    /// The number of times that the subscription has requested redelivery. See [`Dispatch::epoch`].
     pub(super) epoch: u32,
     unacked: BTreeMap<u64, Option<MessageId>>,
     last_encoded: u64,
     last_reported: u64,
-    /// The number of deliveries that open transactions have acknowledged.
+    /// The number of deliveries that were acknowledged in transactions that are still open.
     transacted: usize,
 }
 
@@ -61,7 +61,8 @@ impl Subscription {
         }
     }
 
-    /// Records that a delivery is in the output buffer.
+    /// Records that a message has been encoded into the connection's output buffer. In the client
+    /// acknowledgement modes, also tracks the message as unacknowledged.
     pub(super) fn record(&mut self, dispatch: &Dispatch) {
         self.last_encoded = dispatch.number;
         if matches!(self.mode, Mode::Client | Mode::ClientIndividual) {
@@ -69,7 +70,8 @@ impl Subscription {
         }
     }
 
-    /// Tells the broker that all encoded deliveries have been written, so that it can dispatch more.
+    /// Tells the broker that all encoded deliveries have been written to the socket, so that it can dispatch
+    /// more. In `auto` mode, this acknowledges the deliveries.
     pub(super) fn report_written(&mut self, upstream: &Upstream) {
         let Some((first, last)) = self.unreported() else { return };
         self.last_reported = last;

@@ -25,7 +25,7 @@ pub(super) struct Subscriptions {
     last_id: u64,
     /// The deliveries that have not been encoded yet. `None` marks the end of a browser's messages.
     waiting: VecDeque<(SubscriptionId, Option<Dispatch>)>,
-    /// The subscriptions that have deliveries in the batch that is being written.
+    /// The subscriptions that have `MESSAGE` frames in the socket write that is in progress.
     in_batch: Vec<SubscriptionId>,
 }
 
@@ -100,7 +100,9 @@ impl Subscriptions {
         })
     }
 
-    /// Finds a delivery by its `ack` header or its message id. Clients confuse the two, so both are accepted.
+    /// Returns the subscription and the delivery number that `id` refers to. `id` may be the value of a
+    /// message's `ack` header or its message id, because clients confuse the two. If `name` is given, a
+    /// message id is looked up only in the subscription with that name.
     fn locate(&self, id: &str, name: Option<&str>) -> Option<(SubscriptionId, u64)> {
         if let Some((subscription, number)) = id.split_once('-')
             && let Ok(subscription) = subscription.parse()

@@ -1,4 +1,4 @@
-//! Compares the index with a naive model across checkpoints and restarts.
+//! Tests that compare the index with a naive model across checkpoints and restarts.
 
 mod model;
 mod steps;

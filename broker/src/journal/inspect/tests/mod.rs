@@ -112,7 +112,8 @@ fn mixed_store() -> SimFileSystem {
     kill(store, &files)
 }
 
-/// Builds a crashed store with 50 messages across several segments.
+/// Builds a crashed store with 50 messages across several segments. If `checkpoint` is set, writes a
+/// checkpoint before the crash.
 fn fifty_messages(checkpoint: bool) -> SimFileSystem {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();

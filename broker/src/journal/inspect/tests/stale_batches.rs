@@ -12,7 +12,7 @@ fn batch_offsets(files: &SimFileSystem) -> Vec<u64> {
     sectors.filter(|(_, sector)| sector.starts_with(b"CRJB")).map(|(offset, _)| offset).collect()
 }
 
-/// Corrupts the given batch to simulate a torn write, then reopens the store.
+/// Corrupts the journal batch at index `batch` to simulate a torn write, then reopens the store.
 fn tear_and_reopen(files: &SimFileSystem, batch: usize) -> JournalStore {
     let (first, offset) = (segments(files, DIRECTORY)[0].clone(), batch_offsets(files)[batch]);
     files.flip(&first, offset + 70, 1);

@@ -6,7 +6,8 @@ use crate::fs::{Fault, Operation};
 use crate::journal::index::SizeEstimate;
 use crate::journal::write::writer::WriteClass;
 
-/// Sends until the store is full and returns the ids of the stored messages.
+/// Sends messages with consecutive ids, starting at `from`, until the store is full. Returns the ids of the
+/// stored messages.
 fn fill(store: &TestStore, from: u64) -> Vec<u64> {
     let mut confirmed = Vec::new();
     for stored in from..from + 5_000 {
@@ -64,7 +65,7 @@ fn store_rejects_sends_but_accepts_acks_when_the_disk_is_full() {
 /// The checkpoint file doubles in size when it grows. Large message files must leave enough disk space for
 /// that growth, or the store could not restart.
 #[test]
-fn large_messages_leave_space_for_startup_checkpoint() {
+fn store_can_restart_after_large_messages_fill_the_disk() {
     let options = || JournalOptions { max_file_length: 16 << 10, ..options() };
     let mut store = TestStore::open(SimFileSystem::new(), options()).unwrap();
     store.files.limit(Some(1 << 20));

@@ -32,7 +32,7 @@ fn store_signals_available_space_once_a_previously_rejected_message_would_fit() 
 }
 
 #[test]
-fn large_send_eventually_succeeds_however_full_the_active_segment_is() {
+fn large_send_eventually_succeeds_at_any_fill_level_of_the_active_segment() {
     // Vary the position in the segment at which the large messages start.
     for before in 0..40 {
         let store = store_limited_to_two_large();

@@ -42,8 +42,8 @@ impl TestStore {
 
 const SURVIVORS: [u64; 4] = [10, 20, 30, 40];
 
-/// Builds a store with several nearly empty segments. Each segment is kept alive by one message whose index
-/// entry is paged out.
+/// Builds a store with several nearly empty segments. Each segment holds one live message, whose index entry
+/// is paged out.
 fn sparse_store() -> TestStore {
     let store = paged(SimFileSystem::new(), 0);
     (1..=40).for_each(|id| store.ok(send(id)));
@@ -241,7 +241,7 @@ fn store_fails_to_open_if_its_size_limit_is_below_the_minimum() {
 }
 
 #[test]
-fn completion_gets_the_last_hint_even_if_a_maintenance_write_follows_it() {
+fn completion_is_flagged_as_last_even_if_a_compaction_write_follows_it() {
     let store = sparse_store();
     store.store.compact();
     let (sender, hints) = mpsc::channel();
@@ -293,7 +293,7 @@ fn compaction_counts_a_shared_record_once_when_its_index_entries_are_paged_out()
 }
 
 #[test]
-fn full_disk_can_be_drained_after_every_paged_message_is_redelivered() {
+fn queue_can_be_drained_on_a_full_disk_after_every_paged_message_is_redelivered() {
     let options = JournalOptions { max_file_length: 256 << 10, resident_messages: 1_024, ..options() };
     let store = TestStore::open(SimFileSystem::new(), options.clone()).unwrap();
     let batches = || (0..300).map(|batch| batch * 200 + 1..=batch * 200 + 200);

@@ -158,7 +158,7 @@ fn append_op(
     }
 }
 
-/// Builds a batch that sends one 300-byte message.
+/// Builds a batch that sends one 300-byte message with the store id `stored`.
 fn send(stored: u64) -> Vec<StoreOperation> {
     vec![append_op(stored, 300, None, EnqueueReason::Sent)]
 }

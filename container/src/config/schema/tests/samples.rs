@@ -68,7 +68,7 @@ pub(crate) fn samples(kind: Kind) -> Samples {
     Samples { valid, invalid, invalid_for_parser: parser_only }
 }
 
-/// Builds a minimal configuration that sets `key` to `value`.
+/// Builds a minimal configuration that sets `key` to `value` in `table`, or in its nested table `inner`.
 pub(crate) fn with_key(table: &TableSchema, inner: Option<&str>, key: &KeySchema, value: &str) -> String {
     // Use a name that is also a valid listener id.
     let header = match table.shape {

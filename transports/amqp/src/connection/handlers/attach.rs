@@ -1,4 +1,4 @@
-//! Attaches links.
+//! Handles AMQP `attach` frames, which open sender and receiver links.
 
 use std::sync::Arc;
 
@@ -149,8 +149,8 @@ impl Connection {
         Ok(LinkRole::Unsubscriber)
     }
 
-    /// Returns the destination of a terminus. For a dynamic terminus, creates a temporary destination and
-    /// stores its address in `address`.
+    /// Returns the destination of a terminus (a link's source or target), or `None` if it has no address. For
+    /// a dynamic terminus, creates a temporary destination and stores its address in `address`.
     async fn resolve(
         &mut self,
         key: LinkKey,

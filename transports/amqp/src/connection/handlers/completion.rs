@@ -1,4 +1,4 @@
-//! Finishes sends, commits, settlements and drains when the provider confirms them.
+//! Handles the provider's confirmations of sends, commits, settlements and drain requests.
 
 use corriere_core::provider::Receipt;
 use futures_util::FutureExt;

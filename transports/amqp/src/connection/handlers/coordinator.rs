@@ -47,7 +47,8 @@ impl Request {
 }
 
 impl Connection {
-    /// Handles a message to the transaction coordinator.
+    /// Handles a message that the client sent to the transaction coordinator to declare or discharge a
+    /// transaction.
     pub(super) fn coordinate(&mut self, delivery: IncomingDelivery, message: &[u8]) -> Result<()> {
         let result = match Request::parse(message) {
             Ok(Request::Declare) => match self.transactions.declare(delivery.producer) {
@@ -140,7 +141,8 @@ impl Connection {
         }
     }
 
-    /// Removes a delivery from its session and returns its current state, unless its link has been detached.
+    /// Removes a delivery from its session's unsettled deliveries and returns the removed entry. Returns
+    /// `None` if the delivery is already settled or its link has been detached.
     fn take_transacted(&mut self, delivery: Delivery) -> Option<Delivery> {
         self.consumers.get(&delivery.subscription)?;
         self.sessions.get(delivery.link.channel).ok()?.unsettled.remove(&delivery.id)

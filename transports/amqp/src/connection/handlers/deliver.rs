@@ -78,7 +78,7 @@ impl Connection {
         Ok(())
     }
 
-    /// Handles the deliveries and events that are already waiting.
+    /// Handles the deliveries and events that the provider has already queued, without waiting for more.
     pub(super) fn receive_inbound(&mut self) -> Result<()> {
         while let Ok(inbound) = self.inbound.try_recv() {
             self.handle_inbound(inbound)?;
@@ -86,7 +86,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Serves the scheduled consumers in turn until the output buffer is full.
+    /// Writes messages for each consumer in the `scheduled` queue in turn, until the queue is empty or the
+    /// output buffer is full.
     pub(in crate::connection) fn write_deliveries(&mut self) -> Result<()> {
         self.receive_inbound()?;
         while self.output.backlog() < MAX_DELIVERY_BACKLOG_BYTES

@@ -71,7 +71,9 @@ impl Connection {
         }
     }
 
-    /// Closes a link and deletes its dynamic node. Returns the command that would delete its durable subscription.
+    /// Closes a link and deletes its dynamic node (temporary destination), if any. If the link has a durable
+    /// subscription, returns the command that deletes it, and the caller decides whether to submit the
+    /// command.
     fn close_link(&mut self, link: Link) -> Option<Command> {
         match link.role {
             LinkRole::Producer(id) => self.close_producer(id),

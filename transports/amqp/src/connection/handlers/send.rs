@@ -50,7 +50,8 @@ impl Connection {
         }
     }
 
-    /// Processes one frame of a message. An error detaches the link.
+    /// Processes one `transfer` frame of an incoming message. If this returns an error, the caller detaches
+    /// the link.
     fn receive_frame(&mut self, id: ProducerId, transfer: &Transfer, payload: &[u8]) -> Result<()> {
         let Some(producer) = self.producers.get_mut(&id) else { return Ok(()) };
         // The limit covers all links together, so that a client cannot multiply it by interleaving messages.

@@ -1,4 +1,5 @@
-//! Applies the outcomes that the client chooses for its deliveries (AMQP 1.0, section 3.4).
+//! Settles deliveries with the outcome that the client reports, such as `accepted` or `released` (AMQP 1.0,
+//! section 3.4).
 
 use std::collections::BTreeMap;
 
@@ -14,7 +15,8 @@ use crate::connection::terminus::check_outcome;
 use crate::connection::transactions::TransactionNumber;
 use crate::error::Result;
 
-/// The reason for a rejection is truncated to this length, because it is stored with each dead letter.
+/// The maximum length of the reason that a client gives for rejecting a message. Longer reasons are
+/// truncated, because the reason is stored with each dead letter.
 const MAX_REASON_BYTES: usize = 1_024;
 
 impl Connection {
@@ -91,7 +93,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Notifies the client that an outcome has taken effect, unless the client has already settled.
+    /// Notifies the client that the outcome it sent for `delivery` has taken effect. Does nothing if the
+    /// client has already settled the delivery.
     pub(super) fn confirm_outcome(&mut self, delivery: Delivery, outcome: Outcome) -> Result<()> {
         if delivery.is_settled || !self.consumers.contains_key(&delivery.subscription) {
             return Ok(());

@@ -95,8 +95,8 @@ impl Connection {
     /// Returns whether `ack` applies to its entire message id range, regardless of its `message_count`.
     ///
     /// Like ActiveMQ, the acceptor ignores `message_count` in transactions and on non-durable topic
-    /// subscriptions. The value can be too low there, because the client omits messages that its listener
-    /// failed to process.
+    /// subscriptions. The count can be too low in those cases, because the client omits messages that its
+    /// listener failed to process. The count is also ignored for DELIVERED acks and for Corriere clients.
     fn covers_whole_range(&self, ack: &wire::MessageAck, consumer: &Consumer) -> bool {
         let is_topic = consumer.destination.as_ref().is_some_and(is_topic);
         self.is_corriere
@@ -125,7 +125,8 @@ impl Connection {
         }
     }
 
-    /// Translates an ack into at most two provider commands. A redundant ack produces no commands.
+    /// Translates an ack into at most two provider commands. A redundant ack produces no commands. If
+    /// `covers_whole_range` is `true`, the ack's `message_count` is ignored.
     fn translate_ack(
         &self,
         ack: &wire::MessageAck,
@@ -166,7 +167,8 @@ impl Connection {
         [first_range, second_range].map(command)
     }
 
-    /// Applies an ack to one range of deliveries and returns the matching provider command.
+    /// Records an ack for the delivery numbers `first..=last` and returns the command to submit to the
+    /// provider. A browser's ack only grants credit, so the result is `None` if that ack covers no messages.
     fn ack_range(
         &self,
         ack: &wire::MessageAck,

@@ -256,8 +256,9 @@ impl Connection {
         Ok(())
     }
 
-    /// Submits a Corriere consumer's queued credit and drain requests to the provider. Large credit grants
-    /// are split into batches. When a drain has completed, sends the client an empty `MessageDispatch`.
+    /// Forwards the credit grants and drain requests that a Corriere client has queued for `subscription` to
+    /// the provider. Large grants are split into batches. When a drain has completed, sends the client an
+    /// empty `MessageDispatch`.
     pub(crate) fn forward_credit(&mut self, subscription: SubscriptionId) {
         let Ok(provider) = self.provider() else { return };
         while let Some(action) = self.deliveries.next_credit_action(subscription) {
@@ -287,7 +288,8 @@ impl Connection {
         }
     }
 
-    /// Handles the completion of a drain for a zero-prefetch consumer.
+    /// Called when the provider has finished draining a zero-prefetch consumer, which means that it has used
+    /// or revoked all of the consumer's credit.
     pub(crate) fn on_drained(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
         let Some(consumer) = state.consumers.get_mut(&subscription) else { return };
@@ -400,8 +402,8 @@ fn check_supported(info: &wire::ConsumerInfo) -> Result<(), Rejection> {
 /// Returns the broker-side redelivery policy for third-party clients. Redeliveries are unlimited, because
 /// these clients enforce the limit themselves.
 ///
-/// The policy has a one-second delay to prevent a busy loop: if a message is already in a DLQ, a poison ack
-/// requeues it and the broker dispatches it again.
+/// The policy has a one-second delay to prevent a busy loop. When a client sends a poison ack for a message
+/// that is already in a DLQ, the broker requeues the message and dispatches it again.
 fn client_side_redelivery() -> RedeliveryOverrides {
     let delay = Duration::from_secs(1);
     RedeliveryOverrides {

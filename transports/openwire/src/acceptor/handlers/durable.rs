@@ -6,7 +6,8 @@ use super::{Connection, PendingAction, Rejection, Responder};
 use crate::codec::structures::{self as wire, JavaException};
 
 impl Connection {
-    /// Checks that the provider supports durable subscriptions.
+    /// Checks that the provider supports durable subscriptions. `name` is the subscription name for the error
+    /// message.
     pub(crate) fn check_durable(&self, name: &str) -> Result<(), Rejection> {
         if self.provider()?.capabilities().has(Capability::DurableSubscriptions) {
             return Ok(());

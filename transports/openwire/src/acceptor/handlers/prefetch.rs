@@ -95,5 +95,5 @@ impl Connection {
     }
 }
 
-/// The value of `RemoveInfo.lastDeliveredSequenceId` which indicates that no message reached the application.
+/// The `RemoveInfo.lastDeliveredSequenceId` value that means that no message reached the application.
 const NONE_DELIVERED: i64 = -1;

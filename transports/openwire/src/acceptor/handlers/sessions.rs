@@ -29,7 +29,7 @@ impl Connection {
         )
     }
 
-    /// Returns the provider's id for the client's session `number`.
+    /// Maps the session number chosen by the client to the provider's `SessionId`.
     pub(crate) fn session(&self, number: i64) -> Result<SessionId, Rejection> {
         self.sessions.get(&number).copied().ok_or_else(|| {
             Rejection::illegal_state(format_args!("unknown session {number}: send SessionInfo first"))
@@ -110,7 +110,10 @@ impl Connection {
     }
 
     /// Handles a client's request to close the connection. All further commands except `ShutdownInfo` are
-    /// rejected. As in ActiveMQ, the close is deferred until any sends blocked by flow control have completed.
+    /// rejected. As in ActiveMQ, the close is deferred until any sends blocked by flow control have
+    /// completed.
+    ///
+    /// `last` is the broker sequence id of the last message that reached the application.
     pub(crate) fn close_connection(
         &mut self,
         id: &wire::ConnectionId,
@@ -126,7 +129,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Closes the connection's consumers, sessions and transactions, and rejects further commands.
+    /// Closes the connection's consumers, sessions and transactions, and rejects further commands. `last` is
+    /// the broker sequence id of the last message that reached the application.
     pub(crate) fn close_all(&mut self, last: i64) -> Result<(), Rejection> {
         let consumers: Vec<_> = self.consumers.drain().map(|(_, subscription)| subscription).collect();
         self.returned += self.close_consumers(&consumers, last)?;
@@ -146,7 +150,8 @@ impl Connection {
         Ok(())
     }
 
-    /// Completes a pending close request. Called once no sends or commits are outstanding.
+    /// Closes the provider connection if the client has a close request pending. Called once no sends or
+    /// commits are outstanding.
     pub(crate) fn finish_closing(&mut self) {
         let Some(upstream) = &self.upstream else { return };
         if let Some(responder) = self.pending_close.take() {

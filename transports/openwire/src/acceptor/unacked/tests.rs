@@ -53,7 +53,7 @@ fn ack_range_starts_at_the_oldest_delivery_unless_first_message_id_is_set() {
 }
 
 #[test]
-fn ack_covers_only_first_and_last_message_if_range_exceeds_message_count() {
+fn ack_covers_only_the_ends_of_its_range_if_its_message_count_is_too_small() {
     let mut unacked = unacked();
     let ranges = |unacked: &UnackedDeliveries, first, last, count| {
         unacked.ranges(Some(&id(first)), Some(&id(last)), Some(count))
@@ -159,7 +159,7 @@ fn deliveries_with_the_same_message_id_are_settled_separately() {
 }
 
 #[test]
-fn duplicate_id_resolves_to_oldest_delivery_if_broker_sequence_id_is_missing() {
+fn duplicate_message_id_resolves_to_the_oldest_delivery_if_the_broker_sequence_id_is_missing() {
     let mut unacked = with_duplicate();
     assert_eq!(unacked.range(Some(&id(1)), Some(&id(1))), Some((1, 1)));
     assert_eq!(unacked.range(Some(&id(2)), Some(&id(1))), Some((2, 3)));
@@ -250,7 +250,7 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
 }
 
 #[test]
-fn lookup_of_a_non_activemq_message_id_succeeds_even_if_its_text_form_is_omitted() {
+fn non_activemq_message_id_is_found_even_without_its_text_view_field() {
     let mut unacked = UnackedDeliveries::default();
     let mut message = Message::text("");
     message.headers_mut().message_id = Some(MessageId { producer: "ID:4711-18c2".into(), sequence: 7 });

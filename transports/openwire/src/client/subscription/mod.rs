@@ -31,10 +31,10 @@ pub(super) struct Subscription {
     pub(super) destination: Destination,
     pub(super) session: SessionId,
     pub(super) flow: Flow,
-    /// Whether this is a consumer with a prefetch greater than zero.
+    /// Whether the subscription has a prefetch window. `false` for browsers and zero-prefetch consumers.
     pub(super) has_window: bool,
     redelivery: Redelivery,
-    /// The messages that the broker considers unacknowledged, by arrival number.
+    /// The messages that the broker considers unacknowledged, keyed by the order in which they arrived.
     unacked: BTreeMap<u64, UnackedMessage>,
     arrivals: u64,
     /// The arrival numbers of the buffered messages that are ready for delivery.
@@ -60,12 +60,15 @@ pub(super) struct Subscription {
 /// The flow control mode of a subscription.
 #[derive(Debug)]
 pub(super) enum Flow {
-    /// A prefetch window on ActiveMQ. See [`Credit::Window`](corriere_core::provider::Credit::Window).
+    /// A prefetch window, used when the broker is ActiveMQ. See
+    /// [`Credit::Window`](corriere_core::provider::Credit::Window).
     Window { prefetch: u32, extension: Option<u32> },
-    /// Explicit credit on ActiveMQ, emulated with single-message pulls.
+    /// A consumer that grants credit explicitly. ActiveMQ does not support this, so the client emulates it by
+    /// pulling one message at a time.
     Pull(Pull),
     /// A queue browser on ActiveMQ. The client buffers prefetched messages until the application grants
-    /// credit for them.
+    /// credit for them. `is_finished` is set once the broker has signalled the end of the browse, and
+    /// `is_reported` once the client has emitted `Event::BrowseEnded`.
     Browser { credit: u32, is_finished: bool, is_reported: bool },
     /// Flow control is left to a Corriere broker. `drains` holds the pending drain requests, which the broker
     /// completes in order.
@@ -79,7 +82,7 @@ pub(super) enum Redelivery {
     Broker,
 }
 
-/// A contiguous range of the broker's dispatch list. One ack covers the whole range.
+/// A run of messages that the broker dispatched consecutively, so that one ack can cover them all.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) struct AckRange {
     pub(super) first: MessageId,
@@ -133,8 +136,9 @@ impl Subscription {
         }
     }
 
-    /// Returns whether a Corriere broker sent a dispatch before it processed the client's latest redelivery
-    /// request. Such a dispatch is stale, because the broker will send the message again.
+    /// Returns whether a dispatch that carries the redelivery counter `epoch` is stale. A dispatch is stale
+    /// if a Corriere broker sent it before processing the client's latest redelivery request. The broker will
+    /// then send the message again.
     pub(super) fn is_stale(&self, epoch: i32) -> bool {
         self.broker_redelivers() && self.broker_epoch.cast_signed() != epoch
     }
@@ -152,7 +156,7 @@ impl Subscription {
         matches!(&self.redelivery, Redelivery::Client(policy) if policy.is_exhausted(failures))
     }
 
-    /// Buffers a message received from the broker.
+    /// Buffers a message received from the broker. `failures` is the number of its earlier failed deliveries.
     pub(super) fn push(&mut self, id: MessageId, message: Message, failures: u32) {
         self.arrivals += 1;
         let entry = UnackedMessage::new(id, message, failures);
@@ -265,8 +269,9 @@ impl Subscription {
     }
 
     /// Records that the deliveries `first..=last` were acknowledged in a transaction. Returns the ack ranges
-    /// to send to the broker and the messages' arrival numbers. When the transaction ends, pass the arrival
-    /// numbers to [`Subscription::on_commit`] or [`Subscription::on_rollback`].
+    /// to send to the broker, and the messages' arrival numbers (their keys in `unacked`). When the
+    /// transaction ends, pass the arrival numbers to [`Subscription::on_commit`] or
+    /// [`Subscription::on_rollback`].
     pub(super) fn settle_in_transaction(&mut self, first: u64, last: u64) -> (Vec<AckRange>, Vec<u64>) {
         let arrivals = self.take_numbers(first, last);
         // The messages occupy the broker's window until the transaction ends.
@@ -331,8 +336,9 @@ impl Subscription {
         released
     }
 
-    /// Discards the local copies of failed and buffered messages, because the broker will dispatch them
-    /// again. Returns the ack range of the failed messages.
+    /// Discards the local copies of the `failed` messages and of all buffered messages, because the broker
+    /// will dispatch them again. Returns the range of message ids that covers the failed messages, for use in
+    /// an ack.
     fn release_to_broker(&mut self, failed: &[u64]) -> Option<AckRange> {
         let id_of = |arrival: &u64| self.unacked.get(arrival).map(|entry| entry.id.clone());
         let first = failed.first().and_then(id_of)?;
@@ -395,7 +401,8 @@ impl Subscription {
         arrivals
     }
 
-    /// Stops tracking messages and returns their ranges in the broker's dispatch list.
+    /// Stops tracking the messages with the given arrival numbers, and returns the ack ranges that cover
+    /// them.
     fn untrack(&mut self, arrivals: &[u64]) -> Vec<AckRange> {
         let ranges = self.ranges(arrivals);
         for arrival in arrivals {
@@ -405,7 +412,8 @@ impl Subscription {
         ranges
     }
 
-    /// Groups messages into ranges that are contiguous in the broker's dispatch list.
+    /// Groups the messages with the given arrival numbers into ack ranges. A range never spans an
+    /// unacknowledged message that is not in `arrivals`.
     fn ranges(&self, arrivals: &[u64]) -> Vec<AckRange> {
         let is_next =
             |a: &u64, b: &u64| a + 1 == *b || (a < b && self.unacked.range(a + 1..*b).next().is_none());

@@ -170,7 +170,7 @@ fn rollback_makes_deliveries_unacknowledged_again() {
 }
 
 #[test]
-fn skipping_a_message_does_not_mark_earlier_messages_as_delivered() {
+fn skipping_an_undelivered_message_does_not_mark_earlier_messages_as_delivered() {
     let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
     let mut subscription = new_subscription(flow, Redelivery::Broker);
     arrive(&mut subscription, 1..=4);

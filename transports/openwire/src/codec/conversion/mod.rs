@@ -60,7 +60,7 @@ pub struct ConversionLimits {
 }
 
 impl Default for ConversionLimits {
-    /// Sets the memory limit to the default maximum frame size, 100 MiB.
+    /// Returns a memory limit of 100 MiB, which equals the default maximum frame size.
     fn default() -> Self {
         Self { memory: DEFAULT_MAXIMUM_FRAME_SIZE }
     }

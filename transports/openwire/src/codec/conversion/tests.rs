@@ -245,7 +245,7 @@ fn byte_array_that_looks_like_an_encoded_list_round_trips_unchanged() {
 }
 
 #[test]
-fn conversion_reports_content_that_a_core_message_cannot_represent() {
+fn conversion_fails_for_content_that_a_core_message_cannot_represent() {
     let conversion_error = |message: Message| message.to_core(LIMITS).unwrap_err();
     let queue = |name| Some(crate::structures::Destination::new(DestinationKind::Queue, name));
     assert_eq!(

@@ -76,7 +76,7 @@ impl<'a> Writer<'a> {
         Ok(())
     }
 
-    /// Writes a 16-bit count.
+    /// Writes `length` as an `i16`. Fails if it does not fit.
     pub(crate) fn short_length(&mut self, length: usize) -> Result<(), EncodeError> {
         let kind = EncodeErrorKind::Length { length, maximum: i16::MAX as usize };
         self.i16(i16::try_from(length).map_err(|_| EncodeError::new(kind))?);

@@ -125,7 +125,7 @@ fn decoding_fails_on_an_invalid_length_or_type_tag() {
 }
 
 #[test]
-fn nesting_is_limited_when_encoding_and_decoding() {
+fn nesting_depth_is_limited_when_encoding_and_decoding() {
     let nested =
         |depth| (0..depth).fold(Primitive::Plain(Value::Null), |value, _| Primitive::List(vec![value]));
     let bytes = Primitive::encode_all([&nested(127)]).unwrap();

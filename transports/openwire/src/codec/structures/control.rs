@@ -66,7 +66,7 @@ describe! {
         reconnect_to: Text [6..],
         /// Whether the client should reconnect so that connections are rebalanced across the cluster.
         rebalance_connection: bool [6..],
-        /// An opaque token.
+        /// An opaque token that Corriere does not use.
         token: Option<Bytes> [8..],
     }
 
@@ -80,7 +80,7 @@ describe! {
 
     /// Requests the retransmission of datagrams. Not used over TCP.
     command 65 ReplayCommand {
-        /// The number of the first missing datagram.
+        /// The sequence number of the first missing datagram.
         first_nak_number: i32,
         /// The number of the last missing datagram.
         last_nak_number: i32,

@@ -9,7 +9,7 @@ describe! {
     structure 50 JournalTopicAck {
         /// The topic that the acknowledged message was published to.
         destination: Option<Destination>,
-        /// The acknowledged message.
+        /// The id of the acknowledged message.
         message_id: Option<MessageId>,
         /// The message's sequence number in the store.
         message_sequence_id: i64,

@@ -69,7 +69,7 @@ describe! {
         arrival: i64,
         /// The user who sent the message (`JMSXUserID`).
         user_id: Text,
-        /// Whether the message arrived over a demand forwarding bridge.
+        /// Whether the message arrived over an ActiveMQ network bridge (`DemandForwardingBridge`).
         received_by_df_bridge: bool,
         /// Whether the broker may drop the message.
         droppable: bool,

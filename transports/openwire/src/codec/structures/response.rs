@@ -19,7 +19,7 @@ describe! {
         exception: Option<Throwable>,
     }
 
-    /// A successful response that carries a structure.
+    /// A successful response that carries a single OpenWire data structure as its result.
     command 32 DataResponse {
         /// The command id of the request.
         correlation_id: i32,
