@@ -351,7 +351,7 @@ pub enum StartError {
         pattern: String,
     },
     /// A setting is invalid.
-    #[error("broker `{name}` has an {error}")]
+    #[error("broker `{name}` is misconfigured: {error}")]
     Setting {
         /// The broker name.
         name: String,

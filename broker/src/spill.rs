@@ -98,7 +98,7 @@ impl SpillStore {
 
     fn submit(&self, job: impl FnOnce(&mut SpillFile) + Send + 'static) {
         if self.jobs.send(Box::new(job)).is_err() {
-            tracing::error!("spill thread has stopped");
+            tracing::error!("cannot access temporary message storage: its thread has stopped");
         }
     }
 }
@@ -270,7 +270,7 @@ mod tests {
     }
 
     #[test]
-    fn file_reuses_freed_space_and_shrinks_when_its_last_record_is_removed() {
+    fn spill_file_reuses_freed_space_and_shrinks_when_possible() {
         let directory = tempfile::tempdir().unwrap();
         let store = SpillStore::start(directory.path(), 100 * BLOCK_BYTES).unwrap();
         for (removed, added, blocks) in

@@ -420,7 +420,7 @@ mod tests {
     }
 
     #[test]
-    fn temporary_destination_can_be_constructed_from_a_regular_or_temporary_kind() {
+    fn temporary_constructor_accepts_both_regular_and_temporary_destination_kinds() {
         let queue = Destination::temporary(DestinationKind::Queue, "ID:1-2-3:1:1").unwrap();
         assert_eq!(queue.to_string(), "temp-queue://ID:1-2-3:1:1");
         assert!(queue.is_temporary() && !queue.is_topic());

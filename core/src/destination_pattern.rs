@@ -122,7 +122,7 @@ pub enum PatternError {
         name: String,
     },
     /// The pattern is a comma-separated list of names, which is not allowed.
-    #[error("invalid pattern `{pattern}`: a comma is not allowed; use one pattern per name")]
+    #[error("invalid pattern `{pattern}`: a comma is not allowed; use a separate pattern for each name")]
     Composite {
         /// The pattern.
         pattern: String,

@@ -85,7 +85,7 @@ mod tests {
     }
 
     #[test]
-    fn candidate_is_not_suggested_if_only_its_prefix_matches() {
+    fn shared_prefix_alone_does_not_produce_a_suggestion() {
         let long = "jms.clientID".repeat(100_000);
         for name in ["jms.foo", "jms.prefetchPolicy.foo", "jms.", "", "ssl", "http", "tcp-nio", &long] {
             assert_eq!(nearest(name, NAMES), None, "{name}");

@@ -120,7 +120,7 @@ mod tests {
     }
 
     #[test]
-    fn repeated_order_gets_its_own_file_name_and_message_id() {
+    fn email_for_a_repeated_order_gets_a_unique_file_name_and_message_id() {
         let first = Email { order_id: "5001".to_owned(), ..email() };
         assert_eq!(email().file_name(), "order-5001.2.eml");
         assert_ne!(first.file_name(), email().file_name());

@@ -304,7 +304,7 @@ mod tests {
     }
 
     #[test]
-    fn validation_errors_have_expected_categories() {
+    fn invalid_orders_are_categorised_by_the_kind_of_error() {
         let set = |field: &mut String, value: &str| value.clone_into(field);
         assert_eq!(category(|entry, _, _| set(&mut entry.order_id, "")), "invalid order ID");
         assert_eq!(category(|entry, _, _| set(&mut entry.order_id, "../1")), "invalid order ID");
@@ -437,7 +437,7 @@ mod tests {
     }
 
     #[test]
-    fn total_ending_in_half_a_cent_may_be_rounded_up_or_down() {
+    fn half_a_cent_in_the_order_total_may_be_rounded_up_or_down() {
         let with_total = |total: &str| {
             category(|_, record, line| {
                 "0.125".clone_into(&mut line.discount); // 3 × 7.00 × 0.875 = 18.375

@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn summary_balances_only_if_the_order_count_equals_emails_plus_dead_letters() {
+    fn summary_is_balanced_only_if_orders_equal_emails_plus_dead_letters() {
         assert!(summary(6).is_balanced());
         assert!(!summary(5).is_balanced());
         assert!(!summary(7).is_balanced());

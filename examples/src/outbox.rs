@@ -152,7 +152,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn failed_put_reports_error_and_removes_temp_file() {
+    async fn outbox_reports_a_failed_write_and_removes_the_temp_file() {
         let directory = tempfile::tempdir().unwrap();
         // A directory at the target path makes the rename fail.
         fs::create_dir(directory.path().join("order-1.eml")).unwrap();

@@ -62,7 +62,7 @@ async fn contents(app: &Application) -> Vec<Vec<Arc<Message>>> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn import_durably_restores_every_message_type_and_subscription() {
+async fn imported_messages_and_subscriptions_match_the_export() {
     let (source, client) = start("").await;
     let (subscriber, producer) = (session(&source, "jms.clientID=shop").await, session(&source, "").await);
     let topic = Destination::topic("news").unwrap();

@@ -45,7 +45,7 @@ const REQUESTS: &[(&str, &str, u16, &str)] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
-async fn malformed_requests_get_a_client_error_with_a_reason_and_change_nothing() {
+async fn malformed_requests_are_rejected_with_a_4xx_status_and_a_reason() {
     let (_app, client) = start("").await;
     client.send("queues/work", 1);
     let failures = REQUESTS.iter().filter_map(|&(line, body, expected_status, reason)| {
@@ -78,7 +78,7 @@ fn invalid_admin_address_fails_validation() {
 }
 
 #[tokio::test]
-async fn admin_port_conflict_fails_startup_unless_the_admin_server_is_disabled() {
+async fn startup_fails_if_the_admin_port_is_in_use() {
     let (app, _) = start("").await;
     let with_address = |address: &str| admin_application("").set("broker.admin", address).start();
     let error = with_address(&app.admin_url().unwrap()).await.unwrap_err().to_string();

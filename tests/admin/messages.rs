@@ -26,7 +26,7 @@ async fn sent_message_keeps_its_headers_and_property_types() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn received_messages_are_redelivered_unless_the_lease_is_acknowledged() {
+async fn leased_messages_are_redelivered_if_the_lease_expires_or_is_released() {
     let (_app, client) = start("").await;
     client.send("queues/work", 3);
     let receive = |lease_ms: u64, expected_count: u32| {

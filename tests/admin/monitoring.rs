@@ -36,7 +36,7 @@ async fn reported_stall_reason_reflects_the_current_consumer_state() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn flow_control_stall_reports_which_limit_was_reached() {
+async fn admin_api_reports_which_limit_is_blocking_a_producer() {
     let (app, client) = start("policies.short = { queue = 'work', max_messages = 1 }").await;
     client.send("queues/work", 1);
     let session = session(&app, "").await;
@@ -79,7 +79,7 @@ async fn closing_a_remote_connection_redelivers_its_messages_and_frees_its_clien
 async fn worker(_message: Message) {}
 
 #[tokio::test(flavor = "multi_thread")]
-async fn listener_keeps_working_after_admin_api_pauses_resumes_and_disconnects_it() {
+async fn listener_keeps_working_after_the_admin_api_closes_its_connection() {
     let app = admin_application("").listeners([worker::DEF]).start().await.unwrap();
     let client = AdminClient::new(&app);
     client.ok("POST listeners/worker/pause", "");

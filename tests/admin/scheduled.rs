@@ -8,7 +8,7 @@ use serde_json::json;
 use crate::start;
 
 #[tokio::test(flavor = "multi_thread")]
-async fn backup_restores_remaining_scheduled_messages_with_their_progress() {
+async fn export_and_import_preserve_the_state_of_scheduled_messages() {
     let (app, client) = start("").await;
     let message = |text| {
         let properties =

@@ -123,7 +123,7 @@ async fn dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn user_cannot_retry_messages_into_a_forbidden_queue_or_ack_another_users_messages() {
+async fn dlq_retry_and_ack_requests_are_denied_to_unauthorized_users() {
     let (_app, client) = start(USERS).await;
     let [_, user, guest, _] = users(&client);
     let forged = r#"{"messages": [{"properties": {"dlqOriginalDestination": "queue://SECRET"}}]}"#;
@@ -137,7 +137,7 @@ async fn user_cannot_retry_messages_into_a_forbidden_queue_or_ack_another_users_
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn audit_log_names_the_user_of_allowed_and_denied_requests() {
+async fn audit_log_records_the_user_name_for_both_allowed_and_denied_requests() {
     let log = LogCapture::global(tracing::Level::INFO);
     let (_app, client) = start(USERS).await;
     let [_, user, guest, _] = users(&client);

@@ -32,7 +32,7 @@ fn variants_of_a_test_case_have_consecutive_letter_suffixes() {
 }
 
 #[test]
-fn every_case_is_covered_or_skipped_with_reason() {
+fn every_scenario_has_a_test_or_a_reason_for_being_skipped() {
     for case in CASES {
         match case.coverage {
             Coverage::Tests(tests) => {

@@ -116,7 +116,7 @@ pub(crate) const CASES: &[Case] = &[
         "client::redelivery::prefetching_a_message_does_not_increment_its_delivery_count",
         "model::scenarios::rollback_does_not_increase_the_delivery_count_of_prefetched_messages",
         "durability::delivery_counts::restart_does_not_increase_the_delivery_count_of_prefetched_messages",
-        "listeners::prefetch::handler_failure_does_not_change_order_or_delivery_count_of_prefetched_messages",
+        "listeners::prefetch::failing_message_does_not_affect_the_prefetched_messages_behind_it",
     ]),
     covered("C-02", "a connection that is dropped", &[
         "remote::network_failure::disconnect_does_not_increment_the_delivery_count_of_prefetched_messages",
@@ -126,8 +126,8 @@ pub(crate) const CASES: &[Case] = &[
         "model::scenarios::backoff_is_independent_for_each_poison_message",
     ]),
     covered("C-03", "(b) blocking redelivery", &[
-        "client::backoff::blocking_redelivery_resets_the_backoff_for_each_message",
-        "model::scenarios::blocking_redelivery_delays_the_next_message_until_the_failed_message_is_retried",
+        "client::backoff::backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer",
+        "model::scenarios::next_message_waits_for_the_failed_message_in_blocking_redelivery_mode",
     ]),
     covered("C-03", "(c) very long delays", &[
         "client::backoff::backoff_is_capped_at_maximum_delay",
@@ -143,9 +143,9 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-07", "(a) a repeated ack", &["client::acknowledgement::acknowledging_a_message_twice_has_no_further_effect", "client::individual::acknowledging_a_message_twice_sends_only_one_ack_to_the_broker"]),
     covered("C-07", "(b) after consumer close", &["client::acknowledgement::message_can_be_acknowledged_after_its_consumer_is_closed"]),
-    covered("C-07", "(c) after session close", &["client::acknowledgement::closing_a_session_requeues_its_unacked_message_and_makes_a_late_ack_fail"]),
+    covered("C-07", "(c) after session close", &["client::acknowledgement::acknowledging_a_message_fails_after_its_session_is_closed"]),
     covered("C-07", "(d) after a disconnect", &[
-        "client::out_of_order::ack_from_other_thread_fails_after_connection_close",
+        "client::out_of_order::ack_from_another_thread_fails_after_the_connection_is_closed",
         "client::individual::individual_ack_fails_after_connection_loss",
         "remote::network_failure::ack_fails_after_a_disconnect_and_the_message_is_redelivered",
     ]),
@@ -162,16 +162,16 @@ pub(crate) const CASES: &[Case] = &[
         "model::scenarios::messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order",
     ]),
     covered("C-09", "a clean restart", &[
-        "client::acknowledgement::closing_a_session_marks_only_received_messages_as_redelivered",
+        "client::acknowledgement::closing_a_session_marks_messages_as_redelivered_only_if_they_were_received",
         "durability::delivery_counts::graceful_stop_preserves_delivery_counts_and_the_redelivered_flag",
-        "durability::delivery_counts::graceful_stop_flags_messages_held_by_open_consumers_as_redelivered",
+        "durability::delivery_counts::prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_graceful_stop",
     ]),
     covered("C-09", "a crash", &["durability::delivery_counts::persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash"]),
     covered("C-10", "recover inside the listener", &[
         "client::acknowledgement::message_is_dead_lettered_if_its_listener_keeps_calling_recover",
         "listeners::acknowledgement::calling_recover_in_a_handler_redelivers_the_message_up_to_the_redelivery_limit",
     ]),
-    covered("C-10", "recover with others waiting", &["client::acknowledgement::recovered_messages_are_redelivered_in_order_before_pending_messages"]),
+    covered("C-10", "recover with others waiting", &["client::acknowledgement::session_recover_redelivers_unacked_messages_in_order_before_new_messages"]),
     covered("C-12", "commit, rollback and recover in the wrong session mode", &[
         "client::misuse::commit_and_rollback_require_transacted_session",
         "client::misuse::recover_is_rejected_in_transacted_session",
@@ -200,12 +200,12 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-14", "a handler that always fails", &[
         "application::templates_in_handlers::messages_sent_in_a_transacted_handler_are_discarded_if_the_request_is_dead_lettered",
-        "templates::transactions::sends_are_discarded_and_the_message_is_dead_lettered_if_the_handler_always_fails",
+        "templates::transactions::handler_that_always_fails_sends_nothing_and_its_message_is_dead_lettered",
         "listeners::replies::transacted_sends_are_discarded_when_the_handler_fails",
     ]),
     covered("C-14", "a template outside the transaction", &[
         "application::templates_in_handlers::messages_sent_outside_the_listener_transaction_are_not_rolled_back",
-        "templates::transactions::detached_template_or_template_of_another_factory_does_not_join_the_transaction",
+        "templates::transactions::template_does_not_join_the_transaction_if_it_is_detached_or_uses_another_factory",
         "listeners::replies::sends_on_a_separate_session_are_not_rolled_back_when_the_handler_fails",
     ]),
     covered("C-16", "a template", &[
@@ -235,8 +235,8 @@ pub(crate) const CASES: &[Case] = &[
     skipped("C-17", "temporarily rejected tasks", NotExpressible("containers spawn on Tokio, which never rejects a task")),
     covered("C-19", "(a) client acks", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
     covered("C-19", "(b) transacted", &["client::expiry::expiry_of_prefetched_messages_frees_the_prefetch_window"]),
-    covered("C-19", "(c) every second message expires", &["client::expiry::expired_messages_free_the_prefetch_window_even_if_interleaved_with_live_messages"]),
-    covered("C-19", "(d) client clock skew", &["client::expiry::messages_do_not_stay_in_flight_if_they_expire_only_by_the_client_clock"]),
+    covered("C-19", "(c) every second message expires", &["client::expiry::expired_messages_release_their_credit_even_if_interleaved_with_unexpired_messages"]),
+    covered("C-19", "(d) client clock skew", &["client::expiry::broker_accepts_that_a_message_has_expired_even_if_the_client_clock_is_ahead"]),
     covered("C-22", "resending an expired message", &[
         "client::dead_letters::expired_message_can_expire_again_after_it_is_resent_from_the_dlq",
         "durability::dead_letters::expired_message_is_dead_lettered_once_across_restarts",
@@ -245,7 +245,7 @@ pub(crate) const CASES: &[Case] = &[
         "client::dead_letters::dead_lettered_message_records_its_original_destination_and_last_failure_cause",
         "client::dead_letters::resent_dead_letter_gets_a_new_delivery_count_and_failure_cause",
         "durability::dead_letters::dead_letter_keeps_its_original_destination_and_latest_cause_across_restarts",
-        "application::templates_in_handlers::resent_dead_letter_that_fails_again_records_the_new_failure_cause",
+        "application::templates_in_handlers::new_failure_cause_is_recorded_when_a_message_is_dead_lettered_again",
     ]),
     covered("C-23", "(a) unacknowledged deliveries", &["client::window::prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_mode"]),
     covered("C-23", "(b) repeated rollbacks", &[
@@ -292,10 +292,10 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-34", "a pool", &["templates::concurrency::client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates"]),
     covered("C-35", "(a) timeouts and late replies", &[
         "templates::request_reply::timed_out_calls_leak_nothing_and_their_late_replies_are_discarded",
-        "templates::request_reply::calls_that_are_cancelled_at_any_stage_leak_nothing",
+        "templates::request_reply::cancelled_requests_leak_no_pending_replies_or_temporary_queues",
     ]),
     covered("C-35", "(b) the requester disconnects", &[
-        "templates::request_reply::losing_the_temporary_reply_queue_fails_the_pending_call_but_not_later_calls",
+        "templates::request_reply::pending_request_fails_if_the_temporary_reply_queue_is_lost",
         "listeners::replies::reply_to_deleted_temporary_queue_is_dropped_without_retry",
     ]),
     covered("C-35", "(c) another connection consumes", &[
@@ -317,7 +317,7 @@ pub(crate) const CASES: &[Case] = &[
         "templates::request_reply::templates_that_share_a_fixed_reply_queue_get_their_own_replies",
     ]),
     covered("C-36", "duplicate and unusual ids", &[
-        "templates::request_reply::replies_reach_their_callers_despite_duplicate_or_unusual_correlation_ids",
+        "templates::request_reply::each_caller_gets_its_own_reply_even_if_correlation_ids_are_duplicated",
     ]),
     covered("C-36", "no reply", &[
         "pipeline::small_examples::request_reply_example_prints_two_quotes_and_a_timeout",
@@ -326,14 +326,14 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-41", "(b) an idle container", &["listeners::prefetch::idle_container_stops_cleanly_regardless_of_the_prefetch_size"]),
     covered("C-41", "(c) a stuck handler", &[
         "listeners::shutdown::stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires",
-        "application::shutdown::stop_report_lists_handlers_that_exceeded_the_shutdown_timeout",
+        "application::shutdown::handlers_that_exceed_the_shutdown_timeout_are_reported_as_abandoned",
     ]),
     covered("C-41", "(d) a repeated or early stop", &[
         "listeners::shutdown::stop_waits_for_running_handler",
         "listeners::reconnect::container_can_start_and_stop_while_the_broker_is_unavailable",
     ]),
     covered("C-41", "(e) not accepting while it stops", &[
-        "listeners::prefetch::stopping_requeues_prefetched_messages_without_raising_their_delivery_count",
+        "listeners::prefetch::prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unchanged",
         "listeners::all_modes::messages_sent_while_the_container_is_stopping_stay_in_the_queue",
     ]),
     skipped("C-41", "(e) accepting while it stops", ByDesign("a stopping container accepts no new messages")),
@@ -350,24 +350,24 @@ pub(crate) const CASES: &[Case] = &[
     ]),
     covered("C-49", "", &[
         "durability::scheduling::delayed_messages_arrive_once_and_in_time_order_across_restarts",
-        "durability::scheduling::each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_operation",
-        "durability::scheduling::delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics",
-        "durability::scheduling::schedule_outlives_its_destination_unless_the_destination_is_temporary",
+        "durability::scheduling::repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_at_any_point",
+        "durability::scheduling::delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules",
+        "durability::scheduling::scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_temporary",
     ]),
     covered("C-50", "", &[
-        "durability::scheduling::scheduled_message_waits_for_the_commit_but_its_delay_starts_at_the_send",
-        "durability::scheduling::recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps",
+        "durability::scheduling::delay_of_a_scheduled_message_is_measured_from_the_send_rather_than_the_commit",
+        "durability::scheduling::clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message",
         "durability::scheduling::invalid_schedule_fails_the_send",
-        "durability::scheduling::delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics",
+        "durability::scheduling::delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules",
     ]),
     // The unit tests of the broker's calendar cover the daylight saving changes.
     covered("C-51", "", &[
-        "durability::scheduling::recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps",
+        "durability::scheduling::clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message",
     ]),
     covered("C-52", "", &[
-        "acceptors::stomp::delivery::single_unsubscribe_frame_deletes_an_active_durable_subscription",
+        "acceptors::stomp::delivery::unsubscribe_frame_deletes_a_durable_subscription_even_if_it_is_active",
         "acceptors::stomp::errors::broker_sends_an_error_frame_with_the_reason_before_closing_a_connection",
-        "acceptors::stomp::errors::invalid_frame_is_reported_after_the_receipts_of_earlier_frames",
+        "acceptors::stomp::errors::receipts_for_earlier_frames_are_sent_before_the_error_frame",
         "acceptors::stomp::scenarios::ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id",
         "acceptors::stomp::scenarios::body_may_contain_nul_if_content_length_is_set",
         "acceptors::stomp::delivery::consumer_can_distinguish_text_from_bytes",
@@ -379,10 +379,10 @@ pub(crate) const CASES: &[Case] = &[
         "admin::security::each_operation_is_allowed_only_for_users_with_the_required_permissions",
         "admin::security::every_operation_except_health_probes_requires_credentials",
         "openwire::security::authentication::all_invalid_credentials_get_the_same_security_error",
-        "openwire::security::routing::wildcard_composite_and_virtual_destinations_need_permission_on_every_possible_match",
+        "openwire::security::routing::user_needs_permission_for_every_destination_that_a_name_can_match",
         "openwire::security::permissions::most_specific_permission_rule_takes_precedence_for_each_operation",
         "openwire::security::permissions::dead_lettering_needs_no_permission_on_the_dead_letter_queue",
-        "openwire::security::permissions::durable_subscription_is_unreachable_for_other_users_with_the_same_client_id",
+        "openwire::security::permissions::user_cannot_take_over_another_users_durable_subscription_by_reusing_the_client_id",
     ]),
     covered("C-54", "", &["durability::paged_backlog::paged_backlog_stays_in_order_across_rollbacks_and_restarts"]),
     covered("C-55", "at every stage", &[
@@ -420,7 +420,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("C-57", "deletion and idle removal", &[
         "application::deletion::deleted_and_recreated_destination_contains_no_old_messages",
         "application::deletion::idle_queues_are_removed_from_memory_and_store",
-        "application::deletion::offline_time_of_a_durable_subscriber_survives_a_restart_and_resets_on_reconnect",
+        "application::deletion::offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a_restart",
     ]),
     covered("Spring 1", "", &[
         "application::templates_in_handlers::messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_after_commit",
@@ -430,7 +430,7 @@ pub(crate) const CASES: &[Case] = &[
     covered("Spring 3", "", &[
         "listeners::all_modes::messages_sent_while_the_container_is_stopping_stay_in_the_queue",
         "listeners::all_modes::message_sent_concurrently_with_a_stop_is_either_handled_or_left_in_the_queue",
-        "listeners::prefetch::stopping_requeues_prefetched_messages_without_raising_their_delivery_count",
+        "listeners::prefetch::prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unchanged",
     ]),
     covered("Spring 6", "auto", &[
         "templates::conversion::first_conversion_failure_does_not_increment_the_delivery_count",

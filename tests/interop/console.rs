@@ -42,7 +42,7 @@ async fn on_gateway_status(is_up: bool) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Chromium, Node.js and playwright-core"]
-async fn operator_retries_a_dead_letter_and_visits_every_page() {
+async fn operator_can_retry_a_dead_letter_and_open_every_console_page() {
     let listeners = [on_order::DEF, send_email::DEF, on_gateway_status::DEF];
     let app =
         admin_application(CONFIG).set("broker.name", "shop").listeners(listeners).start().await.unwrap();

@@ -54,7 +54,7 @@ async fn exchange_requests(url: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn spring_and_rust_call_each_other_through_corriere() {
+async fn spring_and_rust_exchange_json_requests_through_a_corriere_broker() {
     let broker = TestBroker::start("jackson", "").await;
     exchange_requests(broker.url()).await;
     assert_eq!(broker.stats("replies").enqueued, 1);
@@ -63,7 +63,7 @@ async fn spring_and_rust_call_each_other_through_corriere() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn spring_and_rust_call_each_other_through_activemq() {
+async fn spring_and_rust_applications_exchange_requests_through_activemq() {
     let broker = ActiveMq::start();
     exchange_requests(broker.url()).await;
 }

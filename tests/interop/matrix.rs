@@ -36,7 +36,7 @@ fn run(protocol: &str, address: &str, action: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java, ActiveMQ's client, python3-qpid-proton, python3-stomp and python3-websocket"]
-async fn every_body_type_passes_between_every_pair_of_protocols() {
+async fn every_body_type_can_be_sent_from_any_protocol_to_any_other() {
     let app = admin_application("listen = ['auto://127.0.0.1:0']").start().await.unwrap();
     let address = address(&app, "auto");
     for sender in PROTOCOLS {

@@ -46,7 +46,7 @@ receiver test stop
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn messages_sent_from_java_to_java_arrive_unchanged() {
+async fn messages_exchanged_between_java_clients_arrive_unchanged() {
     let broker = TestBroker::start("java-to-java", "").await;
     assert_eq!(
         run("JmsSender", &[broker.url(), "ActiveMQ.Demo"]).await.expect_success(),
@@ -167,7 +167,7 @@ async fn messages_sent_from_rust_to_java_arrive_unchanged() {
 /// The forwarded messages include an object message, whose serialised body the Rust code passes on unchanged.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn messages_between_java_clients_are_unchanged_when_a_rust_client_forwards_them() {
+async fn rust_client_forwards_messages_between_java_clients_without_changing_them() {
     let broker = TestBroker::start("java-by-us-to-java", "").await;
     run("JmsSender", &[broker.url(), "in"]).await.expect_success();
     for _ in 0..6 {

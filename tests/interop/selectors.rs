@@ -49,7 +49,7 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
 
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-fn selectors_that_intentionally_differ_from_activemq_give_the_expected_results() {
+fn selector_results_differ_from_activemq_in_the_known_cases() {
     let mut message = Message::text("");
     let numbers = [("b", Value::Byte(5)), ("i", 5.into()), ("f", Value::Float(0.1)), ("d", 5.0.into())];
     for (name, value) in numbers.into_iter().chain([("s", "5".into()), ("t", true.into())]) {

@@ -88,12 +88,12 @@ fn check(fsync: fn(&Journal), before_shutdown: fn(&Journal)) {
 }
 
 #[test]
-fn records_that_a_client_waits_for_are_written_exactly_once_without_a_timer() {
+fn durable_records_are_written_exactly_once_without_waiting_for_a_timeout() {
     check(|_| {}, |journal| journal.wait_for(3));
 }
 
 #[test]
-fn awaited_acks_are_written_during_a_stalled_fsync() {
+fn synchronous_acks_are_written_while_an_fsync_is_stalled() {
     check(|journal| journal.wait_for(3), |journal| journal.wait_for(3));
 }
 

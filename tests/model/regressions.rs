@@ -25,7 +25,7 @@ fn small_memory() -> BrokerConfig {
 }
 
 #[test]
-fn credit_granted_on_an_empty_queue_is_used_for_the_next_message() {
+fn credit_granted_while_the_queue_is_empty_is_kept_for_the_next_message() {
     let history = [
         subscribe(Credit::Explicit),
         Operation::GrantCredit { subscription: FIRST, credit: 1 },
@@ -59,7 +59,7 @@ fn blocked_commit_fails_if_an_earlier_send_in_its_transaction_fails() {
 }
 
 #[test]
-fn statistics_do_not_double_count_a_dead_letter_that_is_acked_as_expired() {
+fn message_that_expires_in_the_dead_letter_queue_is_not_counted_twice() {
     let history = [
         subscribe(Credit::Window { prefetch: 1, extension: None }),
         send(true, 10, false),

@@ -171,7 +171,7 @@ fn backoff_is_independent_for_each_poison_message() {
 
 /// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[test]
-fn blocking_redelivery_delays_the_next_message_until_the_failed_message_is_retried() {
+fn next_message_waits_for_the_failed_message_in_blocking_redelivery_mode() {
     run_scenario(|harness| {
         let policy = RedeliveryPolicy {
             maximum_redeliveries: Some(2),

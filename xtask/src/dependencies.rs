@@ -135,7 +135,7 @@ mod tests {
     }
 
     #[test]
-    fn container_crate_may_have_only_optional_dependencies_on_broker_and_transport_crates() {
+    fn container_crate_dependencies_on_the_broker_and_transports_must_be_optional() {
         let mut package = package(CONTAINER);
         assert!(layer_violations(&package).is_empty());
         package.dependencies.iter_mut().for_each(|dependency| dependency.optional = false);

@@ -76,7 +76,7 @@ mod tests {
     }
 
     #[test]
-    fn runs_with_consecutive_seeds_share_no_round_seeds() {
+    fn consecutive_base_seeds_generate_disjoint_seeds_for_the_soak_rounds() {
         let rounds = |first| (0..50).map(|round| round_seed(first, round)).collect::<Vec<_>>();
         assert!(rounds(1).iter().all(|seed| !rounds(2).contains(seed)));
     }

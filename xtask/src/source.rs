@@ -93,13 +93,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn check_for_forbidden_io_ignores_comments_and_test_code() {
+    fn forbidden_io_lint_ignores_comments_and_test_code() {
         let source = "// tokio\nuse std::time::Instant;\n#[cfg(test)]\nmod tests { use tokio::test; }\n";
         assert_eq!(find_io(source).unwrap(), [(2, "Instant".to_owned())]);
     }
 
     #[test]
-    fn unsafe_check_ignores_comments_and_strings() {
+    fn check_for_unsafe_code_ignores_comments_and_strings() {
         let source = "/// unsafe\nfn not_unsafe() {\n    unsafe { g(\"unsafe\") } /* unsafe */\n}\n";
         assert_eq!(find_unsafe(source).unwrap(), [(3, "unsafe".to_owned())]);
     }

@@ -103,7 +103,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn test_group_that_lists_an_unknown_binary_is_rejected() {
+    fn unknown_binary_in_a_test_group_is_rejected() {
         let mut workspace = Workspace::load().unwrap();
         for group in ["slow", "randomized", "chaos"] {
             workspace.test_group_flags(group).unwrap();

@@ -68,7 +68,7 @@ mod tests {
     use crate::results::Record;
 
     #[test]
-    fn score_uses_best_baseline_per_round_and_skips_incomplete_rounds() {
+    fn score_is_relative_to_the_fastest_baseline_in_each_complete_round() {
         let rates = [
             ("ours", 1, 8),
             ("a", 1, 4),

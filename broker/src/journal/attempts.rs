@@ -157,7 +157,7 @@ mod tests {
     }
 
     #[test]
-    fn latest_delivery_attempt_in_each_slot_survives_a_crash() {
+    fn attempts_file_keeps_the_latest_record_in_each_slot_after_a_process_crash() {
         let files = SimFileSystem::new();
         let (attempts, initial) = AttemptsFile::open(&files, Path::new(PATH)).unwrap();
         assert_eq!(initial.attempts, []);
@@ -172,7 +172,7 @@ mod tests {
     }
 
     #[test]
-    fn torn_or_corrupt_slot_is_ignored() {
+    fn torn_or_corrupt_delivery_attempt_record_is_ignored() {
         let files = SimFileSystem::new();
         let (attempts, _) = AttemptsFile::open(&files, Path::new(PATH)).unwrap();
         for slot in 0..3 {

@@ -83,7 +83,7 @@ impl Maintenance {
         let mut pages = Submission::empty();
         for key in keys {
             if let Err(error) = self.add_page(&mut pages, key) {
-                tracing::warn!(%error, "cannot page out part of the index");
+                tracing::warn!(%error, "cannot move message index entries from memory to disk");
             }
         }
         *pending = (pages.records() > 0).then(|| self.submit(pages));

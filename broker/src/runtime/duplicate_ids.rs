@@ -18,7 +18,8 @@ pub(super) fn recover(
     queue: &RecoveredQueue,
     machine: &mut Machine,
 ) -> Result<(), StoreError> {
-    let log = |error: &StoreError| tracing::error!(%error, "cannot read stored duplicate ids");
+    let log =
+        |error: &StoreError| tracing::error!(%error, "cannot read duplicate detection ids from the store");
     let mut ids: BTreeMap<_, _> = queue.messages.iter().map(|it| (it.sequence, it.stored)).collect();
     for page in &queue.pages {
         let range = ScanRange {

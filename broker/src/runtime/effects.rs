@@ -81,14 +81,15 @@ impl BrokerRuntime {
                 broker = self.name,
                 %queue,
                 %error,
-                "cannot read backlog page; its messages are quarantined until the next restart"
+                "cannot read part of the queue from the store; the affected messages will not be delivered \
+                 until the broker restarts"
             ),
             Work::Quarantine(QuarantinedMessage { queue, stored, error }) => tracing::error!(
                 broker = self.name,
                 %queue,
                 stored = stored.0,
                 %error,
-                "cannot load message; quarantined until the next restart"
+                "cannot read a message from the store; it will not be delivered until the broker restarts"
             ),
             Work::Deliver(_, sink, batch) => sink.deliver(batch),
             Work::Notify(sink, event) => sink.notify(event),

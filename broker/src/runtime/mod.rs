@@ -408,7 +408,7 @@ impl BrokerRuntime {
 fn start_spill_store(config: &mut BrokerConfig) -> Option<SpillStore> {
     let directory = config.temp_directory.take().filter(|_| config.temp_limit > 0)?;
     let spill = SpillStore::start(&directory, config.temp_limit)
-        .inspect_err(|error| tracing::error!(%error, "cannot start the spill thread; spilling is disabled"))
+        .inspect_err(|error| tracing::error!(%error, "cannot start the temporary storage thread; messages will not be spilled to disk"))
         .ok()?;
     config.temp_directory = Some(directory);
     Some(spill)

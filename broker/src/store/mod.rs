@@ -196,7 +196,7 @@ impl Completion {
             let hint = if has_more { CompletionHint::More } else { CompletionHint::Last };
             // A panicking callback must not kill the store's thread.
             if catch_unwind(AssertUnwindSafe(|| callback(result, hint))).is_err() {
-                tracing::error!("batch completion callback panicked");
+                tracing::error!("completion callback of a store write panicked");
             }
         }
     }
@@ -452,9 +452,11 @@ impl DeliveryState {
     /// parked if it exhausts its redeliveries while it is already in a dead-letter queue.
     pub const PARKED: Timestamp = Timestamp(u64::MAX);
 
-    /// Returns the message's earliest delivery time after a broker restart at `now`, or `None` if the message
-    /// is not delayed. If the system clock has been set back to before the delay began (`since`), the full
-    /// delay starts again at `now`.
+    /// Returns the message's earliest delivery time, or `None` if the message is not delayed. The broker
+    /// calls this during recovery, with the current time as `now`.
+    ///
+    /// The result is normally `not_before`. If `now` is earlier than the start of the delay (`since`), the
+    /// system clock has been set back, so the delay is measured from `now` instead.
     #[must_use]
     pub fn not_before_from(&self, now: Timestamp) -> Option<Timestamp> {
         let clock_went_back = self.since > now && self.not_before != Some(Self::PARKED);

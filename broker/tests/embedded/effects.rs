@@ -30,7 +30,7 @@ impl std::task::Wake for QueryingWaker {
 }
 
 #[tokio::test]
-async fn waker_woken_by_a_connection_loss_can_call_the_broker_without_deadlock() {
+async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost() {
     for stops in [true, false] {
         let name = format!("asks_{stops}");
         let store = Arc::new(SlowStore::default()) as Arc<dyn MessageStore>;
@@ -181,7 +181,7 @@ async fn each_submit_call_runs_a_bounded_number_of_delivery_callbacks() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn work_per_submit_call_is_bounded_with_concurrent_senders() {
+async fn submit_call_does_a_bounded_amount_of_work_under_contention() {
     let broker = start("turns");
     let (_reader, sink) = Relay::connect(&broker, 0).await;
     let mut threads = Vec::new();
@@ -237,7 +237,7 @@ async fn send_completes_only_after_the_delivery_callback_has_run() {
 }
 
 #[tokio::test]
-async fn close_succeeds_if_the_sink_holds_the_last_reference_to_the_connection() {
+async fn close_succeeds_if_only_the_delivery_sink_keeps_the_connection_alive() {
     #[derive(Debug)]
     struct Cycle(Mutex<Option<Arc<dyn ProviderConnection>>>);
     impl DeliverySink for Cycle {

@@ -76,7 +76,7 @@ async fn end_of_browse_event_arrives_between_the_last_message_and_the_command_re
 }
 
 #[tokio::test]
-async fn temporary_destination_event_is_not_overtaken_by_later_deliveries() {
+async fn temporary_destination_events_and_messages_arrive_in_order() {
     let _broker = start("watched");
     let (owner, _) = connect_as("watched", "ID:a").await;
     let (watcher, log) = connect_as("watched", "ID:b").await;

@@ -187,7 +187,7 @@ impl Wake for QueryingWaker {
 }
 
 #[tokio::test]
-async fn waker_can_call_the_broker_without_deadlock_when_the_broker_fails() {
+async fn broker_failure_does_not_deadlock_if_a_waker_calls_back_into_the_broker() {
     let store = Arc::new(WatchableStore::default());
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let broker = Broker::start("failed_told", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();

@@ -52,7 +52,7 @@ async fn broker_name_cannot_be_reused_until_the_broker_is_dropped() {
 }
 
 #[tokio::test]
-async fn duplicate_destination_policy_fails_startup_without_reserving_the_broker_name() {
+async fn startup_fails_if_two_destination_policies_have_the_same_pattern() {
     let queues = |names: &str| DestinationPolicy::new(DestinationPattern::queue(names).unwrap());
     let topics = DestinationPolicy::new(DestinationPattern::topic("shop.>").unwrap());
     let start = |policies| {

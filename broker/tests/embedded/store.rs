@@ -127,7 +127,7 @@ async fn broker_stops_and_pending_commands_fail_when_the_store_fails() {
 }
 
 #[tokio::test]
-async fn commit_is_not_reported_as_rolled_back_after_store_failure() {
+async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
     let (broker, store) = start_on("in_doubt", 1 << 20);
     let (connection, _sink) = connect("in_doubt").await;
     let failed = tokio::spawn(broker.failed());

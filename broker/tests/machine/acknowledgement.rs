@@ -37,7 +37,7 @@ fn duplicate_ack_is_ignored() {
 }
 
 #[test]
-fn ack_with_an_invalid_range_affects_only_messages_that_were_dispatched() {
+fn ack_with_an_out_of_bounds_range_affects_only_dispatched_messages() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -95,7 +95,7 @@ fn ack_fails_after_the_session_is_closed() {
 }
 
 #[test]
-fn unmatched_ack_counts_as_acknowledged_and_expired_ack_counts_as_expired() {
+fn unmatched_and_expired_acks_increment_the_acknowledged_and_expired_counters() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -185,7 +185,7 @@ fn pull_consumer_regains_the_credit_used_by_an_undeliverable_message() {
 }
 
 #[test]
-fn undeliverable_message_on_a_dlq_is_not_redelivered_for_at_least_a_minute() {
+fn dlq_waits_at_least_a_minute_before_retrying_an_undeliverable_message() {
     for (initial_delay, wait) in [(0, 60), (1, 60), (90, 90)] {
         let initial_delay = Duration::from_secs(initial_delay);
         let mut harness = Harness::with_config(BrokerConfig {

@@ -42,7 +42,7 @@ fn slow_consumer_is_not_reported_again_until_it_has_caught_up() {
 }
 
 #[test]
-fn full_destination_advisory_names_the_limit_that_was_reached() {
+fn advisory_for_a_full_destination_names_the_limit_that_was_reached() {
     for full_policy in [FullPolicy::Block, FullPolicy::Fail] {
         let limits = DestinationLimits { max_messages: Some(1), full_policy, ..Default::default() };
         let mut harness = Harness::with_config(limited(limits));
@@ -59,7 +59,7 @@ fn full_destination_advisory_names_the_limit_that_was_reached() {
 }
 
 #[test]
-fn lost_connection_publishes_consumer_closed_advisories_without_creating_topics() {
+fn consumer_closed_advisory_is_published_when_a_connection_is_lost() {
     let mut harness = Harness::new();
     let (watcher, connection) = (watch(&mut harness, AdvisoryTopic::Consumer), harness.connect());
     harness.consumer(connection, &queue("orders"), window(1));
@@ -74,7 +74,7 @@ fn lost_connection_publishes_consumer_closed_advisories_without_creating_topics(
 }
 
 #[test]
-fn stalled_advisory_subscriber_is_closed_only_if_it_would_miss_a_state_change() {
+fn stalled_advisory_subscriber_may_miss_expiry_events_but_not_producer_events() {
     let mut harness = Harness::new();
     let families = [AdvisoryTopic::Expired, AdvisoryTopic::Producer];
     let [of_expiry, _] = families.map(|family| watch(&mut harness, family));

@@ -43,7 +43,7 @@ fn browser_sees_in_flight_and_delayed_messages_without_consuming_them() {
 }
 
 #[test]
-fn browser_needs_credit_for_each_message_but_not_for_the_end_of_browse_event() {
+fn end_of_browse_event_does_not_require_credit() {
     let (mut harness, connection, orders) = filled_queue(5);
     let browser = harness.browser(connection, &orders);
     assert!(harness.received(browser).is_empty() && !harness.browse_finished(browser));
@@ -76,7 +76,7 @@ fn browser_skips_messages_added_or_consumed_after_browsing_starts() {
 }
 
 #[test]
-fn browse_of_an_emptied_queue_ends_when_the_browser_next_receives_credit() {
+fn browser_ends_on_its_next_credit_grant_if_the_queue_has_been_emptied() {
     let (mut harness, connection, orders) = filled_queue(3);
     let browser = harness.browser(connection, &orders);
     let consumer = harness.consumer(connection, &orders, window(3));
@@ -215,7 +215,7 @@ fn browser_loads_paged_out_messages_in_small_batches_without_caching_them() {
 }
 
 #[test]
-fn draining_a_browser_waits_for_messages_to_be_loaded_from_the_store() {
+fn browser_drain_completes_only_after_paged_out_messages_are_loaded() {
     let (mut harness, connection, orders) = paged_out_queue(100);
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 60);

@@ -217,7 +217,7 @@ fn dead_letter_is_addressed_to_the_dlq_and_records_its_original_destination() {
 }
 
 #[test]
-fn message_that_keeps_failing_in_a_dlq_is_withheld_until_an_admin_retries_it() {
+fn poison_message_in_a_dlq_is_not_redelivered_until_an_admin_retries_it() {
     for (kind, attempts) in [(failed(), 3), (poison(), 1)] {
         let mut harness = Harness::new();
         let (connection, orders, dlq) = (harness.connect(), queue("orders"), queue("DLQ.orders"));

@@ -21,7 +21,7 @@ fn queue_dispatches_round_robin_to_consumers_with_credit() {
 }
 
 #[test]
-fn consumer_skipped_for_lack_of_credit_is_served_first_after_regaining_credit() {
+fn skipped_consumer_receives_the_next_message_once_it_has_credit_again() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let small = harness.consumer(connection, &orders, window(1));
@@ -116,7 +116,7 @@ fn delivered_messages_extend_the_prefetch_window_up_to_a_limit() {
 }
 
 #[test]
-fn messages_marked_as_delivered_do_not_count_towards_prefetch_if_prefetch_extension_is_unlimited() {
+fn unlimited_prefetch_extension_grants_credit_for_every_message_marked_as_delivered() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     for sequence in 1..=20 {
@@ -130,7 +130,7 @@ fn messages_marked_as_delivered_do_not_count_towards_prefetch_if_prefetch_extens
 }
 
 #[test]
-fn each_message_uses_one_credit_and_draining_a_consumer_revokes_unused_credit() {
+fn pull_consumer_receives_one_message_per_credit_until_a_drain_revokes_the_credit() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let pull_consumer = harness.consumer(connection, &orders, Credit::Explicit);

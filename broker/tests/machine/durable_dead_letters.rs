@@ -87,7 +87,7 @@ fn memory_usage_does_not_double_count_a_message_waiting_to_be_dead_lettered() {
 }
 
 #[test]
-fn recreating_a_subscription_discards_a_message_waiting_to_be_dead_lettered() {
+fn recreating_a_subscription_cancels_deferred_dead_lettering() {
     let mut harness = Harness::new();
     let client = with_deferred_dead_letter(&mut harness);
     harness.begin_recreate(client, "d");
@@ -101,7 +101,7 @@ fn recreating_a_subscription_discards_a_message_waiting_to_be_dead_lettered() {
 }
 
 #[test]
-fn pending_move_to_the_dlq_resumes_if_recreating_the_subscription_fails() {
+fn deferred_dead_lettering_resumes_if_the_subscription_cannot_be_recreated() {
     let mut harness = Harness::new();
     let client = with_deferred_dead_letter(&mut harness);
     harness.begin_recreate(client, "d");
@@ -130,7 +130,7 @@ fn failed_move_to_the_dlq_is_not_retried_while_the_subscription_is_being_recreat
 }
 
 #[test]
-fn expired_message_is_dead_lettered_only_if_recreating_its_subscription_fails() {
+fn expiry_is_deferred_while_a_subscription_is_being_recreated() {
     for is_recreated in [true, false] {
         let mut harness = Harness::new();
         harness.create_offline_durable("c", "d");

@@ -37,7 +37,7 @@ fn message_that_has_already_expired_when_it_arrives_is_not_delivered() {
 }
 
 #[test]
-fn next_command_triggers_message_expiry_if_the_timer_has_not_fired_yet() {
+fn expired_message_is_not_dispatched_even_if_the_expiry_timer_is_late() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, with_expiration(&orders, 1, harness.now.0 + 10));

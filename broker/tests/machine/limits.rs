@@ -120,7 +120,7 @@ fn handler_can_send_even_if_its_prefetched_messages_far_exceed_the_memory_limit(
 }
 
 #[test]
-fn fail_policy_rejects_a_transacted_send_to_a_full_queue_and_fails_the_commit() {
+fn transaction_fails_if_it_sends_to_a_full_queue_under_the_fail_policy() {
     let mut harness = max_messages(1, FullPolicy::Fail);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.begin(connection, 1);
@@ -133,7 +133,7 @@ fn fail_policy_rejects_a_transacted_send_to_a_full_queue_and_fails_the_commit() 
 }
 
 #[test]
-fn drop_oldest_policy_keeps_in_flight_messages_and_deletes_evicted_messages_from_store() {
+fn drop_oldest_policy_does_not_evict_in_flight_messages() {
     let mut harness = max_messages(2, FullPolicy::DropOldest);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.consumer(connection, &orders, window(1));
@@ -143,7 +143,7 @@ fn drop_oldest_policy_keeps_in_flight_messages_and_deletes_evicted_messages_from
 }
 
 #[test]
-fn at_the_memory_limit_the_overflow_policy_applies_only_to_non_pageable_messages() {
+fn memory_limit_blocks_rejects_or_drops_only_non_persistent_messages() {
     use FullPolicy::{Block, DropOldest, Fail};
     for (full_policy, kept, last) in
         [(Block, [1, 2], None), (Fail, [1, 2], Some(false)), (DropOldest, [4, 5], Some(true))]
@@ -197,7 +197,7 @@ fn drop_oldest_policy_does_not_evict_messages_to_make_room_for_other_destination
 }
 
 #[test]
-fn drop_oldest_policy_evicts_messages_only_if_that_frees_enough_memory_for_the_send() {
+fn drop_oldest_policy_evicts_nothing_if_the_new_message_would_still_not_fit() {
     let (mut harness, [prices, orders]) = (dropping_prices(), ["prices", "orders"].map(queue));
     (1..=8).for_each(|n| _ = send_bytes(&mut harness, &orders, n, 10_000));
     (1..=2).for_each(|n| _ = send_bytes(&mut harness, &prices, n, 10_000));
@@ -210,7 +210,7 @@ fn drop_oldest_policy_evicts_messages_only_if_that_frees_enough_memory_for_the_s
 }
 
 #[test]
-fn drop_oldest_policy_skips_messages_that_another_subscriber_has_prefetched() {
+fn drop_oldest_policy_does_not_evict_messages_prefetched_by_another_subscriber() {
     let (mut harness, prices) = (dropping_prices(), Destination::topic("prices").unwrap());
     let connection = harness.connect();
     let [slow, _] = [1, 3].map(|prefetch| harness.consumer(connection, &prices, window(prefetch)));
@@ -276,7 +276,7 @@ fn quarantined_messages_do_not_count_towards_the_length_limit() {
 }
 
 #[test]
-fn dispatched_message_is_not_quarantined_when_a_browser_fails_to_load_it() {
+fn in_flight_message_is_not_quarantined_if_a_browser_fails_to_load_it() {
     let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 4_000, ..BrokerConfig::default() });
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));

@@ -152,7 +152,7 @@ fn retried_dead_letter_starts_with_a_fresh_delivery_count_and_can_fail_again() {
 }
 
 #[test]
-fn dlq_retry_skips_messages_that_return_to_the_dlq_during_the_operation() {
+fn dlq_retry_does_not_pick_up_messages_that_are_dead_lettered_again() {
     let mut harness = Harness::new();
     let (orders, dlq) = (queue("orders"), queue("DLQ.orders"));
     create_dead_letters(&mut harness, &orders, 3);
@@ -203,7 +203,7 @@ fn dead_letter_from_a_topic_is_retried_only_if_the_topic_has_subscribers() {
 }
 
 #[test]
-fn retried_dead_letter_reaches_durable_subscriptions_even_if_the_store_is_full() {
+fn dead_letter_can_be_resent_to_its_topic_even_if_the_store_is_full() {
     let mut harness = Harness::new();
     let (prices, dlq) = (Destination::topic("prices").unwrap(), queue("DLQ.topic.prices"));
     create_dead_letters(&mut harness, &prices, 1);
@@ -274,7 +274,7 @@ fn message_stays_in_its_queue_if_a_move_fails_because_the_store_is_full() {
 }
 
 #[test]
-fn message_is_still_redelivered_to_the_same_consumer_after_a_failed_move() {
+fn failed_move_keeps_the_message_reserved_for_redelivery_to_the_same_consumer() {
     for closes in [false, true] {
         let mut harness = Harness::new();
         let orders = filled_queue(&mut harness, "orders", 3);
@@ -361,7 +361,7 @@ fn copy_leaves_the_source_queue_unchanged_and_respects_the_memory_limit() {
 }
 
 #[test]
-fn sends_blocked_by_a_full_store_resume_only_after_admin_copy_requests_complete() {
+fn blocked_sends_wait_for_pending_admin_copies_after_store_space_is_freed() {
     let mut harness = Harness::new();
     let (orders, target) = (filled_queue(&mut harness, "orders", 2), queue("away"));
     let connection = harness.connect();

@@ -124,7 +124,7 @@ fn blocked_send_resumes_when_the_oversized_send_ahead_of_it_times_out() {
 }
 
 #[test]
-fn transaction_that_has_consumed_messages_may_exceed_the_memory_limit_when_sending() {
+fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     let mut harness = with_memory_limit(3);
     let [orders, mails] = ["orders", "mails"].map(queue);
     let [sender, worker] = [harness.connect(), harness.connect()];
@@ -279,7 +279,7 @@ fn closing_a_connection_discards_its_blocked_sends() {
 }
 
 #[test]
-fn blocked_high_priority_message_is_dispatched_first_once_memory_is_free() {
+fn high_priority_message_overtakes_queued_messages_once_its_send_is_unblocked() {
     let mut harness = with_memory_limit(2);
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));

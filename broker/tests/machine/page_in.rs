@@ -132,7 +132,7 @@ fn credit_granted_while_a_drain_is_in_progress_is_not_revoked() {
 }
 
 #[test]
-fn subscribe_command_completes_once_the_prefetch_window_is_full_or_the_queue_is_empty() {
+fn subscribe_command_completes_only_after_the_initial_prefetch_is_paged_in() {
     for prefetch in [2, 10] {
         let mut fixture = Fixture::with_messages(3);
         let (opened, effects) = fixture.open(window(prefetch));

@@ -66,7 +66,7 @@ fn paging_in_is_limited_by_consumer_credit_and_available_memory() {
 }
 
 #[test]
-fn message_being_paged_in_is_overtaken_only_by_higher_priority_messages() {
+fn only_higher_priority_messages_overtake_a_message_that_is_being_paged_in() {
     let mut harness = with_memory_limit(4_000);
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, sized_message(&orders, 1, 3_000));

@@ -45,7 +45,7 @@ fn count_deliveries(harness: &mut Harness, destination: &Destination, consumer_o
 }
 
 #[test]
-fn consumer_settings_override_destination_policy_which_overrides_broker_config() {
+fn max_redeliveries_is_taken_from_the_consumer_then_the_policy_then_the_broker() {
     let mut harness = with_policies([
         max_redeliveries("orders.>", 4),
         max_redeliveries("orders.eu", 0),

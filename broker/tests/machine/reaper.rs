@@ -88,7 +88,7 @@ fn recreating_a_subscription_frees_the_old_backlog_incrementally() {
 }
 
 #[test]
-fn blocked_send_resumes_before_a_deleted_backlog_is_completely_freed() {
+fn blocked_send_resumes_while_a_deleted_subscription_is_still_being_purged() {
     let memory_limit = MESSAGE_COUNT * max_message_bytes();
     let mut harness = Harness::with_config(BrokerConfig { memory_limit, ..BrokerConfig::default() });
     harness.create_offline_durable("c", "d");

@@ -94,7 +94,7 @@ fn recovery_restores_statistics_and_delivery_state() {
 }
 
 #[test]
-fn redelivery_delays_do_not_grow_if_the_clock_moves_back_across_a_restart() {
+fn redelivery_delay_is_not_extended_if_the_clock_is_set_back_during_a_restart() {
     // The clock has moved back by a day since the first message's delay started. The third message's delay
     // has no recorded start time.
     let state = |not_before: u64, since: u64| DeliveryState {
@@ -148,7 +148,7 @@ fn message_that_repeatedly_crashes_consumer_is_dead_lettered() {
 }
 
 #[test]
-fn stored_delivery_attempt_is_cleared_if_delivery_fails_for_lack_of_resources() {
+fn resource_failure_is_not_persisted_as_a_delivery_attempt() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));
@@ -244,7 +244,7 @@ fn message_that_crashes_a_batch_consumer_is_eventually_dead_lettered() {
 }
 
 #[test]
-fn duplicate_send_succeeds_but_the_message_is_dropped() {
+fn duplicate_message_is_dropped_without_an_error() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let first = message(&orders, 5);
@@ -275,7 +275,7 @@ fn duplicate_send_succeeds_but_the_message_is_dropped() {
 }
 
 #[test]
-fn retry_of_a_failed_send_is_not_a_duplicate_even_if_a_later_send_succeeded() {
+fn retry_of_a_failed_send_is_not_rejected_as_a_duplicate() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let message_for = |sequence: u64| {
@@ -315,7 +315,7 @@ fn duplicate_detection_forgets_the_least_recently_used_producer() {
 }
 
 #[test]
-fn delivery_attempt_slot_is_reused_after_its_consumer_closes() {
+fn new_consumer_reuses_the_delivery_attempt_slot_of_a_closed_consumer() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, message(&orders, 1));
@@ -358,7 +358,7 @@ fn messages_stay_marked_as_dispatched_until_their_acks_are_stored() {
 }
 
 #[test]
-fn stored_delivery_attempt_is_cleared_for_an_expired_or_undeliverable_message() {
+fn delivery_attempt_does_not_count_if_the_message_is_expired_or_undeliverable() {
     for kind in [AckKind::Undeliverable { reason: "too large".into() }, AckKind::Expired] {
         let mut harness = Harness::new();
         let (connection, orders) = (harness.connect(), queue("orders"));

@@ -62,7 +62,7 @@ fn redelivered_messages_arrive_in_order_and_before_new_messages() {
 }
 
 #[test]
-fn redelivered_messages_stay_with_their_consumer_when_an_earlier_message_fails_again() {
+fn messages_awaiting_redelivery_are_not_dispatched_to_other_consumers() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer_with(connection, &orders, window(10), Some(unlimited()));
@@ -139,7 +139,7 @@ fn messages_are_redelivered_in_order_even_if_their_delays_differ() {
 }
 
 #[test]
-fn failed_delivery_does_not_requeue_other_messages_that_the_application_has_received() {
+fn failure_of_one_message_does_not_requeue_other_delivered_messages() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(10));
@@ -183,7 +183,7 @@ fn non_blocking_redelivery_lets_another_consumer_receive_the_failed_message() {
 }
 
 #[test]
-fn non_blocking_redelivery_dispatches_prefetched_messages_again() {
+fn prefetched_messages_are_redispatched_even_if_redelivery_is_non_blocking() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer_with(connection, &orders, window(5), Some(non_blocking()));
@@ -238,7 +238,7 @@ fn backoff_is_tracked_per_message() {
 }
 
 #[test]
-fn failed_message_of_a_closed_consumer_goes_to_another_consumer_after_the_backoff() {
+fn redelivery_delay_still_applies_after_the_consumer_closes() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));
@@ -367,7 +367,7 @@ fn prefetch_limit_is_not_exceeded_after_repeated_rollbacks() {
 }
 
 #[test]
-fn pull_consumer_regains_credit_for_prefetched_messages_that_are_requeued() {
+fn pull_consumer_regains_credit_when_a_prefetched_message_is_requeued() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let pull_consumer = harness.consumer(connection, &orders, Credit::Explicit);
@@ -429,7 +429,7 @@ fn each_destination_tracks_how_many_messages_await_delayed_redelivery() {
 }
 
 #[test]
-fn delivery_that_fails_for_lack_of_resources_is_retried_indefinitely_without_backoff() {
+fn delivery_is_retried_indefinitely_at_a_fixed_delay_while_resources_are_exhausted() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let exponential = RedeliveryPolicy { backoff_multiplier: Some(10.0), ..policy() };
@@ -450,7 +450,7 @@ fn delivery_that_fails_for_lack_of_resources_is_retried_indefinitely_without_bac
 }
 
 #[test]
-fn message_that_may_have_been_delivered_is_marked_as_redelivered_but_not_as_failed() {
+fn possibly_delivered_ack_marks_a_message_as_redelivered_without_counting_a_failure() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     harness.send(connection, message(&orders, 1));

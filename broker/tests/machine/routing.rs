@@ -70,7 +70,7 @@ fn wildcard_consumer_applies_the_redelivery_policy_of_each_queue() {
 }
 
 #[test]
-fn wildcard_subscriber_uses_the_dlq_of_the_topic_that_the_message_was_sent_to() {
+fn wildcard_subscriber_sends_a_poison_message_to_the_dlq_of_the_original_topic() {
     let mut harness = Harness::new();
     let (connection, gold, dead) = (harness.connect(), topic("prices.gold"), queue("DLQ.topic.prices.gold"));
     let consumer = harness.consumer(connection, &topic("prices.*,prices.>"), window(10));
@@ -83,7 +83,7 @@ fn wildcard_subscriber_uses_the_dlq_of_the_topic_that_the_message_was_sent_to() 
 }
 
 #[test]
-fn composite_send_is_retried_and_deduplicated_as_a_whole() {
+fn retried_send_to_a_composite_destination_reaches_each_queue_exactly_once() {
     let mut harness = Harness::new();
     let (connection, sent) = (harness.connect(), message(&topic("t,queue://a,queue://b"), 1));
     harness.store_paused = true;
@@ -118,7 +118,7 @@ fn send_to_a_virtual_topic_blocks_or_fails_if_one_consumer_queue_is_full() {
 }
 
 #[test]
-fn composite_send_drops_the_oldest_message_of_each_full_queue() {
+fn drop_oldest_policy_applies_to_each_queue_of_a_composite_destination() {
     let full_policy = FullPolicy::DropOldest;
     let limits = DestinationLimits { memory_limit: Some(1), full_policy, ..DestinationLimits::default() };
     let mut harness = Harness::with_config(limited(&queue(">"), limits));
@@ -143,7 +143,7 @@ fn virtual_topic_queue_collects_messages_until_it_is_deleted() {
 }
 
 #[test]
-fn new_retroactive_subscription_receives_the_latest_unexpired_messages_of_each_topic() {
+fn retroactive_subscription_starts_with_the_retained_messages_of_each_topic() {
     let limits = DestinationLimits { retained_messages: 2, ..DestinationLimits::default() };
     let mut harness = Harness::with_config(limited(&topic("t.>"), limits));
     let connection = harness.connect();
@@ -209,7 +209,7 @@ fn wildcard_subscription_keeps_the_last_value_of_each_topic() {
 }
 
 #[test]
-fn send_is_rejected_if_its_stored_copies_would_exhaust_the_memory() {
+fn composite_send_is_rejected_if_its_copies_would_use_too_much_memory() {
     let mut harness = Harness::with_paging(BrokerConfig::default());
     let connection = harness.connect();
     for (members, is_accepted) in [(100, false), (2, true)] {
@@ -223,7 +223,7 @@ fn send_is_rejected_if_its_stored_copies_would_exhaust_the_memory() {
 }
 
 #[test]
-fn scheduled_composite_messages_wait_for_consumers_while_the_store_is_full() {
+fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() {
     let mut harness = Harness::new();
     let (connection, both, second) = (harness.connect(), queue("a,b"), Duration::from_secs(1));
     let consumer = harness.consumer(connection, &both, window(10));

@@ -76,7 +76,7 @@ fn non_matching_messages_are_paged_out_to_make_room_for_matching_messages() {
 }
 
 #[test]
-fn draining_a_consumer_waits_for_an_incremental_selector_scan_to_finish() {
+fn drain_request_completes_only_after_the_selector_has_scanned_the_whole_queue() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     (0..10_000).for_each(|n| _ = harness.send(connection, numbered(n, "")));
@@ -118,7 +118,7 @@ fn message_group_stays_with_the_same_consumer_until_the_group_is_closed() {
 }
 
 #[test]
-fn releasing_a_message_group_does_not_restart_the_scan_of_an_unrelated_selector() {
+fn reassigning_a_message_group_does_not_make_unrelated_consumers_rescan_the_queue() {
     let mut harness = Harness::with_paging(small_memory());
     let connection = harness.connect();
     let [owner, successor, _unrelated] =

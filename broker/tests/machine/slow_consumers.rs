@@ -102,7 +102,7 @@ fn consumer_is_reported_as_slow_again_if_it_stalls_after_a_redelivery() {
 }
 
 #[test]
-fn consumer_is_not_reported_as_slow_unless_its_prefetch_extension_is_finite_and_nonzero() {
+fn consumer_without_a_bounded_prefetch_extension_is_never_reported_as_slow() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let unbounded = harness.consumer(connection, &orders, window(1));

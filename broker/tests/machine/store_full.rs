@@ -25,7 +25,7 @@ fn is_store_full(outcome: Option<&Outcome>) -> bool {
 }
 
 #[test]
-fn blocked_transacted_send_times_out_and_does_not_delay_connection_close() {
+fn transacted_send_to_a_full_store_fails_on_timeout_or_when_the_connection_closes() {
     let config = BrokerConfig { send_timeout: Duration::from_secs(2), ..BrokerConfig::default() };
     let mut harness = Harness::with_config(config);
     let (connection, orders) = (harness.connect(), queue("orders"));
@@ -143,7 +143,7 @@ fn send_timeout_is_not_restarted_when_a_full_store_rejects_the_write() {
 }
 
 #[test]
-fn producer_blocked_on_store_space_does_not_delay_producers_blocked_on_memory() {
+fn send_that_is_waiting_for_store_space_does_not_block_non_persistent_producers() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: size, ..BrokerConfig::default() });
@@ -182,7 +182,7 @@ fn send_rejected_by_a_full_store_is_not_retried_after_its_connection_closes() {
 }
 
 #[test]
-fn resent_message_is_stored_once_even_if_the_original_connection_is_lost() {
+fn message_resent_on_a_new_connection_is_stored_exactly_once() {
     let mut harness = Harness::new();
     let orders = queue("orders");
     let [lost, next] = [harness.connect(), harness.connect()];
@@ -201,7 +201,7 @@ fn resent_message_is_stored_once_even_if_the_original_connection_is_lost() {
 }
 
 #[test]
-fn ack_succeeds_even_if_the_send_it_unblocks_is_rejected_by_a_full_store() {
+fn ack_succeeds_even_if_a_full_store_rejects_the_send_that_follows_it() {
     let orders = queue("orders");
     let size = message(&orders, 1).size() as u64;
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: size, ..BrokerConfig::default() });

@@ -113,7 +113,7 @@ fn non_persistent_messages_are_never_stored() {
 }
 
 #[test]
-fn delivery_state_updates_and_dead_lettering_are_persisted() {
+fn broker_persists_redelivery_state_and_dead_letters() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(9));

@@ -393,7 +393,7 @@ fn ten_thousand_temporary_reply_destinations_leak_no_memory() {
 }
 
 #[test]
-fn deleting_a_temporary_queue_does_not_wait_for_a_commit_unblocked_by_the_deletion() {
+fn temporary_queue_is_deleted_without_waiting_for_a_pending_commit() {
     let size = message(&queue("orders"), 1).size() as u64;
     for close in [None, Some(Command::Close)] {
         let mut harness =

@@ -298,7 +298,7 @@ fn broker_rejects_a_two_phase_commit_of_an_unprepared_transaction() {
 }
 
 #[test]
-fn message_resent_while_being_committed_is_reported_as_in_doubt_and_stored_only_once() {
+fn resending_a_message_during_its_commit_fails_with_an_in_doubt_error() {
     for commits in [true, false] {
         for transacted in [true, false] {
             let mut harness = Harness::new();

@@ -66,7 +66,7 @@ fn prepared_xa_branch_can_be_completed_from_another_connection() {
 }
 
 #[test]
-fn active_branch_rejects_other_connections_and_rolls_back_on_disconnect() {
+fn active_xa_branch_cannot_be_used_by_other_connections_and_rolls_back_on_disconnect() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));
     begin(&mut harness, connection);
@@ -90,7 +90,7 @@ fn active_branch_rejects_other_connections_and_rolls_back_on_disconnect() {
 }
 
 #[test]
-fn xa_branch_shared_by_two_connections_survives_a_disconnect_only_after_xa_end() {
+fn shared_xa_branch_is_rolled_back_if_a_connection_is_lost_before_xa_end() {
     for has_ended in [true, false] {
         let mut harness = Harness::new();
         let (connection, other) = (harness.connect(), harness.connect());
@@ -106,7 +106,7 @@ fn xa_branch_shared_by_two_connections_survives_a_disconnect_only_after_xa_end()
 }
 
 #[test]
-fn joining_a_prepared_branch_or_committing_it_twice_fails_with_a_specific_xa_code() {
+fn xa_branch_cannot_be_joined_after_prepare_or_committed_twice() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     begin(&mut harness, connection);
@@ -180,7 +180,7 @@ fn second_attempt() -> (AttemptSlot, Option<Attempt>) {
 }
 
 #[test]
-fn delivery_count_of_a_message_in_a_prepared_branch_is_unaffected_by_other_acks() {
+fn acking_another_message_does_not_change_the_delivery_count_of_an_in_doubt_message() {
     let mut harness = Harness::new();
     let connection = harness.connect();
     let consumer = prepare_second_delivery(&mut harness, connection);
@@ -204,7 +204,7 @@ fn xa_rollback_increments_the_delivery_count_once_even_if_the_consumer_has_close
 }
 
 #[test]
-fn messages_acknowledged_in_a_prepared_branch_stay_locked_after_a_restart() {
+fn messages_acked_in_a_prepared_xa_transaction_stay_locked_after_a_restart() {
     let orders = queue("orders");
     for commits in [true, false] {
         let original = message(&orders, 3);

@@ -14,7 +14,7 @@ use super::{BeanArgument, BeanBuildError, BeanConstructor, BeanRequest, BeanSett
 pub struct BeanType {
     /// The type name used in the configuration.
     pub name: &'static str,
-    /// The Rust type of the bean.
+    /// Identifies the bean's Rust type. An argument that requests this type can be injected with the bean.
     pub bean: BeanRequest,
     /// The trait objects that the bean can be injected as. There is one entry per framework trait, such as
     /// `MessageConverter`. An entry is `None` if the bean type does not implement that trait.

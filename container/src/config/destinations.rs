@@ -137,7 +137,7 @@ pub enum UnknownDestination {
         /// The required kind: `"queue"` or `"topic"`.
         wanted: &'static str,
     },
-    /// The physical destination name, which is the name used on the broker, is invalid.
+    /// The name is not a valid queue or topic name.
     #[error(transparent)]
     Name(#[from] DestinationError),
 }

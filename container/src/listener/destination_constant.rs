@@ -21,8 +21,10 @@ pub struct DestinationConstant<D>(pub D);
 )]
 pub trait PayloadOf<T, const IS_PAYLOAD: bool = true> {}
 
-/// A handler return type that produces replies of type `T`. If `REPLIES` is `false`, the check is disabled
-/// and every type implements this trait.
+/// A handler return type that is valid for a destination that expects replies of type `T`.
+///
+/// `REPLIES` is `false` for a handler that never replies, such as one that returns `()`. There is no reply
+/// type to check in that case, so every type implements `ReplyOf<T, false>`.
 #[diagnostic::on_unimplemented(
     message = "the listener returns `{Self}`, but the typed destination expects `{T}`",
     label = "return `{T}`, which may be wrapped in `Reply`, `Option` and `Result`",

@@ -139,7 +139,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn return_value_is_classified_as_empty_payload_or_result() {
+    fn kind_of_distinguishes_empty_replies_from_payloads_and_results() {
         assert_eq!(kind_of(&()), ReplyKind::Empty);
         assert_eq!(kind_of(&None::<u8>), ReplyKind::Empty);
         assert_eq!(kind_of(&Some(())), ReplyKind::Value);

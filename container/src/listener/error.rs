@@ -321,7 +321,7 @@ mod tests {
     }
 
     #[test]
-    fn question_mark_operator_keeps_an_explicitly_chosen_disposition() {
+    fn question_mark_operator_preserves_the_disposition_of_a_listener_error() {
         fn handler() -> Result<(), ListenerError> {
             parse().or_retry_after(secs(5))?;
             Ok(())

@@ -51,7 +51,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn batch_size_grows_back_to_maximum_after_a_failed_single_message_batch() {
+    fn batch_size_returns_to_the_maximum_when_batches_succeed_after_a_failure() {
         let mut batcher = Batcher { size: 4, linger: Duration::ZERO, limit: 4 };
         batcher.record(1, true);
         batcher.record(1, false);

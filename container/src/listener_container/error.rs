@@ -11,8 +11,8 @@ use crate::beans::BeanError;
 pub enum ContainerError {
     /// A topic listener is configured with more than one worker, which would duplicate every message.
     #[error(
-        "listener `{listener}` allows {upper} workers on {destination}; a topic listener must have \
-         exactly one, because each worker would receive every message"
+        "listener `{listener}` has a maximum concurrency of {upper} on {destination}; a topic listener must \
+         have concurrency 1 or be `shared`, because each worker would receive every message"
     )]
     ConcurrentTopic {
         /// The listener's id.
@@ -46,8 +46,9 @@ pub enum ContainerError {
         /// The subscription's name.
         subscription: String,
     },
-    /// The listener combines features that cannot work together.
-    #[error("listener `{listener}` is {found}; expected {expected}")]
+    /// The listener's settings or handler signature are incompatible, as in a batch listener that returns a
+    /// reply.
+    #[error("listener `{listener}` is misconfigured: found {found}; expected {expected}")]
     Conflict {
         /// The listener's id.
         listener: String,

@@ -23,7 +23,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
                     listener = shared.listener.id,
                     message_id =
                         invocation.delivery.headers().message_id.as_ref().map(tracing::field::display),
-                    "handler has not returned after {threshold:?}; set `timeout` to cancel such handlers, \
+                    "handler has not returned after {threshold:?}; set `timeout` to cancel stalled handlers, \
                      or raise `stall_threshold`"
                 );
             }

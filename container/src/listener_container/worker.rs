@@ -480,7 +480,7 @@ mod tests {
     }
 
     #[test]
-    fn backlog_duration_accumulates_across_handler_calls_until_the_backlog_clears() {
+    fn backlog_timer_keeps_running_across_handler_calls_until_the_backlog_clears() {
         let (mut backlog, start) = (Backlog::default(), Instant::now());
         let mut at =
             |has_buffered, millis| backlog.is_sustained(has_buffered, start + Duration::from_millis(millis));

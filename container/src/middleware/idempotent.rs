@@ -75,7 +75,7 @@ impl IdempotentConsumer {
                 }
                 for key in new_keys {
                     if let Err(error) = store.insert(listener, &key).await {
-                        tracing::warn!(listener, key, %error, "cannot store the key of a processed message");
+                        tracing::warn!(listener, key, %error, "cannot store the idempotency key; a duplicate of this message may be processed again");
                     }
                 }
                 drop(guard);

@@ -281,7 +281,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn prefetch_change_by_broker_does_not_affect_pull_consumers() {
+    fn broker_cannot_change_the_prefetch_of_a_pull_consumer() {
         let (sink, window, pull) = (Sink::default(), Arc::new(Buffer::new(100)), Arc::new(Buffer::new(0)));
         sink.add(SubscriptionId(1), Arc::clone(&window));
         sink.add(SubscriptionId(2), Arc::clone(&pull));

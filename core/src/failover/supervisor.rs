@@ -48,7 +48,7 @@ impl Supervisor {
                 return;
             }
             inbox = next;
-            tracing::info!(broker = inbox.broker, "failover connection resumed");
+            tracing::info!(broker = inbox.broker, "failover transport reconnected");
             self.sink.notify(Event::Resumed);
         }
     }

@@ -279,7 +279,7 @@ mod tests {
     }
 
     #[test]
-    fn string_converts_to_true_only_if_it_equals_true_ignoring_case() {
+    fn string_to_bool_conversion_is_a_case_insensitive_comparison_with_true() {
         for (text, expected) in
             [("true", true), ("TRUE", true), ("12x", false), ("", false), ("1", false), (" true", false)]
         {

@@ -174,7 +174,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_array_must_be_read_completely_before_the_next_item() {
+    fn stream_reader_must_finish_a_byte_array_before_reading_the_next_item() {
         let mut body = StreamBody::new();
         body.push(vec![1, 2, 3]).push(9);
         let mut reader = body.reader();
@@ -189,7 +189,7 @@ mod tests {
     }
 
     #[test]
-    fn byte_array_that_exactly_fills_the_buffer_needs_one_more_read_to_finish() {
+    fn read_bytes_must_be_called_again_if_the_array_exactly_fills_the_buffer() {
         let mut body = StreamBody::new();
         body.push(vec![1, 2]).push(9);
         let mut reader = body.reader();
@@ -201,7 +201,7 @@ mod tests {
     }
 
     #[test]
-    fn read_bytes_returns_none_for_null_but_zero_for_an_empty_array_or_buffer() {
+    fn read_bytes_distinguishes_a_null_value_from_an_empty_array() {
         let mut body = StreamBody::new();
         body.push(Vec::<u8>::new()).push(None::<Vec<u8>>).push(vec![1]);
         let mut reader = body.reader();

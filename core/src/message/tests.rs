@@ -134,7 +134,7 @@ fn delivery_count_property_is_read_only() {
 }
 
 #[test]
-fn set_unchecked_on_a_clone_does_not_affect_the_original() {
+fn setting_a_property_on_a_cloned_message_does_not_affect_the_original() {
     let received = Message::text("poison").received(7);
     let mut dead_letter = received.clone();
     dead_letter.properties_mut_unchecked().set_unchecked("JMSXDeliveryCount", Value::Int(7));

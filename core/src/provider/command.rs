@@ -124,8 +124,8 @@ pub enum Command {
     /// Acceptors submit this command for third-party clients. Such a client may delay its acks until it has
     /// received a certain number of messages, so it would stall if the byte limit stopped dispatch first.
     MarkWritten {
-        /// The subscription that the messages were dispatched to. The command is ignored if it does not
-        /// exist.
+        /// The subscription whose deliveries were written. The provider ignores the command if this
+        /// subscription does not exist.
         subscription: SubscriptionId,
         /// The delivery number of the last message that was written. The command also applies to all earlier
         /// deliveries.

@@ -46,7 +46,7 @@ impl ConnectOptions {
     }
 }
 
-/// A client that reaches the broker through an acceptor.
+/// The address, protocol and identity of a client that is connected to the broker over the network.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct RemotePeer {
     /// The client's socket address.

@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn memory_full_error_explains_that_the_send_timeout_is_zero() {
+    fn memory_limit_error_mentions_the_send_timeout_even_if_it_is_zero() {
         assert_eq!(
             full(Duration::ZERO, Vec::new()),
             "cannot send ID:p:1 to queue://orders: broker memory limit reached (1000 bytes, send \

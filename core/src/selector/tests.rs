@@ -212,7 +212,7 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
 }
 
 #[test]
-fn longest_and_deepest_selectors_do_not_overflow_a_1_mib_stack() {
+fn selectors_of_maximum_length_or_depth_do_not_overflow_a_1_mib_stack() {
     let run = || {
         for (link, last) in [("t AND ", "t"), ("(f) OR ", "t"), ("1+", "1>0"), ("1*", "1>0")] {
             check(Some(true), &[&(link.repeat(65_532 / link.len()) + last)]);

@@ -47,7 +47,7 @@ fn destructive_commands_require_confirmation() {
 
 #[test]
 #[cfg(target_os = "linux")]
-fn message_stays_in_the_queue_if_receive_cannot_print_it() {
+fn message_stays_in_the_queue_if_the_receive_command_cannot_print_it() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
     server.run("send orders hello", 0);
@@ -65,7 +65,7 @@ fn dead_letter_can_be_retried() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker() {
+async fn exported_queues_and_subscriptions_can_be_imported_into_another_broker() {
     let directory = tempdir().unwrap();
     let source = Server::start(directory.path(), "--in-memory");
     let listener = ListenerDef::new("audit", async |_: Message| {}).topic("prices");
@@ -92,7 +92,7 @@ async fn importing_an_export_restores_queues_and_subscriptions_on_another_broker
 }
 
 #[test]
-fn error_suggests_checking_the_port_if_admin_url_points_to_openwire() {
+fn error_suggests_checking_the_port_if_the_admin_url_uses_the_openwire_port() {
     let directory = tempdir().unwrap();
     let server = Server::start(directory.path(), "--in-memory");
     let error = server.run(&format!("queues --admin {}", server.url.replace("tcp:", "http:")), 2);

@@ -11,7 +11,7 @@ async fn open(server: &Server) -> XaSession {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn branches_resolved_by_an_operator_report_heuristic_outcomes() {
+async fn manually_resolved_xa_transaction_is_reported_as_a_heuristic_outcome() {
     let directory = tempfile::tempdir().unwrap();
     let server = Server::start(directory.path(), "");
     let [committed, discarded] =

@@ -46,7 +46,7 @@ impl<DB: Driver> DerefMut for Inbox<DB> {
 #[non_exhaustive]
 pub enum InboxError {
     /// The inbox has already processed a message with the same deduplication key.
-    #[error("the inbox has already processed a message with the same key")]
+    #[error("a message with the same deduplication key has already been processed")]
     Duplicate,
     /// The message has no deduplication key, because the sender disabled message ids.
     #[error(

@@ -222,7 +222,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn row_limit_shrinks_for_large_messages_but_is_never_zero() {
+    fn fewer_rows_are_fetched_at_a_time_when_messages_are_large() {
         assert_eq!([0, 1 << 10, 1 << 20, 1 << 30].map(row_limit), [1_000, 1_000, 16, 1]);
     }
 }

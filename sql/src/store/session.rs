@@ -34,7 +34,8 @@ const POSTGRES_SETUP: &str = "SET enable_seqscan = off; SET jit = off; \
 #[derive(Debug)]
 pub(super) struct Session {
     pub(super) source: DataSource,
-    /// The request timeout. The database server also disconnects a client that stalls for this long.
+    /// The time limit for each database request. It is also set as a timeout on the database server, so that
+    /// the server disconnects this session if it stalls inside a transaction.
     timeout: Duration,
     /// The operation as it appears in error messages, such as `read from`.
     operation: &'static str,

@@ -10,7 +10,7 @@ use thiserror::Error;
 #[non_exhaustive]
 pub enum ConversionError {
     /// The value cannot be serialised.
-    #[error("cannot convert value{} to a message: {reason}", of_type(.value))]
+    #[error("cannot convert a value{} to a message: {reason}", of_type(.value))]
     Write {
         /// The value's type name, if known.
         value: Option<&'static str>,

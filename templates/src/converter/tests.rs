@@ -101,7 +101,7 @@ fn json_converter_gives_same_result_with_and_without_type_erasure() {
 }
 
 #[test]
-fn read_error_includes_message_id_field_path_and_target_type() {
+fn conversion_error_identifies_the_message_the_field_and_the_target_type() {
     let invalid = received(Message::text(r#"{"id": 1, "lines": [{"sku": "A", "price": "dear"}]}"#));
     let error = converter("json").decode::<Order>(&invalid).unwrap_err().to_string();
     for part in
@@ -273,7 +273,7 @@ fn built_in_converters_are_registered() {
 }
 
 #[test]
-fn type_id_precedence_is_mapping_then_serde_name_then_fallback() {
+fn type_id_comes_from_the_mapping_then_the_serde_name_then_the_fallback() {
     let json = with_type_ids(TypeIds {
         property: "kind".into(),
         fallback: Some("any".into()),

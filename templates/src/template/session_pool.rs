@@ -192,7 +192,7 @@ impl SessionPool {
         {
             tracing::warn!(
                 template = self.factory.url(),
-                "template injected into a transacted listener is used outside its transaction, \
+                "a transacted listener is using its template outside its transaction, \
                  possibly in a spawned task; wrap the task in `with_session(session, …)`, or use \
                  `template.detached()` if this is intended"
             );

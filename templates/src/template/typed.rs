@@ -38,7 +38,9 @@ pub struct Queue<T, R = ()> {
     types: PhantomData<fn(T) -> R>,
 }
 
-/// A topic that carries payloads of type `T`. See [`Queue`] for an example and for the meaning of `R`.
+/// A topic that carries payloads of type `T`. If its messages are requests, `R` is the type of the replies.
+///
+/// See [`Queue`] for an example.
 pub struct Topic<T, R = ()> {
     name: &'static str,
     types: PhantomData<fn(T) -> R>,

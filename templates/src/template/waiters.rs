@@ -145,7 +145,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reply_that_arrives_before_the_request_id_is_known_is_still_matched() {
+    fn reply_is_matched_even_if_it_arrives_before_the_request_id_is_known() {
         let waiters = Waiters::new();
         let (mut registration, mut receiver) = waiters.register();
         for id in ["ID:producer:1", "ID:producer:2"] {

@@ -118,7 +118,7 @@ async fn optimized_acks_are_flushed_at_65_percent_of_prefetch() {
 }
 
 #[tokio::test]
-async fn first_deliveries_produce_one_batched_ack_and_no_other_command() {
+async fn consumer_sends_only_one_batched_ack_if_no_message_is_redelivered() {
     for (fixture, ack) in
         [(Fixture::optimized(7).await, "STANDARD 1-7"), (Fixture::dups_ok(7).await, "STANDARD 1-5")]
     {
@@ -328,7 +328,7 @@ async fn batched_acks_are_flushed_before_a_message_is_reported_as_expired() {
 }
 
 #[tokio::test]
-async fn consumer_with_batched_acks_and_unacked_messages_does_not_stall() {
+async fn batching_acks_does_not_stall_a_consumer_that_leaves_some_messages_unacked() {
     for prefetch in 1..=10 {
         let broker = TestBroker::start();
         let q = queue("q");

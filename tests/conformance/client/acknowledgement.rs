@@ -99,7 +99,7 @@ async fn message_can_be_acknowledged_after_its_consumer_is_closed() {
 
 /// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn closing_a_session_requeues_its_unacked_message_and_makes_a_late_ack_fail() {
+async fn acknowledging_a_message_fails_after_its_session_is_closed() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 1).await;
@@ -120,7 +120,7 @@ async fn closing_a_session_requeues_its_unacked_message_and_makes_a_late_ack_fai
 
 /// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn closing_a_session_marks_only_received_messages_as_redelivered() {
+async fn closing_a_session_marks_messages_as_redelivered_only_if_they_were_received() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 10).await;
@@ -168,7 +168,7 @@ async fn releasing_a_message_does_not_affect_messages_received_after_it() {
 }
 
 #[tokio::test]
-async fn released_message_is_discarded_dead_lettered_or_redelivered_as_requested() {
+async fn releasing_a_message_can_discard_it_requeue_it_or_move_it_to_the_dlq() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 4).await;
@@ -248,7 +248,7 @@ async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
 
 /// Regression test for scenario C-10 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn recovered_messages_are_redelivered_in_order_before_pending_messages() {
+async fn session_recover_redelivers_unacked_messages_in_order_before_new_messages() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Client).await;
@@ -288,7 +288,7 @@ async fn recover_redelivers_messages_to_all_consumers_of_the_session() {
 }
 
 #[tokio::test]
-async fn recover_redelivers_messages_received_by_a_closed_consumer() {
+async fn session_recover_redelivers_the_unacked_messages_of_a_closed_consumer() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 2).await;
@@ -304,7 +304,7 @@ async fn recover_redelivers_messages_received_by_a_closed_consumer() {
 }
 
 #[tokio::test]
-async fn recover_in_auto_mode_redelivers_nothing() {
+async fn session_recover_redelivers_nothing_in_auto_acknowledge_mode() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 2).await;

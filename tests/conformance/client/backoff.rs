@@ -73,7 +73,7 @@ async fn each_message_backs_off_independently_with_non_blocking_redelivery() {
 
 /// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn blocking_redelivery_resets_the_backoff_for_each_message() {
+async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer() {
     let broker = broker_with_poison(3, 2.0, None, false).await;
     let session = broker.session(Auto).await;
     let consumer = session.create_consumer_with_prefetch(&queue("q"), 10).await.unwrap();

@@ -376,7 +376,7 @@ async fn nested_handler_can_close_the_session_of_the_outer_handler() {
 }
 
 #[tokio::test]
-async fn task_awaited_by_handler_can_close_session() {
+async fn handler_can_close_its_session_from_a_spawned_task() {
     let broker = TestBroker::start();
     let connection = broker.connect().await;
     let session = connection.create_session(Auto).await.unwrap();

@@ -36,7 +36,7 @@ async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
 ///
 /// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn expired_messages_free_the_prefetch_window_even_if_interleaved_with_live_messages() {
+async fn expired_messages_release_their_credit_even_if_interleaved_with_unexpired_messages() {
     for mode in [Client, Transacted] {
         check_expiry_in_buffer(mode, |number| number % 2 == 0).await;
     }
@@ -134,7 +134,7 @@ async fn listener_skips_expired_messages() {
 
 /// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn messages_do_not_stay_in_flight_if_they_expire_only_by_the_client_clock() {
+async fn broker_accepts_that_a_message_has_expired_even_if_the_client_clock_is_ahead() {
     let broker = TestBroker::start();
     let q = queue("q");
     let ahead = Clock::manual(broker.clock.now().saturating_add(30 * SECOND));

@@ -135,7 +135,7 @@ async fn messages_of_a_closed_consumer_can_be_acknowledged_only_through_the_sess
 }
 
 #[tokio::test]
-async fn recover_skips_individually_acked_messages() {
+async fn session_recover_does_not_redeliver_individually_acked_messages() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 5).await;

@@ -419,7 +419,7 @@ async fn listener_with_a_backlog_does_not_starve_other_listeners_of_its_session(
 }
 
 #[tokio::test]
-async fn repeated_recover_calls_move_a_message_to_the_dlq_in_individual_and_auto_ack_modes() {
+async fn repeated_recover_calls_dead_letter_a_message_in_individual_auto_and_dups_ok_modes() {
     use corriere_core::AcknowledgeMode::{DupsOk, Individual};
     for mode in [Individual, Auto, DupsOk] {
         let mut settings = crate::support::broker_config();

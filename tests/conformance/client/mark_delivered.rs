@@ -56,7 +56,7 @@ async fn redelivered_message_is_marked_delivered_before_receive_returns() {
 }
 
 #[tokio::test]
-async fn receive_in_auto_mode_sends_an_ack_but_no_mark_delivered_command() {
+async fn consumer_in_auto_ack_mode_sends_acks_but_no_mark_delivered_commands() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 2).await;
@@ -117,7 +117,7 @@ async fn redelivered_message_is_marked_delivered_before_the_listener_runs() {
 }
 
 #[tokio::test]
-async fn client_reports_first_deliveries_to_the_broker_only_to_extend_the_prefetch_window() {
+async fn client_marks_new_messages_as_delivered_only_to_extend_the_prefetch_window() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send_numbered(&q, 10).await;

@@ -88,7 +88,7 @@ async fn blocked_send_times_out_without_blocking_acks() {
 }
 
 #[tokio::test]
-async fn send_timeout_precedence_is_send_option_then_url_then_broker_default() {
+async fn per_send_timeout_overrides_the_url_option_and_the_broker_default() {
     let broker = TestBroker::with_config(corriere_broker::BrokerConfig {
         memory_limit: MEMORY_LIMIT_BYTES,
         send_timeout: Duration::from_secs(30),
@@ -154,7 +154,7 @@ async fn blocked_oversized_send_does_not_block_other_producers() {
 }
 
 #[tokio::test]
-async fn memory_full_error_lists_the_dlq_and_is_logged_only_once() {
+async fn memory_full_error_reports_the_memory_used_by_each_queue_including_the_dlq() {
     let (log, _guard) = Log::capture();
     let broker = small_broker();
     let q = queue("q");

@@ -10,7 +10,7 @@ use crate::support::{TestBroker, nth, or_timeout, queue, run_other_tasks, text};
 
 /// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn ack_from_other_thread_fails_after_connection_close() {
+async fn ack_from_another_thread_fails_after_the_connection_is_closed() {
     let broker = TestBroker::start();
     let q = queue("q");
     broker.send(&q, ["m5"]).await;

@@ -1,5 +1,4 @@
-//! Tests which prefetch setting takes precedence when several apply, and tests changing the prefetch size at
-//! run time.
+//! Tests for prefetch settings: their order of precedence, and changes to the prefetch size at run time.
 
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::AcknowledgeMode::{Auto, Client, Individual, Transacted};

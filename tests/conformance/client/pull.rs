@@ -142,7 +142,7 @@ async fn pull_consumer_receives_rolled_back_messages_before_new_messages() {
 }
 
 #[tokio::test]
-async fn releasing_a_message_does_not_duplicate_a_message_in_the_consumer_buffer() {
+async fn releasing_a_message_does_not_duplicate_the_next_buffered_message() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;

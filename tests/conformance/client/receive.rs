@@ -152,7 +152,7 @@ async fn receive_is_cancel_safe() {
 }
 
 #[tokio::test]
-async fn waiting_receive_gets_the_message_when_another_receive_is_cancelled() {
+async fn cancelling_one_of_two_pending_receives_passes_the_message_to_the_other() {
     let broker = TestBroker::start();
     let q = queue("q");
     let session = broker.session(Auto).await;

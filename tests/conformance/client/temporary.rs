@@ -70,7 +70,7 @@ async fn concurrent_requesters_get_their_own_replies_without_leaking_temporary_q
 }
 
 #[tokio::test]
-async fn reply_to_a_deleted_temporary_queue_fails_but_the_transaction_commits() {
+async fn transaction_can_commit_after_a_send_to_a_deleted_temporary_queue_fails() {
     let broker = TestBroker::start();
     let (requests, audit) = (queue("requests"), queue("audit"));
     let requester = broker.session(Auto).await;

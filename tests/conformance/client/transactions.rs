@@ -291,7 +291,7 @@ async fn cancelled_commit_is_atomic_and_session_stays_usable() {
 }
 
 #[tokio::test]
-async fn send_cancelled_during_a_commit_fails_the_next_transaction_but_not_the_current_one() {
+async fn cancelling_a_send_during_a_commit_rolls_back_only_the_next_transaction() {
     let broker =
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 3_000, ..broker_config() });
     let (q, filler) = (queue("q"), queue("filler"));
@@ -326,7 +326,7 @@ async fn send_cancelled_during_a_commit_fails_the_next_transaction_but_not_the_c
 }
 
 #[tokio::test]
-async fn other_messages_of_a_transaction_are_redelivered_if_one_is_dead_lettered_or_discarded() {
+async fn dead_lettering_or_discarding_a_message_rolls_back_the_rest_of_its_transaction() {
     let cause = || Cause::failure("E1");
     for (release, settled, dead) in [(Release::DeadLetter { cause: cause() }, 0, 1), (Release::Discard, 1, 0)]
     {
@@ -425,7 +425,7 @@ async fn message_is_dead_lettered_after_repeated_rollbacks() {
 /// When a commit fails, the client releases the transaction's received messages for redelivery. The
 /// application does not have to call `rollback`.
 #[tokio::test]
-async fn failed_commit_redelivers_messages_received_by_a_closed_consumer() {
+async fn failed_commit_causes_redelivery_even_if_the_consumer_is_already_closed() {
     let broker =
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 10_000, ..broker_config() });
     let (q, out) = (queue("q"), queue("out"));

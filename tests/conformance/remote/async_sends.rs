@@ -65,7 +65,7 @@ async fn rejected_asynchronous_send_is_reported_to_the_exception_listener() {
 }
 
 #[tokio::test]
-async fn send_returns_the_broker_error_inside_a_handler_or_if_async_sends_are_disabled() {
+async fn send_is_synchronous_inside_a_handler_or_if_async_sends_are_disabled() {
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     for options in ["jms.alwaysSyncSend=true", "jms.sendTimeout=5000", "jms.producerWindowSize=1"] {
@@ -104,7 +104,7 @@ async fn full_queue_does_not_block_other_queues_in_a_session_with_many_destinati
 }
 
 #[tokio::test]
-async fn sends_to_new_destinations_are_synchronous_after_a_session_has_used_256_destinations() {
+async fn session_stops_sending_asynchronously_to_new_destinations_after_the_first_256() {
     let peer = Peer::corriere().await;
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     send_to_topics(&session, 256).await;
@@ -153,7 +153,7 @@ async fn check_full_queue(earlier_destinations: usize, window_bytes: usize) {
 }
 
 #[tokio::test]
-async fn template_reports_a_rejected_message_from_send_async_send_batch_and_send_and_receive() {
+async fn template_returns_an_error_if_the_broker_rejects_a_non_persistent_send() {
     let peer = Peer::corriere().await;
     let (q, message) = (peer.queue("q"), rejected_message());
     let template = JmsTemplate::builder(peer.factory("")).build().unwrap();

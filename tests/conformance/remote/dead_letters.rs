@@ -208,7 +208,7 @@ async fn delivery_count_is_reset_when_a_dead_letter_is_resent(peer: &Peer) {
 }
 
 #[tokio::test]
-async fn message_that_reaches_the_redelivery_limit_in_a_dlq_is_no_longer_delivered() {
+async fn dlq_stops_delivering_a_message_after_the_redelivery_limit_is_reached() {
     let peer = Peer::corriere().await;
     let q = peer.queue("q");
     let dlq = peer.dlq_for(&q);

@@ -141,7 +141,7 @@ async fn reconnect_restores_consumers_producers_and_temporary_queues() {
 }
 
 #[tokio::test]
-async fn settling_a_delivery_from_before_the_reconnect_affects_no_other_message() {
+async fn settling_a_stale_delivery_after_a_reconnect_does_not_affect_other_messages() {
     stale_deliveries_settle_nothing(&Peer::corriere().await).await;
 }
 
@@ -172,7 +172,7 @@ async fn send_whose_confirmation_was_lost_is_stored_once() {
 }
 
 #[tokio::test]
-async fn commit_whose_confirmation_was_lost_is_in_doubt() {
+async fn commit_is_in_doubt_if_the_broker_response_is_lost() {
     let peer = Peer::corriere().await;
     let client = Client::connect(&peer, Transacted, "").await;
     send_text(&client.session, &peer.queue("doubt"), "m1").await;

@@ -89,7 +89,7 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
 /// take over its prefetched messages.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn new_consumer_takes_over_prefetched_messages_on_the_same_connection_without_a_requeue() {
+async fn new_consumer_takes_over_the_prefetched_messages_of_the_consumer_it_replaces() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 30).await;

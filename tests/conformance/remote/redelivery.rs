@@ -161,7 +161,7 @@ async fn messages_released_out_of_order_are_redelivered_in_queue_order(peer: &Pe
 }
 
 #[tokio::test]
-async fn undeliverable_message_does_not_mark_earlier_prefetched_messages_as_delivered() {
+async fn prefetched_messages_are_not_marked_as_delivered_when_a_later_one_is_undeliverable() {
     let (limited, embedded) = Peer::corriere_with_frame_limit().await;
     let q = embedded.queue("q");
     let sender = embedded.session(Auto).await;

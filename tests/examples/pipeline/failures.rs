@@ -81,7 +81,7 @@ fn missing_input_file_is_reported() {
 }
 
 #[test]
-fn passing_an_orders_file_without_an_order_lines_file_is_an_error() {
+fn orders_option_requires_the_lines_option() {
     let output = run_in(tempfile::tempdir().unwrap(), &["--orders", "orders.csv"]);
     assert_eq!(output.code, Some(2), "{output:?}");
     assert!(output.stderr.contains("--lines"), "{output:?}");

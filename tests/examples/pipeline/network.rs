@@ -93,7 +93,7 @@ impl Received {
 /// In each round, the consumer moves to the next broker and leaves a backlog behind. While messages are in
 /// transit, one bridge to the consumer's broker is cut and one broker is killed.
 #[tokio::test(flavor = "multi_thread")]
-async fn confirmed_messages_are_neither_lost_nor_forwarded_in_a_loop_when_bridges_and_brokers_fail() {
+async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() {
     let (mut network, mut received) = (Network::start().await, Received::default());
     for round in 0..ROUNDS {
         let (consuming, producing, killed) = (round % 3, (round + 1) % 3, round / 3);
@@ -149,7 +149,7 @@ async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn queues_topics_and_replies_cross_a_bridge_to_and_from_activemq() {
+async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
     let activemq = ActiveMq::start();
     let bridge =
         format!("url = '{}'\ndirection = 'both'\nstatic_destinations = ['topic://audit']", activemq.url());

@@ -60,7 +60,7 @@ fn request_reply_example_prints_two_quotes_and_a_timeout() {
 }
 
 #[test]
-fn check_mode_prints_effective_config_and_fails_on_invalid_values() {
+fn check_mode_validates_and_prints_the_effective_configuration() {
     let run = |environment: &[(&str, &str)]| {
         Program::start_with(tempfile::tempdir().unwrap(), "orders", ["--once"], environment).wait()
     };
@@ -87,7 +87,7 @@ fn main_function_can_install_its_own_tracing_subscriber() {
 }
 
 #[test]
-fn rust_log_filters_by_module_or_causes_a_warning_if_invalid() {
+fn log_filter_is_read_from_rust_log_and_an_invalid_value_causes_a_warning() {
     let log = |filter| {
         let directory = tempfile::tempdir().unwrap();
         Program::start_with(directory, "orders", ["--once"], &[("RUST_LOG", filter)]).wait().stderr

@@ -63,7 +63,7 @@ fn chat_example_retains_messages_for_offline_users_and_does_not_echo_to_the_send
 }
 
 #[test]
-fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
+fn chat_example_fails_if_the_user_name_is_missing_or_contains_a_quote() {
     for (environment, expected) in [(&[][..], "CHAT_USER"), (&[("CHAT_USER", "O'Neil")], "selector")] {
         let output = Program::start_with(tempfile::tempdir().unwrap(), "chat", [""; 0], environment).wait();
         assert!(output.code == Some(1) && output.stderr.contains(expected), "{output:?}");
@@ -71,7 +71,7 @@ fn chat_rejects_a_missing_user_name_and_a_name_with_a_quote() {
 }
 
 #[test]
-fn priority_lanes_example_processes_each_order_once_and_in_sequence_within_its_lane() {
+fn priority_lanes_example_processes_the_orders_of_each_lane_in_sequence() {
     let output = Program::start("priority_lanes", [""; 0]).wait();
     assert_eq!(output.code, Some(0), "{output:?}");
     for (lane, remainders) in [("high", 0..1), ("low", 1..2), ("catch-all", 2..4)] {

@@ -98,7 +98,7 @@ fn rust_and_java_clients_lose_nothing_when_the_master_is_killed_20_times() {
 
 #[test]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-fn every_order_gets_its_email_when_an_activemq_master_is_killed() {
+fn every_order_produces_an_email_even_if_the_activemq_master_is_killed() {
     Pair::start(activemq).process_orders(1, 2);
 }
 
@@ -111,7 +111,7 @@ fn standby_exits_successfully_on_sigterm() {
 }
 
 #[test]
-fn standby_is_live_but_not_ready_until_it_takes_over() {
+fn standby_broker_fails_the_readiness_check_until_it_becomes_the_master() {
     let data = tempfile::tempdir().unwrap();
     let mut master = corriere(data.path());
     master.wait_for_line(MASTER_MARKER);

@@ -42,7 +42,7 @@ fn dead_letter_categories_match_those_documented_for_the_sample_data() {
 }
 
 #[test]
-fn repeat_option_creates_distinct_orders_in_each_round() {
+fn each_repetition_of_the_input_creates_distinct_orders() {
     let output = run(&["--json", "--outbox", "outbox", "--repeat", "3"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     let json = output.json();
@@ -51,7 +51,7 @@ fn repeat_option_creates_distinct_orders_in_each_round() {
 }
 
 #[test]
-fn count_sink_option_counts_emails_without_writing_files() {
+fn emails_are_counted_but_not_written_to_files_if_the_sink_option_is_count() {
     let output = run(&["--json", "--outbox", "outbox", "--sink", "count"]);
     assert_eq!(output.code, Some(0), "{output:?}");
     assert_eq!(output.json().emails, 300);

@@ -169,7 +169,7 @@ fn orders_are_stored_in_postgres_if_the_database_url_points_to_it() {
 }
 
 #[test]
-fn request_in_progress_at_sigterm_is_accepted_and_its_order_is_confirmed() {
+fn in_flight_http_request_completes_after_sigterm() {
     let Shop { mut program, address, management } = Shop::start(tempdir().unwrap(), &[]);
     assert_eq!(get(&management, "/health/ready").0, 200);
     let body = json!({"id": 7, "email": "ada@example.com", "product": "tea"}).to_string();

@@ -110,7 +110,7 @@ async fn error_for_an_invalid_listen_address_names_the_source_environment_variab
 }
 
 #[tokio::test]
-async fn listen_address_error_redacts_a_value_read_from_a_secret_variable() {
+async fn error_does_not_reveal_a_listen_address_that_comes_from_a_secret_env_var() {
     let document = Document::from_text(
         "config.toml",
         "[broker]\nname = \"unseen-address\"\nlisten = ['${env:ADDRESS_SECRET}']",

@@ -25,7 +25,7 @@ async fn each_unconfigured_application_gets_its_own_in_memory_broker() {
 }
 
 #[tokio::test]
-async fn application_with_only_a_broker_url_connects_remotely_and_starts_no_embedded_broker() {
+async fn application_starts_no_embedded_broker_if_only_a_remote_url_is_configured() {
     let server =
         crate::application("[broker]\nname = 'one-url'\nlisten = ['tcp://127.0.0.1:0']").listeners([]);
     let server = server.start().await.unwrap();

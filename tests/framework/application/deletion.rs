@@ -109,7 +109,7 @@ async fn idle_queues_are_removed_from_memory_and_store() {
 
 /// Regression test for scenario C-57 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn offline_time_of_a_durable_subscriber_survives_a_restart_and_resets_on_reconnect() {
+async fn offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a_restart() {
     let (fixture, prices) = (Fixture::new("deletion-offline").await, Destination::topic("prices").unwrap());
     fixture.subscribe(&prices, "abandoned").await;
     fixture.subscribe(&prices, "returning").await;
@@ -128,7 +128,7 @@ async fn offline_time_of_a_durable_subscriber_survives_a_restart_and_resets_on_r
 }
 
 #[tokio::test]
-async fn drop_oldest_policy_keeps_the_newest_messages_when_the_backlog_is_paged_to_disk() {
+async fn drop_oldest_policy_keeps_the_newest_messages_across_broker_crashes() {
     let (mut fixture, ring) = (Fixture::new("deletion-overflow").await, queue("ring"));
     for number in 1..=200 {
         send_text(&fixture.session, &ring, &number.to_string()).await;

@@ -164,7 +164,7 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
 }
 
 #[tokio::test]
-async fn stuck_subscriber_is_logged_and_does_not_block_the_topic() {
+async fn stalled_subscriber_causes_a_warning_but_does_not_block_the_topic() {
     let log = LogCapture::global(tracing::Level::WARN);
     for (is_remote, mode) in [(false, DeliveryMode::Persistent), (true, DeliveryMode::NonPersistent)] {
         let directory = tempfile::tempdir().unwrap();

@@ -22,7 +22,7 @@ async fn reads_jms_headers(
 }
 
 #[corriere::test]
-async fn header_arguments_read_jms_headers_and_check_integer_ranges(app: TestApp) {
+async fn handler_arguments_are_extracted_from_headers_and_range_checked_properties(app: TestApp) {
     let app = app.listeners([reads_jms_headers::DEF]).start().await;
     for size in [255, 256] {
         let mut message = Message::text("");

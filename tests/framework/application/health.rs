@@ -89,7 +89,7 @@ async fn liveness_is_up_during_an_outage_if_the_listener_is_paused_or_stopped() 
 }
 
 #[tokio::test]
-async fn listener_that_gives_up_reconnecting_fails_liveness() {
+async fn liveness_check_fails_when_a_listener_gives_up_reconnecting() {
     let (_broker, proxy) = remote_broker("health-give-up").await;
     proxy.go_offline();
     let listener = idle_listener().set("maximum_recovery_attempts", "1");
@@ -120,7 +120,7 @@ async fn invalid_or_occupied_management_address_fails_startup() {
 }
 
 #[tokio::test]
-async fn run_with_stops_the_application_and_returns_the_error_if_the_service_fails() {
+async fn application_stops_with_an_error_if_the_service_passed_to_run_with_fails() {
     let app = application("[broker]\nname = 'failing-service'").listeners([]).start().await.unwrap();
     let health = app.health();
     let result = or_timeout(app.run_with(|_shutdown| async { Err("port is in use") })).await;

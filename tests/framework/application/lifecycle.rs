@@ -140,7 +140,7 @@ fn debug_format_of_an_error_is_human_readable() {
 }
 
 #[test]
-fn top_level_error_wraps_specific_errors_in_less_than_128_bytes() {
+fn top_level_error_type_wraps_other_errors_and_is_smaller_than_128_bytes() {
     fn resolve(name: &str) -> Result<corriere::core::Destination, Error> {
         Ok(corriere::config::Destinations::from_table(Vec::new()).resolve(name)?)
     }

@@ -22,7 +22,7 @@ impl Greeter {
 }
 
 #[corriere::test]
-async fn async_and_blocking_methods_are_called_on_their_beans(app: TestApp) {
+async fn async_and_blocking_listener_methods_are_invoked_on_the_correct_bean(app: TestApp) {
     let app = app.named_bean("polite", Greeter("Dear")).named_bean("casual", Greeter("hi"));
     let app = app.listeners([Greeter::GREET, Greeter::REPEAT]).start().await;
     app.send("names", "Ada").await;
@@ -91,7 +91,7 @@ async fn messages_are_routed_to_methods_by_type_id_and_handled_in_order() {
 }
 
 #[test]
-fn discovered_method_listener_fails_validation_if_its_bean_is_missing() {
+fn validation_fails_if_the_bean_of_a_listener_method_is_missing() {
     let discovered = ListenerDef::all().into_iter().filter(|listener| listener.id == "order_events");
     let discovered = discovered.map(|listener| listener.set("message_converter", "json"));
     let error = Application::builder().listeners(discovered).check().unwrap_err().to_string();
@@ -111,7 +111,7 @@ fn configuration_overrides_the_destination_of_a_closure_listener() {
 }
 
 #[corriere::test]
-async fn closure_can_be_registered_and_removed_while_the_application_runs(app: TestApp) {
+async fn closure_listener_can_be_registered_and_unregistered_at_runtime(app: TestApp) {
     let app = app.bean(1_u32).start().await;
     let (registrar, registry) =
         (app.application().listener_registrar(), app.application().listener_registry());

@@ -21,7 +21,7 @@ async fn blocks_thread(_text: String, gate: Bean<Mutex<mpsc::Receiver<()>>>) {
 /// block the thread and crash the process before the report is sent. The delivery count would never increase,
 /// and the message would be redelivered forever.
 #[tokio::test]
-async fn remote_broker_is_notified_of_a_redelivery_before_the_handler_blocks_its_thread() {
+async fn client_reports_a_redelivery_to_the_broker_before_running_the_handler() {
     let config = "[broker]\nname = \"hearing\"\nlisten = [\"tcp://127.0.0.1:0\"]\n[templates.any]";
     let remote = application(config).listeners([]).start().await.unwrap();
     let url = remote.listen_urls().remove(0);
@@ -66,7 +66,7 @@ impl ErrorHandler for ErrorLog {
 }
 
 #[tokio::test]
-async fn rejected_asynchronous_send_reaches_the_error_handler_before_the_application_stops() {
+async fn asynchronous_send_failure_is_reported_to_the_error_handler() {
     let config = "[broker]\nname = 'rejecting'\nlisten = ['tcp://127.0.0.1:0']\n\
                   [broker.policies.short]\nqueue = 'short'\nmax_messages = 1\nfull_policy = 'fail'";
     let remote = application(config).listeners([]).start().await.unwrap();
@@ -87,7 +87,7 @@ async fn rejected_asynchronous_send_reaches_the_error_handler_before_the_applica
 }
 
 #[tokio::test]
-async fn application_stops_even_if_the_broker_does_not_respond_to_a_template() {
+async fn application_stops_even_if_a_template_is_connected_to_an_unresponsive_broker() {
     let config =
         "[broker]\nname = 'unresponsive'\nlisten = ['tcp://127.0.0.1:0?wireFormat.maxInactivityDuration=0']";
     let remote = application(config).listeners([]).start().await.unwrap();

@@ -44,7 +44,7 @@ async fn relay(number: u32) -> u32 {
 }
 
 #[corriere::test]
-async fn late_listener_relays_a_retained_message_via_a_composite_queue_to_a_wildcard_listener(app: TestApp) {
+async fn listeners_work_with_retained_messages_composite_queues_and_wildcards(app: TestApp) {
     let config = "[broker.policies.t]\ntopic = 't.>'\nretained_messages = 1";
     let app = app.config(config).listeners(relay::DEFS).start().await;
     for number in [1, 2] {

@@ -54,7 +54,7 @@ async fn stop_waits_for_running_handler() {
 
 /// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn stop_report_lists_handlers_that_exceeded_the_shutdown_timeout() {
+async fn handlers_that_exceed_the_shutdown_timeout_are_reported_as_abandoned() {
     let (app, _, _gate) = start_with_busy_handler("deadline", "50ms").await;
     let report = timeout(TEST_TIMEOUT, app.stop()).await.unwrap();
     assert_eq!(report.abandoned.len(), 1);

@@ -246,7 +246,7 @@ async fn fails_with_cause(_text: String, reason: Bean<Reason>) -> Result<(), Lis
 
 /// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[corriere::test]
-async fn resent_dead_letter_that_fails_again_records_the_new_failure_cause(app: TestApp) {
+async fn new_failure_cause_is_recorded_when_a_message_is_dead_lettered_again(app: TestApp) {
     let reason = Reason::default();
     "E1".clone_into(&mut reason.0.lock().unwrap());
     let app = app.set("broker.redelivery.maximum_redeliveries", 2).bean(reason.clone());

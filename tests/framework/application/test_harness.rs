@@ -36,7 +36,7 @@ async fn on_slow(_order: Order) -> Result<(), ListenerError> {
 async fn on_price(_price: u64) {}
 
 #[corriere::test]
-async fn take_one_helper_returns_the_reply_sent_by_a_listener(app: TestApp) {
+async fn test_app_can_receive_the_reply_sent_by_a_listener(app: TestApp) {
     let app = app.listeners([on_order::DEF]).start().await;
     app.send("orders", &Order { id: 7 }).await;
     app.settled(on_order::DEF).await.acked().times(1);

@@ -8,7 +8,7 @@ async fn on_failing(_text: String) -> Result<(), ListenerError> {
 }
 
 #[corriere::test]
-async fn config_override_applies_even_if_it_is_set_before_the_configuration_is_loaded(app: TestApp) {
+async fn config_override_takes_effect_even_if_the_configuration_is_loaded_afterwards(app: TestApp) {
     let app = app
         .set("broker.redelivery.maximum_redeliveries", 0)
         .config("[broker.redelivery]\nmaximum_redeliveries = 3\n[templates.any]")

@@ -94,7 +94,7 @@ fn line(check: &str, table: &str, key: &str) -> String {
 }
 
 #[test]
-fn report_shows_prefetch_defaults_from_the_connection_url_and_broker_preset() {
+fn config_report_shows_the_source_of_each_prefetch_value() {
     let text = "[broker]\nname = \"shown\"\npreset = \"activemq\"\n\
                 [connection_factories.own]\nurl = \"vm://shown?jms.prefetchPolicy.queuePrefetch=5\"\n\
                 [connection_factories.all]\nurl = \"vm://shown?jms.prefetchPolicy.all=7\"\n\
@@ -175,7 +175,7 @@ fn exit_code_is_nonzero_if_the_second_of_two_applications_fails_validation() {
 }
 
 #[test]
-fn check_returns_error_for_invalid_configuration() {
+fn config_check_reports_the_location_of_an_invalid_value() {
     let document = Document::from_text("config.toml", "[broker]\nname = 5").unwrap();
     let error = Application::from_document(document).listeners([]).check().unwrap_err();
     assert!(error.to_string().starts_with("`broker.name` (config.toml:2:8) is `5`"), "{error}");
@@ -199,7 +199,7 @@ async fn in_check_mode_the_application_validates_its_configuration_but_does_not_
 }
 
 #[tokio::test]
-async fn run_in_check_mode_succeeds_only_for_a_valid_configuration() {
+async fn check_mode_succeeds_only_if_the_configuration_is_valid() {
     let document = Document::new().with_environment([("CORRIERE_CHECK", "1")]);
     let builder = || Application::from_document(document.clone()).listeners([]);
     builder().run().await.unwrap();

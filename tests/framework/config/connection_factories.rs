@@ -34,7 +34,7 @@ async fn configuration_keys_are_applied_to_the_connection_factory() {
 }
 
 #[test]
-fn setting_given_both_as_a_key_and_as_a_url_option_is_rejected() {
+fn option_set_in_both_config_and_url_is_rejected() {
     for (option, key, line) in [
         ("jms.userName=a", "user", "user = \"a\""),
         ("jms.password=a", "password", "password = \"geheim\""),

@@ -112,7 +112,7 @@ fn broker_preset_can_be_selected_through_an_environment_variable() {
 }
 
 #[test]
-fn env_var_matches_a_template_name_that_has_underscores_and_a_different_case() {
+fn env_var_matches_a_template_name_with_underscores_case_insensitively() {
     for variable in [
         "CORRIERE__TEMPLATES__ORDER_TEMPLATE__RECEIVE_TIMEOUT",
         "corriere__templates__order_template__receive_timeout",
@@ -148,7 +148,7 @@ fn env_var_can_configure_a_listener_that_is_absent_from_the_config_file() {
 }
 
 #[test]
-fn env_vars_can_add_keys_to_a_table_defined_in_code_but_cannot_override_its_values() {
+fn env_vars_can_add_config_keys_but_cannot_override_values_set_in_code() {
     let mut document = document(&[
         ("CORRIERE__TEMPLATES__FROM_CODE__PRIORITY", "7"),
         ("CORRIERE__TEMPLATES__FROM_CODE__TIME_TO_LIVE", "1s"),
@@ -175,7 +175,7 @@ fn required_listeners_can_be_given_as_a_comma_separated_list() {
 }
 
 #[test]
-fn env_var_overrides_a_mixed_case_bean_key_without_losing_leading_zeros() {
+fn bean_setting_from_an_env_var_keeps_its_leading_zeros() {
     let configuration =
         read(&[("CORRIERE__BEANS__MAILER__PASSWORD", "007"), ("CORRIERE__BEANS__MAILER__PORT", "25")]);
     #[derive(Debug, PartialEq, serde::Deserialize)]
@@ -190,7 +190,7 @@ fn env_var_overrides_a_mixed_case_bean_key_without_losing_leading_zeros() {
 }
 
 #[test]
-fn list_in_bean_settings_can_be_written_as_an_array_or_separated_by_commas() {
+fn bean_list_setting_accepts_an_array_or_a_comma_separated_string() {
     #[derive(Debug, PartialEq, serde::Deserialize)]
     struct Settings {
         tokens: Vec<String>,
@@ -253,7 +253,7 @@ fn error_for_an_unknown_env_var_suggests_a_similar_name() {
 /// Kubernetes sets variables such as `CORRIERE_PORT_61616_TCP` for a service named `corriere`. These
 /// variables must not cause an error.
 #[test]
-fn variable_with_a_single_underscore_after_the_corriere_prefix_is_ignored() {
+fn environment_variable_is_ignored_unless_two_underscores_follow_the_prefix() {
     let configuration =
         read(&[("CORRIERE_BROKER_NAME", "other"), ("CORRIERE_PORT_61616_TCP", "tcp://10.0.0.1:61616")]);
     assert_eq!(configuration.broker.unwrap().name, "local");

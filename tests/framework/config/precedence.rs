@@ -49,7 +49,7 @@ fn unset_keys_use_defaults() {
 }
 
 #[test]
-fn setting_precedence_is_listener_config_then_attribute_then_container_config() {
+fn listener_config_overrides_the_attribute_which_overrides_the_container_config() {
     let container = "[listener_containers.default]\nconcurrency = \"3-3\"\nack = \"client\"\nprefetch = 1\n";
     let plain = planned(&format!("{BASE}{container}"), "on_plain_order").settings;
     assert_eq!(
@@ -101,7 +101,7 @@ fn config_precedence_is_code_then_environment_then_file() {
 }
 
 #[test]
-fn keys_set_in_code_are_validated() {
+fn unknown_config_key_is_rejected_even_if_it_is_set_in_code() {
     let error = application(BASE, &[]).set("listeners.on_order.prefech", 3).check().unwrap_err();
     let ConfigError::UnknownKey { location, nearest, .. } = error else { panic!("{error}") };
     assert_eq!(location.to_string(), "`listeners.on_order.prefech`");
@@ -219,7 +219,7 @@ fn ambiguous_converter_name_is_rejected() {
 }
 
 #[test]
-fn destination_in_a_listener_attribute_must_be_listed_in_the_destinations_table() {
+fn listener_destination_must_be_defined_in_the_destinations_table() {
     let text = format!(
         "{BASE}[destinations]\norders = {{ queue = \"shop.orders\" }}\nprice = {{ topic = \"shop.prices\" }}\nmails = {{ queue = \"m\" }}"
     );

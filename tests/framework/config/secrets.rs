@@ -159,7 +159,7 @@ async fn error_shows_the_name_of_a_secret_variable_but_not_its_value() {
 }
 
 #[tokio::test]
-async fn errors_redact_a_value_whose_placeholder_refers_to_a_secret_setting() {
+async fn value_derived_from_a_secret_is_redacted_in_errors() {
     let nested =
         "[broker]\nname = \"${beans.b.password}\"\n[beans.b]\ntype = \"secrets_server\"\npassword = \"\"";
     let nested =

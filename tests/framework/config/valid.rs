@@ -305,7 +305,7 @@ fn receive_timeout_accepts_duration_or_milliseconds() {
 }
 
 #[test]
-fn concurrency_given_as_a_single_number_sets_the_maximum_worker_count() {
+fn single_concurrency_value_is_the_maximum_number_of_workers() {
     for input in ["5", "\"5\"", "\"1-5\""] {
         let read = read(&format!("[listeners.on_order]\nconcurrency = {input}")).unwrap();
         let concurrency = read.listeners.get("on_order").unwrap().concurrency.as_ref().unwrap().value;

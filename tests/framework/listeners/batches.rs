@@ -21,7 +21,7 @@ async fn bulk(
 }
 
 #[corriere::test]
-async fn linger_time_delays_neither_a_full_batch_nor_shutdown(app: TestApp) {
+async fn batch_linger_time_does_not_delay_full_batches_or_shutdown(app: TestApp) {
     let app = app.set("listeners.bulk.batch.linger", "1h").listeners([bulk::DEF]);
     let app = app.bean(Log::default()).start().await;
     let (registry, log) = (app.application().listener_registry(), app.bean_by_type::<Bean<Log>>());

@@ -82,7 +82,7 @@ async fn echoing(hops: u32) -> Option<u32> {
 }
 
 #[corriere::test]
-async fn no_local_listener_skips_its_own_replies(app: TestApp) {
+async fn listener_with_no_local_set_does_not_receive_its_own_replies(app: TestApp) {
     let app = app.listeners([echoing::DEF]).start().await;
     app.send("topic://chat", &5).await;
     app.settled(echoing::DEF).await.acked().times(1);

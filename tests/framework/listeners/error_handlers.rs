@@ -65,7 +65,7 @@ async fn exporting() -> Result<(), ExportError> {
 }
 
 #[corriere::test]
-async fn failure_is_logged_once_per_attempt_up_to_the_listeners_redelivery_limit(app: TestApp) {
+async fn listener_failure_is_logged_once_per_delivery_attempt(app: TestApp) {
     let lines = LogCapture::global(Level::INFO);
     let app = app.set("listener_containers.default.redelivery.delay", "0s");
     let app = app.set("listeners.exporting.redelivery.maximum_redeliveries", 2);

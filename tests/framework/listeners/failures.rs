@@ -294,7 +294,7 @@ async fn on_dropped(delivery: Delivery) {
 }
 
 #[tokio::test]
-async fn panic_while_extracting_an_argument_or_dropping_a_value_causes_redelivery() {
+async fn message_is_redelivered_if_an_extractor_or_destructor_panics() {
     for listener in [on_extracted::DEF, on_dropped::DEF] {
         let fixture = Fixture::new().await;
         let container = fixture.start(listener.clone()).await;

@@ -84,7 +84,7 @@ fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
 }
 
 #[corriere::test]
-async fn late_send_from_a_timed_out_blocking_handler_does_not_join_the_next_transaction(app: TestApp) {
+async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transaction(app: TestApp) {
     let app = app.listeners([timed_blocking::DEF]).bean(Log::default()).start().await;
     app.send("in", "late").await;
     log(app.idle().await).gate.add_permits(1);
@@ -203,7 +203,7 @@ async fn send_keyed(app: &RunningTestApp, key: &str) {
 }
 
 #[corriere::test]
-async fn idempotent_listener_skips_concurrent_duplicates_and_dead_letters_keyless_messages(app: TestApp) {
+async fn idempotent_listener_handles_concurrent_duplicates_only_once(app: TestApp) {
     let app = app.listeners([deduplicated::DEF]).start().await;
     for _ in 0..8 {
         send_keyed(&app, "a").await;
@@ -268,7 +268,7 @@ impl Middleware for RunTwice {
 }
 
 #[corriere::test]
-async fn middleware_can_repeat_a_successful_call_to_an_idempotent_listener(app: TestApp) {
+async fn middleware_can_call_an_idempotent_listener_twice_without_duplicating_the_reply(app: TestApp) {
     let app = app.listeners([deduplicated::DEF]).customize(|app| app.middleware(RunTwice)).start().await;
     send_keyed(&app, "a").await;
     send_keyed(&app, "a").await;

@@ -14,7 +14,7 @@ async fn fails_first_message(text: String, delivery: Delivery, log: Bean<Log>) -
 
 /// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn handler_failure_does_not_change_order_or_delivery_count_of_prefetched_messages() {
+async fn failing_message_does_not_affect_the_prefetched_messages_behind_it() {
     let fixture = Fixture::new().await;
     for number in 1..=20 {
         fixture.send("a", &format!("m{number}")).await;
@@ -46,7 +46,7 @@ async fn gated(text: String, log: Bean<Log>) {
 
 /// Regression test for scenarios C-41, Spring 3 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn stopping_requeues_prefetched_messages_without_raising_their_delivery_count() {
+async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unchanged() {
     for prefetch in [0, 1, 10] {
         let fixture = Fixture::new().await;
         for number in 0..10 {

@@ -40,7 +40,7 @@ async fn gated(text: String, log: Bean<Log>) {
 }
 
 #[tokio::test]
-async fn busy_worker_is_not_reported_as_subscribed_after_the_connection_is_lost() {
+async fn container_reports_no_subscribed_workers_after_the_connection_is_lost() {
     let fixture = Fixture::new().await;
     let container = fixture.start(gated::DEF).await;
     fixture.send("a", "one").await;

@@ -271,7 +271,7 @@ async fn sends_large_message(_text: String, session: Session) -> Result<(), List
 }
 
 #[tokio::test]
-async fn delivery_count_of_a_request_is_unchanged_if_a_full_broker_rejects_the_reply() {
+async fn request_keeps_its_delivery_count_if_the_broker_has_no_memory_for_the_reply() {
     for listener in [returns_large_reply::DEF, sends_large_message::DEF] {
         let settings = corriere_broker::BrokerConfig {
             memory_limit: 4_000,

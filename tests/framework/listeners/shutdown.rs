@@ -166,7 +166,7 @@ async fn settles_and_hangs(delivery: Delivery, log: Bean<Log>) -> Result<(), Lis
 }
 
 #[tokio::test]
-async fn stop_report_shows_that_a_timed_out_handler_had_already_acked_its_message() {
+async fn shutdown_reports_that_an_aborted_handler_already_acknowledged_its_message() {
     let fixture = Fixture::new().await;
     let container = fixture
         .start_with(settles_and_hangs::DEF, |settings| settings.shutdown_timeout = Duration::ZERO)
@@ -191,7 +191,7 @@ async fn gated_concurrent(text: String, log: Bean<Log>) {
 }
 
 #[tokio::test]
-async fn messages_of_timed_out_handlers_are_released_concurrently_during_shutdown() {
+async fn shutdown_releases_the_messages_of_timed_out_handlers_concurrently() {
     // The test provider confirms nothing until six messages are being released, so releasing them one at a
     // time would time out.
     for (messages, outcome) in [(6, DeliveryOutcome::Redelivered), (5, DeliveryOutcome::Unsettled)] {
@@ -263,7 +263,7 @@ async fn start_with_self_handle(fixture: &Fixture, listener: ListenerDef) -> Lis
 }
 
 #[tokio::test]
-async fn stop_called_from_a_handler_is_deferred_until_the_handler_returns() {
+async fn handler_can_stop_its_own_container_without_deadlocking() {
     for listener in [stops_itself::DEF, stops_itself_blocking::DEF] {
         let fixture = Fixture::new().await;
         let container = start_with_self_handle(&fixture, listener.clone()).await;

@@ -71,7 +71,7 @@ async fn pending_receives_do_not_block_sends() {
 }
 
 #[tokio::test]
-async fn sequential_calls_reuse_session() {
+async fn sequential_sends_reuse_the_same_session() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let first = template.convert_and_send("a").await.unwrap();

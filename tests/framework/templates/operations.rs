@@ -9,7 +9,7 @@ use corriere_tests::client_helpers::text;
 use crate::support::*;
 
 #[tokio::test]
-async fn typed_destination_must_resolve_to_its_declared_kind() {
+async fn typed_queue_is_rejected_if_its_name_refers_to_a_topic() {
     const NUMBERS: Queue<u8> = Queue::new("numbers");
     let fixture = Fixture::start();
     let template = fixture.template();
@@ -34,7 +34,7 @@ async fn browser_returns_matching_messages_without_consuming_them() {
 }
 
 #[tokio::test]
-async fn producer_callback_commits_its_send_using_the_template_send_options() {
+async fn execute_with_producer_uses_the_send_options_of_the_template() {
     let fixture = Fixture::start();
     let options = SendOptions { priority: Priority::new(8).ok(), ..SendOptions::default() };
     let template = fixture.builder().transacted(true).send_options(options).build().unwrap();
@@ -46,7 +46,7 @@ async fn producer_callback_commits_its_send_using_the_template_send_options() {
 }
 
 #[tokio::test]
-async fn no_local_template_skips_its_own_topic_messages() {
+async fn template_with_no_local_set_does_not_receive_its_own_topic_messages() {
     const NEWS: Topic<u8> = Topic::new("news");
     let fixture = Fixture::start();
     let template =

@@ -13,7 +13,7 @@ use futures_util::FutureExt;
 use crate::support::*;
 
 #[tokio::test]
-async fn batch_is_submitted_without_waiting_for_the_store_and_keeps_its_order() {
+async fn batch_sends_are_pipelined_in_order() {
     let store = Arc::new(GatedStore::default());
     let fixture = Fixture::with_store(store.clone());
     let template = fixture.template();
@@ -35,7 +35,7 @@ async fn batch_is_submitted_without_waiting_for_the_store_and_keeps_its_order() 
 }
 
 #[tokio::test]
-async fn failed_batch_send_reports_partial_success_unless_it_is_transacted() {
+async fn batch_send_can_partially_succeed_only_outside_a_transaction() {
     let config = BrokerConfig { memory_limit: 100_000, send_timeout: Duration::ZERO, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());
     let builder = JmsTemplate::builder(vm_factory(&broker, ""));
@@ -52,7 +52,7 @@ async fn failed_batch_send_reports_partial_success_unless_it_is_transacted() {
 }
 
 #[tokio::test]
-async fn asynchronous_sends_block_at_the_in_flight_limit_and_complete_in_order_once_stored() {
+async fn async_send_blocks_until_the_number_of_unconfirmed_sends_drops_below_the_limit() {
     let store = Arc::new(GatedStore::default());
     let fixture = Fixture::with_store(store.clone());
     let template = fixture.template();
@@ -101,7 +101,7 @@ async fn batch_and_asynchronous_sends_join_the_current_transaction() {
 }
 
 #[tokio::test]
-async fn close_waits_for_asynchronous_sends_that_flow_control_has_blocked() {
+async fn close_waits_for_async_sends_blocked_by_flow_control() {
     let timeout = Duration::from_secs(120);
     let config = BrokerConfig { memory_limit: 400_000, send_timeout: timeout, ..broker_config() };
     let broker = start_unique_broker(config, Arc::new(MemoryStore), Clock::system());

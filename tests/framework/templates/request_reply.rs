@@ -117,7 +117,7 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
 
 /// Covers C-35 (a), described in `tests/cases/table.rs`.
 #[tokio::test]
-async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
+async fn cancelled_requests_leak_no_pending_replies_or_temporary_queues() {
     let fixture = Fixture::start();
     let template = fixture.template();
     for steps in 0..20 {
@@ -136,7 +136,7 @@ async fn calls_that_are_cancelled_at_any_stage_leak_nothing() {
 ///
 /// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn replies_reach_their_callers_despite_duplicate_or_unusual_correlation_ids() {
+async fn each_caller_gets_its_own_reply_even_if_correlation_ids_are_duplicated() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let template = &fixture.builder().reply_destination("replies").build().unwrap();
@@ -173,7 +173,7 @@ async fn request_sent_inside_a_transaction_is_delivered_before_the_commit() {
 }
 
 #[tokio::test]
-async fn closing_the_template_fails_a_call_that_waits_on_a_fixed_reply_queue() {
+async fn closing_the_template_fails_a_pending_request_that_uses_a_fixed_reply_queue() {
     let fixture = Fixture::start();
     let responder = Responder::new(&fixture);
     let template = fixture.builder().reply_destination("replies").build().unwrap();
@@ -225,7 +225,7 @@ async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
 
 /// Regression test for scenario C-35 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn losing_the_temporary_reply_queue_fails_the_pending_call_but_not_later_calls() {
+async fn pending_request_fails_if_the_temporary_reply_queue_is_lost() {
     let fixture = Fixture::start();
     let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
     let (template, responder) = (builder.build().unwrap(), Responder::new(&fixture));
@@ -242,7 +242,7 @@ async fn losing_the_temporary_reply_queue_fails_the_pending_call_but_not_later_c
 }
 
 #[tokio::test]
-async fn call_with_a_fixed_reply_queue_gets_a_reply_that_was_sent_during_an_outage() {
+async fn reply_sent_to_a_fixed_reply_queue_during_an_outage_arrives_after_reconnecting() {
     let fixture = Fixture::start();
     let (acceptor, proxy, builder) = behind_proxy(&fixture).await;
     let template = builder.reply_destination("replies").build().unwrap();

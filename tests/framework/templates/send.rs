@@ -37,7 +37,7 @@ async fn builder_sets_headers_and_properties() {
 }
 
 #[tokio::test]
-async fn post_processor_runs_last_and_can_replace_message() {
+async fn post_processor_can_replace_the_message_after_its_properties_are_set() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let sent = template
@@ -154,7 +154,7 @@ async fn resending_a_message_assigns_new_headers_without_modifying_the_original(
 }
 
 #[tokio::test]
-async fn resent_dead_letter_can_expire_again() {
+async fn dead_lettered_message_can_be_resent_and_expire_again() {
     let fixture = Fixture::start();
     let template = fixture.template();
     let short = Duration::from_secs(1);

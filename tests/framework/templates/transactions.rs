@@ -77,7 +77,7 @@ async fn messages_sent_by_a_template_are_part_of_the_handler_transaction() {
 
 /// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn sends_are_discarded_and_the_message_is_dead_lettered_if_the_handler_always_fails() {
+async fn handler_that_always_fails_sends_nothing_and_its_message_is_dead_lettered() {
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
@@ -93,7 +93,7 @@ async fn sends_are_discarded_and_the_message_is_dead_lettered_if_the_handler_alw
 
 /// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn detached_template_or_template_of_another_factory_does_not_join_the_transaction() {
+async fn template_does_not_join_the_transaction_if_it_is_detached_or_uses_another_factory() {
     for detach in [false, true] {
         let fixture = Fixture::start();
         let template = if detach {
@@ -181,7 +181,7 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
 }
 
 #[tokio::test]
-async fn handler_transaction_commits_even_if_a_template_fails_to_convert_a_received_message() {
+async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction() {
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();

@@ -69,7 +69,7 @@ async fn content_type_header_determines_whether_the_body_is_text_or_bytes() {
 }
 
 #[tokio::test]
-async fn matching_message_goes_to_a_waiting_long_poll_and_not_to_an_abandoned_one() {
+async fn abandoned_long_poll_does_not_consume_a_message() {
     let server = Server::start("http", "").await;
     let poll = "GET /api/message/q?type=queue&readTimeout=600000 HTTP/1.1\r\nselector: n > 1\r\n\r\n";
     let (mut abandoned, mut waiting) = (Peer::open(server.url()).await, Peer::open(server.url()).await);
@@ -120,7 +120,7 @@ async fn lease_can_be_extended_and_counts_towards_the_consumer_limit() {
 }
 
 #[tokio::test]
-async fn topic_subscription_lasts_until_it_is_closed_or_idle() {
+async fn topic_subscription_stays_open_until_the_client_unsubscribes_or_goes_idle() {
     let (server, poll) = (Server::start("http", "").await, "GET /api/message/t?clientId=c&readTimeout=0");
     server.call(poll).await.expect("204", "");
     server.call("POST /api/message/t?body=1").await;

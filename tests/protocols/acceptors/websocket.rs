@@ -11,7 +11,7 @@ use crate::clients::{Peer, socket};
 use crate::server::Server;
 
 #[tokio::test]
-async fn broker_reassembles_split_stomp_frames_and_sends_each_frame_as_one_websocket_message() {
+async fn stomp_frames_can_span_websocket_messages_and_fragments() {
     let server = Server::start("ws", "").await;
     let (client, _) = client_async(server.url(), socket(server.url()).await).await.unwrap();
     let (mut output, mut input) = client.split();

@@ -102,7 +102,7 @@ async fn ack_of_type_redelivered_increments_the_delivery_count_without_requeuing
 }
 
 #[tokio::test]
-async fn unexpired_message_is_removed_by_an_unmatched_ack_but_requeued_by_an_expired_ack() {
+async fn unmatched_ack_removes_a_message_and_premature_expired_ack_requeues_it() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_three_messages(&server).await;
     peer.request(Peer::ack(AckType::Unmatched, &dispatches[0], &dispatches[0], None)).await;
@@ -118,7 +118,7 @@ async fn unexpired_message_is_removed_by_an_unmatched_ack_but_requeued_by_an_exp
 }
 
 #[tokio::test]
-async fn ack_of_type_expired_does_not_affect_earlier_messages() {
+async fn acking_a_message_as_expired_does_not_affect_earlier_messages() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_three_messages(&server).await;
     let ack = Peer::ack(AckType::Expired, &dispatches[1], &dispatches[1], None);

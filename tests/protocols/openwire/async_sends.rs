@@ -103,7 +103,7 @@ async fn blocked_sends_complete_even_if_the_client_disconnects() {
 }
 
 #[tokio::test]
-async fn closing_a_connection_requeues_its_messages_even_while_sends_are_blocked() {
+async fn blocked_sends_do_not_prevent_a_closing_connection_from_requeuing_messages() {
     let (server, mut other, dispatch) = full_server().await;
     let prices = queue("prices");
     let mut peer = server.client().await;

@@ -75,7 +75,7 @@ async fn acceptor_stops_reading_while_too_many_async_sends_are_blocked() {
 }
 
 #[tokio::test]
-async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_read() {
+async fn connection_is_closed_if_its_acks_are_stuck_behind_a_blocked_send() {
     let server = small_server().await;
     let (mut peer, dispatch) = fill_memory(&server).await;
     let large = peer.text(&queue("orders"), &"y".repeat(25_000), false);
@@ -104,7 +104,7 @@ async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_r
 }
 
 #[tokio::test]
-async fn blocked_async_send_does_not_time_out_while_the_broker_can_still_read_acks() {
+async fn blocked_async_send_is_exempt_from_the_send_timeout_while_acks_can_be_read() {
     let server = small_server().await;
     let (mut peer, dispatch) = fill_memory(&server).await;
     send_async(&mut peer, 1).await;
@@ -166,7 +166,7 @@ async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
 }
 
 #[tokio::test]
-async fn broker_limits_dispatch_to_a_client_that_pulls_but_never_reads_its_socket() {
+async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_socket() {
     const COUNT: usize = 2_000;
     let limits = ConnectionLimits { max_queued_responses: 50, ..ConnectionLimits::default() };
     let server =

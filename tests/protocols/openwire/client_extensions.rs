@@ -203,7 +203,7 @@ async fn undeliverable_message_is_dead_lettered_without_affecting_other_messages
 }
 
 #[tokio::test]
-async fn releasing_an_already_acked_message_still_redispatches_prefetched_messages() {
+async fn broker_redispatches_prefetched_messages_even_if_the_released_message_is_already_acked() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = corriere_client(&server).await;

@@ -49,7 +49,7 @@ async fn commands_are_rejected_unless_the_connection_is_open() {
 }
 
 #[tokio::test]
-async fn repeating_a_command_that_opens_a_resource_has_no_further_effect() {
+async fn duplicate_session_producer_and_consumer_info_commands_are_ignored() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     let orders = queue("orders");

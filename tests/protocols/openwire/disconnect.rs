@@ -59,7 +59,7 @@ async fn abrupt_disconnect_increments_the_delivery_count_of_only_the_oldest_mess
 }
 
 #[tokio::test]
-async fn abrupt_disconnect_logs_client_id_and_requeued_count() {
+async fn broker_logs_the_client_id_and_number_of_requeued_messages_when_a_connection_drops() {
     capture_warnings();
     let server = Server::start().await;
     let mut peer = server.peer().await;
@@ -102,7 +102,7 @@ async fn abrupt_disconnect_increments_the_delivery_count_of_the_oldest_message_p
 }
 
 #[tokio::test]
-async fn closing_without_a_remove_info_command_is_treated_as_an_abrupt_disconnect() {
+async fn shutdown_without_a_remove_info_command_is_treated_as_an_abrupt_disconnect() {
     let server = Server::start().await;
     let (mut peer, ..) = client_with_three_messages(&server).await;
     peer.send_oneway(corriere_openwire::structures::ShutdownInfo::default()).await;
@@ -110,7 +110,7 @@ async fn closing_without_a_remove_info_command_is_treated_as_an_abrupt_disconnec
 }
 
 #[tokio::test]
-async fn closing_a_consumer_marks_messages_as_delivered_up_to_the_given_sequence_id() {
+async fn closing_a_consumer_marks_messages_redelivered_up_to_the_last_delivered_sequence_id() {
     type Last = fn(&[MessageDispatch]) -> i64;
     let cases: [(&str, Last, [i32; 3]); 5] = [
         ("the second", |dispatches| sequence_of(&dispatches[1]), [1, 1, 0]),
@@ -162,7 +162,7 @@ async fn last_delivered_sequence_id_applies_only_to_the_consumer_that_got_the_me
 }
 
 #[tokio::test]
-async fn delivered_ack_still_counts_if_the_consumer_closes_without_a_last_delivered_id() {
+async fn closing_a_consumer_increments_the_redelivery_counter_of_messages_acked_as_delivered() {
     let server = Server::start().await;
     let (mut peer, consumer, dispatches) = client_with_three_messages(&server).await;
     peer.send_oneway(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[1], None)).await;
@@ -188,7 +188,7 @@ async fn message_is_not_dead_lettered_after_repeated_disconnects() {
 }
 
 #[tokio::test]
-async fn remove_info_command_fails_for_an_unknown_id() {
+async fn removing_an_unknown_consumer_producer_or_session_fails() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     peer.session(1).await;

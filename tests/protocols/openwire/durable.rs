@@ -111,7 +111,7 @@ async fn durable_subscription_commands_fail_if_the_provider_does_not_support_the
 }
 
 #[tokio::test]
-async fn closing_a_session_marks_messages_as_delivered_up_to_the_given_sequence_id() {
+async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer() {
     let (mock, acceptor) = MockProvider::start(&[Capability::DurableSubscriptions]).await;
     let mut peer = client(&acceptor, Some("billing")).await;
     peer.request(durable(&peer, 1, "audit")).await;
@@ -161,7 +161,7 @@ fn counters(dispatches: &[MessageDispatch]) -> Vec<i32> {
 }
 
 #[tokio::test]
-async fn closing_a_consumer_counts_a_delivery_only_for_messages_up_to_the_last_delivered_sequence_id() {
+async fn closing_a_consumer_increments_delivery_counts_up_to_the_last_delivered_sequence_id() {
     type Last = fn(&[MessageDispatch]) -> i64;
     let cases: [(&str, Last, [i32; 3]); 4] = [
         ("the second", |dispatches| sequence_of(&dispatches[1]), [1, 1, 0]),
@@ -207,7 +207,7 @@ async fn unacked_messages_are_redelivered_after_disconnect() {
 }
 
 #[tokio::test]
-async fn durable_subscription_is_kept_when_its_consumer_switches_from_pull_to_prefetch() {
+async fn durable_subscriber_can_switch_from_pull_to_prefetch_without_losing_messages() {
     let server = Server::start().await;
     let mut peer = subscriber(&server).await;
     let consumer = durable(&peer, 1, "audit").consumer_id;

@@ -103,7 +103,7 @@ async fn creating_a_consumer_fails_if_its_options_are_invalid_or_unsupported() {
 }
 
 #[tokio::test]
-async fn consumer_rejection_is_logged_once_per_connection() {
+async fn only_the_first_rejected_consumer_of_a_connection_is_logged() {
     capture_warnings();
     let server = Server::start().await;
     let mut peer = server.peer().await;
@@ -184,7 +184,7 @@ async fn rejected_commands_are_logged_once_per_command_type() {
 }
 
 #[tokio::test]
-async fn broker_ignores_no_op_commands_and_rejects_commands_that_clients_must_not_send() {
+async fn broker_ignores_control_commands_and_rejects_invalid_client_commands() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     peer.request(ControlCommand { command: Some("shutdown".into()), ..Default::default() }).await;
@@ -232,7 +232,7 @@ async fn oversized_message_is_dead_lettered_and_dispatch_continues() {
 }
 
 #[tokio::test]
-async fn undeliverable_message_does_not_mark_earlier_messages_as_delivered() {
+async fn dead_lettering_an_oversized_message_does_not_mark_earlier_messages_as_delivered() {
     let server = Server::start().await;
     let orders = queue("orders");
     let large = "x".repeat(5_000);
@@ -292,7 +292,7 @@ async fn message_is_dead_lettered_if_a_header_is_too_long_to_encode() {
 }
 
 #[tokio::test]
-async fn undeliverable_message_on_a_dlq_stays_there_for_another_consumer() {
+async fn undeliverable_message_stays_in_the_dlq_until_another_consumer_receives_it() {
     capture_warnings();
     let server = Server::start().await;
     let dead = queue("DLQ.orders");

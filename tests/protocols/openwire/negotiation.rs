@@ -69,7 +69,7 @@ async fn handshake_error_names_the_protocol_of_a_non_openwire_client() {
 }
 
 #[tokio::test]
-async fn tightly_encoded_command_is_rejected_with_an_error_naming_the_invalid_field() {
+async fn command_in_tight_encoding_is_rejected_with_a_descriptive_error() {
     let server = Server::start().await;
     let mut peer = server.peer().await;
     // A tightly encoded `SessionInfo`, which is not valid in the loose encoding.

@@ -42,7 +42,7 @@ async fn assert_remaining(server: &Server, texts: &[&str]) {
 }
 
 #[tokio::test]
-async fn range_ack_settles_only_the_first_and_last_message_if_its_message_count_is_too_low() {
+async fn range_ack_with_too_low_a_count_settles_only_its_first_and_last_message() {
     for kind in [AckType::Standard, AckType::Poison] {
         let server = Server::start().await;
         let (mut peer, dispatches) = client_with_five_messages(&server).await;
@@ -54,7 +54,7 @@ async fn range_ack_settles_only_the_first_and_last_message_if_its_message_count_
 }
 
 #[tokio::test]
-async fn range_ack_settles_the_whole_range_if_its_message_count_is_too_high() {
+async fn range_ack_settles_the_whole_range_even_if_its_message_count_is_too_high() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     peer.settle(&dispatches[1]).await;
@@ -79,7 +79,7 @@ async fn reversed_ack_range_is_fully_settled_only_if_its_message_count_matches()
 }
 
 #[tokio::test]
-async fn ack_with_one_unknown_message_id_settles_only_the_known_message() {
+async fn range_ack_with_an_unknown_first_or_last_id_settles_only_the_known_message() {
     for is_first in [true, false] {
         let server = Server::start().await;
         let orders = queue("orders");
@@ -108,7 +108,7 @@ async fn ack_is_ignored_if_its_first_and_last_message_ids_are_both_unknown() {
 }
 
 #[tokio::test]
-async fn redelivery_ack_affects_only_the_first_and_last_message_if_message_count_is_too_low() {
+async fn redelivery_ack_with_too_low_a_message_count_applies_only_to_the_ends_of_its_range() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     peer.request(with_count(Peer::ack(AckType::Redelivered, &dispatches[1], &dispatches[3], None), 2)).await;
@@ -126,7 +126,7 @@ async fn redelivery_ack_affects_only_the_first_and_last_message_if_message_count
 /// On a topic, the broker must ignore the ack's message count. A client that batches acks does not count
 /// messages whose listener failed, so the count can be lower than the size of the range.
 #[tokio::test]
-async fn topic_ack_covers_its_whole_id_range_even_if_its_message_count_field_is_too_low() {
+async fn topic_ack_settles_the_whole_range_even_if_its_message_count_is_too_low() {
     let server = Server::start().await;
     let prices = topic("prices");
     let mut peer = server.client().await;
@@ -142,7 +142,7 @@ async fn topic_ack_covers_its_whole_id_range_even_if_its_message_count_field_is_
 }
 
 #[tokio::test]
-async fn transacted_ack_covers_its_whole_id_range_even_if_its_message_count_field_is_too_low() {
+async fn transacted_ack_applies_to_its_whole_id_range_regardless_of_its_message_count() {
     let server = Server::start().await;
     let (mut peer, dispatches) = client_with_five_messages(&server).await;
     let transaction = peer.transaction_id(1);

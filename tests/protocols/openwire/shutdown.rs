@@ -9,7 +9,7 @@ use crate::peer::{Peer, class_and_message, queue};
 use crate::server::Server;
 
 #[tokio::test]
-async fn on_shutdown_the_acceptor_executes_received_commands_before_closing_connections() {
+async fn acceptor_executes_commands_it_has_already_received_before_shutting_down() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = server.client().await;
@@ -42,7 +42,7 @@ async fn on_shutdown_the_acceptor_executes_received_commands_before_closing_conn
 }
 
 #[tokio::test]
-async fn only_oneway_sends_and_acks_are_executed_while_the_acceptor_is_stopping() {
+async fn acceptor_processes_only_oneway_sends_and_acks_during_shutdown() {
     let server = Server::start().await;
     let orders = queue("orders");
     let mut peer = server.client().await;

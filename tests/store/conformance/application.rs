@@ -43,7 +43,7 @@ fn before_and_after_a_restart(name: &str, step: impl Fn(&Application, bool)) {
 }
 
 #[test]
-fn backlog_larger_than_memory_survives_a_restart_that_enables_the_local_journal() {
+fn large_backlog_is_preserved_when_the_local_journal_is_enabled() {
     let backend = Backend::sqlite();
     let (url, texts) =
         (backend.url.as_ref().unwrap(), Vec::from_iter((0..1_200).map(|it| format!("{it:2000}"))));

@@ -67,8 +67,8 @@ struct History {
 }
 
 impl History {
-    /// Returns an unused store id. The next two ids are also unused, because a topic message needs one id per
-    /// subscription.
+    /// Returns the first of three consecutive unused store ids. A queue message uses only the first. A topic
+    /// message uses all three, one for each of the test's subscriptions.
     fn next_id(&mut self) -> u64 {
         self.last_id += 4;
         self.last_id + self.random.below(2)

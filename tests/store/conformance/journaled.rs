@@ -53,7 +53,7 @@ fn store_fails_to_open_after_a_crash_if_the_journal_and_database_do_not_match() 
 }
 
 #[test]
-fn message_too_large_for_the_journal_is_confirmed_only_once_it_is_in_the_database() {
+fn message_is_written_directly_to_the_database_if_it_is_too_large_for_the_journal() {
     let mut backend = without_periodic_checkpoints();
     backend.journal.as_mut().unwrap().store_limit = Some(4 << 20);
     let store = backend.open();

@@ -96,7 +96,7 @@ fn no_data_is_lost_if_a_file_system_metadata_operation_fails() {
 }
 
 #[test]
-fn read_failure_loses_no_data() {
+fn no_data_is_lost_if_a_disk_read_fails() {
     fail_each(Operation::Read);
 }
 

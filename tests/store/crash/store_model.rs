@@ -409,7 +409,8 @@ impl StoreModel {
             if self.subscriptions.iter().any(|existing| existing.name == *subscription))
     }
 
-    /// Applies a delivery attempt that was recorded before a crash.
+    /// Counts a delivery that a crash interrupted as failed, by raising the message's `failed_deliveries` to
+    /// at least `delivery`, the delivery count of that attempt.
     pub(crate) fn apply_attempt(&mut self, stored: StoredId, delivery: u32) {
         for message in self.messages_mut().filter(|message| message.stored == stored) {
             message.state.failed_deliveries = message.state.failed_deliveries.max(delivery);

@@ -38,7 +38,7 @@ fn copy(from: &Path, to: &Path) {
 }
 
 #[tokio::test]
-async fn directory_can_be_copied_or_moved() {
+async fn data_directory_can_be_copied_or_moved() {
     let mut env = TestEnv::on_disk();
     let broker = env.start();
     broker.send(&queue("q"), 1..=20).await;

@@ -105,7 +105,7 @@ async fn expired_message_is_dead_lettered_once_across_restarts() {
 }
 
 #[tokio::test]
-async fn message_that_exhausts_its_redeliveries_in_the_dlq_is_still_withheld_after_a_restart() {
+async fn dlq_message_over_the_redelivery_limit_is_not_delivered_again_after_a_restart() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let mut env = TestEnv::simulated();
         let (broker, dlq) = (env.start(), queue("DLQ.q"));

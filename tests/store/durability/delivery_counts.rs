@@ -30,7 +30,7 @@ async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
 
 /// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn graceful_stop_flags_messages_held_by_open_consumers_as_redelivered() {
+async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_graceful_stop() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
         let q = queue("q");
         let broker = env.start();
@@ -102,7 +102,7 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
 }
 
 #[tokio::test]
-async fn crash_flags_only_dispatched_messages_as_redelivered_and_records_no_failed_attempt() {
+async fn broker_crash_marks_prefetched_messages_as_redelivered_without_using_up_their_retries() {
     let mut env = TestEnv::simulated();
     let q = queue("q");
     let mut broker = env.start();

@@ -19,7 +19,7 @@ async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {
 }
 
 #[tokio::test]
-async fn resending_after_a_crash_at_any_file_operation_stores_each_message_once() {
+async fn resent_messages_are_deduplicated_after_a_crash_at_any_file_operation() {
     async fn send_all([plain, transacted]: &[Session; 2]) -> Result<(), Error> {
         tokio::try_join!(send(plain, "q", "m1"), send(plain, "q", "m1"))?;
         for id in ["m1", "m2", "m2", "m3"] {
@@ -80,7 +80,7 @@ async fn duplicate_ids_are_remembered_until_they_expire_or_are_evicted_from_the_
 }
 
 #[tokio::test]
-async fn send_fails_as_in_doubt_if_a_recovered_prepared_transaction_holds_its_duplicate_id() {
+async fn duplicate_of_a_send_in_a_prepared_transaction_fails_as_in_doubt_after_a_restart() {
     let xid = || TransactionId::Xa(Xid { format: 1, global: vec![1].into(), branch: vec![1].into() });
     for (outcome, survivor) in [
         (Command::Commit { transaction: xid(), one_phase: false }, "prepared"),

@@ -118,7 +118,7 @@ async fn resent_message_is_deduplicated_across_connections() {
 }
 
 #[tokio::test]
-async fn uncommitted_message_can_be_resent() {
+async fn resending_an_uncommitted_message_after_a_restart_is_not_treated_as_a_duplicate() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let mut env = TestEnv::simulated();
         let broker = env.start();

@@ -27,7 +27,7 @@ async fn send_all(sessions: &[Session], confirmed: &mut u64) -> Result<(), Error
 }
 
 #[tokio::test]
-async fn crash_at_any_file_operation_keeps_all_copies_of_a_send_or_none() {
+async fn send_reaches_all_of_its_destinations_or_none_if_the_broker_crashes() {
     let pattern = Destination::topic("VirtualTopic.*").unwrap();
     for step in 1..=2_000 {
         let mut env = TestEnv::simulated();
@@ -56,7 +56,7 @@ async fn crash_at_any_file_operation_keeps_all_copies_of_a_send_or_none() {
 }
 
 #[tokio::test]
-async fn deleted_virtual_topic_queue_does_not_return_after_a_restart() {
+async fn virtual_topic_consumer_queue_stays_deleted_after_a_restart() {
     let mut env = TestEnv::simulated();
     let broker = env.start();
     for name in [BILLING, SHIPPING] {

@@ -233,7 +233,7 @@ async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
 }
 
 #[tokio::test]
-async fn full_store_rejects_copying_messages_but_accepts_sends_again_after_a_purge() {
+async fn admin_copy_is_rejected_when_the_store_is_full() {
     let env = small_store();
     let (q, target) = (queue("q"), queue("away"));
     let broker = env.start();
@@ -295,7 +295,7 @@ async fn copying_messages_does_not_exceed_the_store_limit() {
 }
 
 #[tokio::test]
-async fn retrying_a_dead_letter_of_a_durable_subscription_succeeds_when_the_store_is_full() {
+async fn dead_letter_from_a_durable_subscription_can_be_retried_when_the_store_is_full() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let mut env = small_store();
         let (q, prices) = (queue("q"), Destination::topic("prices").unwrap());

@@ -11,7 +11,7 @@ use crate::support::{
 
 /// Set the `CORRIERE_TRANSACTION` environment variable to change how many messages the transaction sends.
 #[tokio::test]
-async fn effects_of_long_producer_and_consumer_transactions_survive_a_restart() {
+async fn large_committed_transactions_survive_a_restart() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let count = size_from_env("CORRIERE_TRANSACTION", 10_000);
         let mut env = TestEnv::simulated();

@@ -21,7 +21,7 @@ async fn send_value(session: &Session, to: &Destination, key: i32, number: i32) 
 }
 
 #[tokio::test]
-async fn last_value_queue_replaces_paged_out_and_recovered_messages() {
+async fn last_value_queue_keeps_only_the_latest_values_across_paging_and_restarts() {
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.config.memory_limit = 32 * 1024;
     let mut broker = env.start();

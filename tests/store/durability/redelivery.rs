@@ -24,7 +24,7 @@ async fn shut_down_during_delay(shutdown: Shutdown, q: &Destination, messages: u
 }
 
 #[tokio::test]
-async fn redelivery_delay_resumes_after_a_restart() {
+async fn message_waits_for_the_rest_of_its_redelivery_delay_after_a_restart() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let mut env = TestEnv::simulated();
         env.config.redelivery.initial_delay = Duration::from_secs(60);
@@ -68,7 +68,7 @@ async fn setting_the_clock_back_does_not_extend_the_redelivery_delay() {
 }
 
 #[tokio::test]
-async fn redelivery_delay_that_elapsed_while_the_broker_was_down_is_not_applied_again() {
+async fn broker_downtime_counts_towards_the_redelivery_delay() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let q = queue("q");
         let env = shut_down_during_delay(shutdown, &q, 2).await;
@@ -80,7 +80,7 @@ async fn redelivery_delay_that_elapsed_while_the_broker_was_down_is_not_applied_
 }
 
 #[tokio::test]
-async fn second_conversion_failure_increments_the_delivery_count_even_after_a_restart() {
+async fn conversion_failures_count_toward_the_redelivery_limit_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
         let mut env = TestEnv::simulated();
         let q = queue("q");

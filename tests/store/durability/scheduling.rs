@@ -64,7 +64,7 @@ async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
 
 /// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_operation() {
+async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_at_any_point() {
     for step in 1..=500 {
         let (mut env, q) = (TestEnv::simulated(), queue("q"));
         env.options.cleanup_interval = Duration::from_millis(2);
@@ -105,7 +105,7 @@ async fn each_repetition_is_delivered_exactly_once_despite_a_crash_at_any_file_o
 
 /// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn scheduled_message_waits_for_the_commit_but_its_delay_starts_at_the_send() {
+async fn delay_of_a_scheduled_message_is_measured_from_the_send_rather_than_the_commit() {
     let (env, q) = (TestEnv::simulated(), queue("q"));
     let broker = env.start();
     let session = broker.session(Transacted).await;
@@ -125,7 +125,7 @@ async fn scheduled_message_waits_for_the_commit_but_its_delay_starts_at_the_send
 
 /// Covers C-50 and C-51 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn recurring_schedules_neither_catch_up_nor_deliver_twice_when_the_clock_jumps() {
+async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
     let start = Timestamp(1_800_000_000_000);
     env.clock = Clock::manual(start);
@@ -179,7 +179,7 @@ async fn invalid_schedule_fails_the_send() {
 /// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due. Covers C-49 and C-50
 /// (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_semantics() {
+async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules() {
     let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
     let broker = env.start();
     let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
@@ -208,7 +208,7 @@ async fn delivery_delay_has_jms_semantics_whereas_scheduled_delay_has_activemq_s
 
 /// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn schedule_outlives_its_destination_unless_the_destination_is_temporary() {
+async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_temporary() {
     let (env, q) = (TestEnv::simulated(), queue("a/%2F"));
     let broker = env.start();
     let session = broker.session(Auto).await;

@@ -55,7 +55,7 @@ async fn durable_subscription_keeps_its_selector_after_a_restart() {
 }
 
 #[tokio::test]
-async fn message_group_stays_blocked_by_a_redelivery_delay_after_a_restart() {
+async fn redelivery_delay_still_blocks_its_message_group_after_a_restart() {
     for shutdown in SHUTDOWNS {
         let (mut env, q, delay) = (TestEnv::simulated(), queue("q"), Duration::from_secs(60));
         let broker = env.start();

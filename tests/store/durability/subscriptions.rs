@@ -66,7 +66,7 @@ async fn subscription_preserves_message_order_and_delivery_counts_across_a_resta
 }
 
 #[tokio::test]
-async fn inactive_subscription_holds_non_persistent_messages_until_restart() {
+async fn offline_durable_subscription_keeps_non_persistent_messages_until_the_broker_restarts() {
     let mut env = TestEnv::simulated();
     let broker = env.start();
     create_subscriptions(&broker, "c", &["d"]).await;

@@ -112,8 +112,8 @@ pub(crate) struct ConsumerPlan {
     pub(crate) queues: Vec<usize>,
     /// The destination to which a transacted consumer forwards the messages it receives.
     pub(crate) forward_to: Option<Target>,
-    /// Whether this is the queue's only consumer. Such a consumer must not reconnect until the broker has
-    /// seen the old connection close.
+    /// Whether this is the queue's only consumer. The test never kills such a consumer if it uses TCP: it
+    /// could reconnect before the broker notices the disconnect, leaving the queue with two consumers.
     pub(crate) is_single_consumer: bool,
     /// Whether the consumer periodically removes its durable subscription.
     pub(crate) unsubscribes: bool,
@@ -411,7 +411,7 @@ mod tests {
     }
 
     #[test]
-    fn plan_includes_batched_acks_and_transactions_that_span_a_queue_and_a_topic() {
+    fn every_plan_covers_ack_batching_and_multi_destination_transactions() {
         for seed in 0..200 {
             let plan = Plan::new(seed, &TRANSPORTS);
             let is_subscription = |queue: &usize| plan.queues[*queue].topic.is_some();

@@ -135,7 +135,7 @@ async fn listen(number: u64, consumer: &Consumer, log: Arc<Mutex<DeliveryLog>>, 
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn empty_and_64_mib_bodies_arrive_intact_within_memory_limit() {
+async fn empty_and_huge_messages_are_delivered_without_exceeding_the_memory_limit() {
     const LARGE_BODY_BYTES: usize = 64 << 20;
     const MEMORY_LIMIT_BYTES: u64 = 100 << 20;
     let broker = broker(MEMORY_LIMIT_BYTES);

@@ -79,7 +79,8 @@ pub(crate) struct SocketReader {
     options: AmqpOptions,
     /// The time at which the reader began to wait for the next frame.
     idle_since: Option<Instant>,
-    /// The share of the broker's memory budget that the connection's incomplete messages use.
+    /// The memory reserved for this connection's partially received messages. It comes from a budget that all
+    /// connections share.
     reservation: FrameReservation,
 }
 

@@ -32,8 +32,9 @@ pub(crate) fn next_broker(connection_id: &str) -> Option<&str> {
     connection_id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
 }
 
-/// Reads a property that bridges set on forwarded messages. Returns `None` if the message came from an
-/// application instead of a bridge, because an application may have copied the property from another message.
+/// Returns the value of the bridge property `name`, or `None` if the property is missing or the message was
+/// not sent by a bridge. The property is not trusted on other messages, because an application may have
+/// copied it from a forwarded message.
 fn property(message: &Message, name: &str) -> Option<Arc<str>> {
     message.is_bridged().then(|| message.property(name).ok().flatten())?
 }
@@ -131,7 +132,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn dead_letters_from_different_queues_get_different_duplicate_ids() {
+    fn dead_letters_from_different_queues_get_different_deduplication_ids() {
         let [first, repeated, other] = ["queue://billing", "queue://billing", "queue://audit"].map(|queue| {
             let mut letter = Message::text("order");
             letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });

@@ -152,7 +152,7 @@ async fn wait_until(condition: impl Fn() -> bool) {
 }
 
 #[tokio::test]
-async fn forwarded_message_returns_to_the_source_when_its_consumer_closes() {
+async fn forwarded_message_returns_to_the_source_broker_when_the_remote_consumer_closes() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let _bridges = connect(&[(&a, &b)], 1);
     a.send("work", &Message::text("job")).await;
@@ -167,7 +167,7 @@ async fn forwarded_message_returns_to_the_source_when_its_consumer_closes() {
 }
 
 #[tokio::test]
-async fn consumer_demand_propagates_with_its_selector_up_to_the_hop_limit() {
+async fn remote_consumer_receives_matching_messages_only_within_the_hop_limit() {
     let (a, b, c, d) = tokio::join!(Node::start("a"), Node::start("b"), Node::start("c"), Node::start("d"));
     let _bridges = connect(&[(&a, &b), (&b, &c), (&c, &d)], 2);
     for region in ["us", "eu"] {
@@ -204,7 +204,7 @@ async fn each_subscriber_in_a_ring_receives_a_topic_message_once() {
 }
 
 #[tokio::test]
-async fn filters_also_apply_to_wildcard_consumers() {
+async fn bridge_destination_filters_also_apply_to_wildcard_consumers() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let options = BridgeOptions {
         destinations: ["sync.>", "shop.>", "topic://shop.>"].map(destination).into(),
@@ -247,7 +247,7 @@ async fn cyclic_static_routes_forward_a_message_only_once() {
 }
 
 #[tokio::test]
-async fn messages_for_a_static_topic_are_kept_while_the_target_broker_is_unreachable() {
+async fn bridge_keeps_messages_for_a_statically_included_topic_while_its_peer_is_unreachable() {
     let (a, b) = (Node::start("a").await, Node::start("b").await);
     let static_destinations = ["topic://audit.>", "topic://news"].map(destination).into();
     let options = BridgeOptions { static_destinations, ..BridgeOptions::default() };
@@ -263,7 +263,7 @@ async fn messages_for_a_static_topic_are_kept_while_the_target_broker_is_unreach
 }
 
 #[tokio::test]
-async fn message_that_a_full_target_rejects_stays_on_the_source_and_is_retried() {
+async fn bridge_retries_a_message_if_the_target_broker_is_full() {
     let config =
         BrokerConfig { memory_limit: 1 << 20, send_timeout: Duration::ZERO, ..BrokerConfig::default() };
     let (a, b) = (Node::start("a").await, Node::with_config("b", config).await);
@@ -299,7 +299,7 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
 }
 
 #[tokio::test]
-async fn consumer_queue_and_subscriber_of_a_virtual_topic_each_receive_a_message_once() {
+async fn virtual_topic_message_reaches_each_remote_consumer_exactly_once() {
     let (topic, queue) = ("topic://VirtualTopic.orders", "Consumer.billing.VirtualTopic.orders");
     for static_destinations in [Vec::new(), vec![destination(topic)]] {
         let (a, b) = (Node::start("a").await, Node::start("b").await);

@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn write_fails_only_after_the_client_stops_reading() {
+    async fn write_times_out_only_if_the_client_stops_reading() {
         let (mut client, server) = tokio::io::duplex(1);
         tokio::spawn(async move {
             for _ in 0..4 {

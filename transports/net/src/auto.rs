@@ -165,7 +165,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn partial_prefix_is_never_identified_as_the_wrong_protocol() {
+    fn protocol_detection_never_guesses_wrong_on_incomplete_input() {
         for (bytes, expected) in [
             (&b"\0\0\x01\x0a\x01ActiveMQ\0"[..], "OpenWire"),
             (b"\nCONNECT\n\n\0", "STOMP"),

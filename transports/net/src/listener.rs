@@ -49,7 +49,7 @@ impl Listener {
         let local_address = socket.local_addr().map_err(|error| BindError::Io { url, error })?;
         let url = format!("{scheme}://{local_address}");
         if matches!(encryption, Encryption::None) && !local_address.ip().is_loopback() {
-            tracing::warn!(url, "listener does not use TLS; passwords and messages are sent unencrypted");
+            tracing::warn!(url, "acceptor does not use TLS; passwords and messages are sent unencrypted");
         }
         let stopping = watch::Sender::new(false);
         let accept_loop = Arc::new(AcceptLoop {

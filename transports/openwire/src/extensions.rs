@@ -429,7 +429,7 @@ mod tests {
     }
 
     #[test]
-    fn parsing_invalid_consumer_options_fails() {
+    fn invalid_consumer_options_are_rejected() {
         let read = |text: &str| {
             let trace = Structure::from(JournalTrace { message: Some(text.into()) });
             ConsumerExtensions::from_structure(Some(&trace)).unwrap_err().to_string()

@@ -180,7 +180,7 @@ impl Connection<'_> {
         let _ = closed.unwrap_or_else(|| session.close()).await;
         let (peer, count) = (client.address(), errors.len());
         let Some(error) = errors.into_iter().next() else { return Ok(()) };
-        tracing::warn!(%peer, count, %error, "STOMP connection closed; unconfirmed frames were discarded");
+        tracing::warn!(%peer, count, %error, "pending requests failed while closing the STOMP connection");
         Err(error)
     }
 }

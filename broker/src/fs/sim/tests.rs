@@ -39,7 +39,7 @@ fn unsynced_write_survives_process_crash_but_may_not_survive_power_cut() {
 }
 
 #[test]
-fn unsynced_data_stays_unsynced_after_process_crash() {
+fn process_crash_preserves_unsynced_data_but_does_not_make_it_durable() {
     let (files, file) = synced_file(1);
     file.write_all_at(&[2; 512], 0).unwrap();
     files.rename(Path::new(FILE), Path::new("/data/renamed")).unwrap();
@@ -53,7 +53,7 @@ fn unsynced_data_stays_unsynced_after_process_crash() {
 }
 
 #[test]
-fn any_unsynced_version_of_a_sector_can_survive_a_power_cut() {
+fn power_cut_can_leave_a_sector_with_the_contents_of_any_unsynced_write() {
     let (files, file) = synced_file(1);
     for version in 2..=4 {
         file.write_all_at(&[version; 512], 0).unwrap();
@@ -71,7 +71,7 @@ fn sector_writes_are_atomic_under_a_power_cut() {
 }
 
 #[test]
-fn sync_makes_contents_and_length_durable() {
+fn fsync_makes_the_file_contents_and_length_durable() {
     let (files, file) = synced_file(1);
     file.write_all_at(&[2; 1000], 100).unwrap();
     file.sync_data().unwrap();
@@ -92,7 +92,7 @@ fn power_cut_can_persist_the_new_file_length_without_the_new_data() {
 }
 
 #[test]
-fn truncated_bytes_read_as_zeros_after_the_file_is_extended() {
+fn extending_a_truncated_file_fills_it_with_zeros() {
     let (files, file) = synced_file(3);
     file.set_len(700).unwrap();
     file.sync_data().unwrap();

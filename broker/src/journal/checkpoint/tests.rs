@@ -192,7 +192,7 @@ fn changes_from_a_failed_checkpoint_are_included_in_the_next_checkpoint() {
 }
 
 #[test]
-fn retried_checkpoint_write_keeps_the_journal_position_and_id_counters() {
+fn retrying_a_failed_checkpoint_write_persists_the_journal_position_and_id_counters() {
     let files = SimFileSystem::new();
     let mut checkpoint = create(&files);
     let mut index = Index::default();
@@ -280,7 +280,7 @@ fn open_returns_distinct_errors_for_missing_file_corrupt_file_and_io_failure() {
 }
 
 #[test]
-fn dropping_the_checkpoint_after_a_crash_writes_nothing() {
+fn checkpoint_does_not_write_on_drop_after_a_crash() {
     let files = SimFileSystem::new();
     files.create_directory(Path::new("broker/kr-store")).unwrap();
     let crashed = Arc::new(AtomicBool::new(false));

@@ -101,7 +101,7 @@ fn segment_of(lsn: u64) -> u64 {
 }
 
 #[test]
-fn bit_flip_in_the_journal_tail_fails_replay_or_is_treated_as_a_torn_write() {
+fn replay_treats_a_bit_flip_in_the_journal_tail_as_corruption_or_a_torn_write() {
     let fixture = write_fixture();
     let end = fixture.journal.writer.end().0;
     let tail = Tail::default();
@@ -160,7 +160,7 @@ fn assert_writing_resumes(fixture: &Fixture, truncated_at: u64) {
 }
 
 #[test]
-fn corrupt_last_batch_is_an_error_if_the_checkpoint_shows_the_batch_was_durable() {
+fn corrupt_last_batch_is_an_error_if_it_is_known_to_be_durable() {
     let fixture = write_fixture();
     let (last, _) = fixture.batches.last().unwrap();
     let end = fixture.journal.writer.end();

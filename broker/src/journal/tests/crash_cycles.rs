@@ -71,7 +71,7 @@ impl Oracle {
 }
 
 #[test]
-fn discarded_and_recycled_records_are_never_replayed() {
+fn recovery_never_replays_stale_records_after_repeated_crashes() {
     let seed = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     for case in 0..60 {
         let mut rng = TestRng(seed * 1_000 + case);

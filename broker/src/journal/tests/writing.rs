@@ -128,7 +128,7 @@ fn encoding_fails_if_the_transaction_id_is_too_long() {
 }
 
 #[test]
-fn sends_fail_on_a_full_disk_so_that_reserved_segments_stay_available_for_acks() {
+fn full_disk_rejects_sends_but_keeps_reserved_segments_for_acks() {
     let mut journal = Journal::new(4_096);
     for _ in 0..3 {
         journal.segments.prepare_spare().unwrap();
@@ -286,7 +286,7 @@ fn crash_while_archiving_to_another_device_does_not_lose_the_segment() {
 }
 
 #[test]
-fn failed_archiving_keeps_segment_and_can_be_retried() {
+fn segment_is_kept_for_a_retry_if_it_cannot_be_archived() {
     let archive = Path::new("/archive");
     for is_other_device in [true, false] {
         for operation in [Operation::Write, Operation::SyncData, Operation::SyncDirectory, Operation::Remove]

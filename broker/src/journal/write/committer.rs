@@ -163,11 +163,12 @@ impl Committer {
         self.writer.unsynced()
     }
 
-    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written together. See
-    /// `commit` for `is_last_try`.
+    /// The slow path of `commit`, used when the submissions in `batch` cannot all be written together.
     ///
-    /// Writes or rejects each submission separately and returns the outcomes in submission order. An outcome
-    /// of `None` means that the submission stays in `batch` for a retry.
+    /// Returns one outcome per submission, in order: `Some` if the submission was written or rejected, or
+    /// `None` if it did not fit on disk and stays in `batch` for a retry. If `is_last_try` is `true`, a
+    /// submission that does not fit is rejected instead, unless it is a non-transacted removal such as an
+    /// ack.
     fn write_partial(
         &mut self,
         batch: &mut WriteGroup,
@@ -313,7 +314,8 @@ impl Committer {
             self.last_discard_warning = Some(Instant::now());
             tracing::warn!(
                 directory = %self.context.options.directory.display(),
-                "disk is full: the delivery counts of paged messages are not persisted until space is freed"
+                "disk is full; cannot persist the delivery counts and redelivery delays of some messages in \
+                 large backlogs until space is freed"
             );
         }
         has_discarded

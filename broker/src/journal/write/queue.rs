@@ -134,8 +134,8 @@ impl WriteQueue {
         Ok(())
     }
 
-    /// Appends an acknowledgement to the fast-path queue. `is_awaited` indicates that a caller is waiting for
-    /// the write.
+    /// Adds an acknowledgement to the fast-path queue, whose entries can be written without waiting for a
+    /// running fsync. `is_awaited` is `true` if a caller is waiting for the write.
     ///
     /// If the queue has been shut down, returns `Err(waiter)` so that the caller can report the failure.
     pub(crate) fn push_fast_path(

@@ -234,8 +234,11 @@ impl Writer {
         Ok(self.durable)
     }
 
-    /// Returns the journal range that has been written but not fsynced, if any. While the caller syncs the
-    /// range, other writes must not start a new segment (see [`Writer::fits_active_segment`]).
+    /// Returns the journal range that has been written but not yet fsynced. Returns `None` if there is no
+    /// such range, or if a submission is only partly written.
+    ///
+    /// Other writes may continue while the caller syncs the range, but only if they fit in the active segment
+    /// (see [`Writer::fits_active_segment`]).
     pub(crate) fn unsynced(&self) -> Option<SyncRange> {
         let (segment, file) = self.active.as_ref()?;
         (self.durable < self.end && !self.mid_submission).then(|| SyncRange {

@@ -57,7 +57,8 @@ impl DuplicateDetector {
         }
     }
 
-    /// Returns the state of the original send if a message with this id was already sent.
+    /// Checks whether a send with message id `id` is a duplicate. If so, returns whether the original message
+    /// is stored, still being written or in doubt. Otherwise returns `None`.
     pub(crate) fn find(&self, id: &MessageId) -> Option<Original> {
         let history = self.producers.get(&id.producer);
         if history.is_some_and(|it| id.sequence <= it.sequence && !it.gaps.contains(id.sequence)) {

@@ -100,7 +100,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn lookup_agrees_with_a_linear_search_as_bindings_are_removed(
+        fn binding_lookup_matches_a_linear_search_after_each_removal(
             patterns in prop::collection::btree_set(r"([ab*]\.){0,3}[ab*>](,[ab]\.[ab*>])?", 0..20),
             name in r"([ab]\.){0,3}[ab]",
         ) {

@@ -234,8 +234,9 @@ impl Destinations {
         Some((queue, self.topics.get(&topic)?.non_durable.get(&queue.key())?.selector.as_ref()))
     }
 
-    /// Stops routing published messages to an unshared non-durable subscription, and returns its queue.
-    /// Returns `None` for any other queue.
+    /// Suspends the topic subscription whose messages are held in `queue`, so that it receives no newly
+    /// published messages, and returns that queue. Does nothing and returns `None` unless `queue` belongs to
+    /// an unshared, non-durable subscription.
     pub(crate) fn suspend(&mut self, queue: QueueKey) -> Option<&mut Queue> {
         self.queue(queue).filter(|it| !it.kind().is_shared())?;
         self.topic_of(queue)?.non_durable.get_mut(&queue)?.is_suspended = true;

@@ -152,8 +152,11 @@ impl Machine {
         }
     }
 
-    /// Frees the stored dispatch bitmaps (see `dispatch_marks`) that no longer cover any unacknowledged
-    /// message. Call this only after submitting all store batches of the current state machine step.
+    /// Frees the records of dispatched messages (see `dispatch_marks`) that crash recovery no longer needs,
+    /// because those messages have been acknowledged.
+    ///
+    /// Call this after submitting the current step's store batches, so that a record is not overwritten
+    /// before the acks are stored.
     pub(super) fn sweep_marks(&mut self) {
         let consumers = self.clients.all_consumers();
         if self.marks.is_sweep_due(consumers.len()) {

@@ -59,7 +59,7 @@ fn old_subscription_is_kept_if_recreating_it_fails() {
 }
 
 #[test]
-fn subscription_recreated_twice_keeps_the_settings_of_the_last_successful_write() {
+fn recreating_a_subscription_twice_keeps_the_last_settings_that_were_persisted() {
     for (first, second, expected_topic) in
         [(true, true, "prices"), (true, false, "news"), (false, false, "prices")]
     {
@@ -123,7 +123,7 @@ fn subscription_is_not_created_if_it_cannot_be_stored() {
 }
 
 #[test]
-fn reopening_a_new_subscription_waits_until_the_subscription_is_persisted() {
+fn reopening_a_durable_subscription_waits_until_its_creation_is_persisted() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     let session = harness.session(client);

@@ -65,7 +65,7 @@ fn unsubscribe_is_rejected_while_a_delivered_message_is_unacknowledged() {
 }
 
 #[test]
-fn unsubscribe_discards_the_backlog_but_fails_without_a_client_id() {
+fn unsubscribe_discards_the_backlog_of_a_durable_subscription() {
     let mut harness = Harness::new();
     let (sender, client) = (harness.connect(), harness.connect_as(Some("c")));
     harness.create_offline_durable("c2", "d");

@@ -58,7 +58,7 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
 }
 
 #[test]
-fn disconnect_requeues_in_order_and_increments_delivery_count_only_if_delivered() {
+fn disconnect_increments_the_delivery_count_only_for_delivered_messages() {
     for disconnects in [false, true] {
         let mut harness = Harness::new();
         let sender = harness.connect();
@@ -119,7 +119,7 @@ fn expired_message_is_dead_lettered_once_for_each_offline_subscription() {
 }
 
 #[test]
-fn second_consumer_is_rejected_with_an_error_that_names_the_active_consumer() {
+fn durable_subscription_rejects_a_second_consumer_and_names_the_active_consumer() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     let first = harness.durable(client, "d");
@@ -159,7 +159,7 @@ fn no_local_subscription_skips_messages_from_any_connection_with_the_same_client
 }
 
 #[test]
-fn publish_resent_during_its_store_write_is_delivered_once() {
+fn topic_message_is_delivered_once_even_if_it_is_resent_while_being_stored() {
     let mut harness = Harness::new();
     let client = harness.connect_as(Some("c"));
     let consumer = harness.durable(client, "d");

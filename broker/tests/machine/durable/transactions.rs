@@ -13,7 +13,7 @@ use super::{prices, transient, unsubscribe};
 use crate::harness::*;
 
 #[test]
-fn transacted_send_reaches_a_subscription_only_if_it_exists_from_send_to_commit() {
+fn transacted_message_is_not_delivered_to_a_subscription_created_after_the_send() {
     let mut harness = Harness::new();
     harness.create_offline_durable("c", "stays");
     harness.create_offline_durable("c", "goes");

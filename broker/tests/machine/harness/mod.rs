@@ -48,7 +48,7 @@ pub(crate) struct Harness {
     pub(crate) operations: Vec<StoreOperation>,
     /// Whether batches wait for [`Harness::complete_batch`] instead of completing immediately.
     pub(crate) store_paused: bool,
-    /// The number of times the broker has told the store to accept appends again after the store was full.
+    /// How many times the broker has asked a full store to start accepting new messages again.
     pub(crate) resume_count: u32,
     pub(crate) wake_at: Option<Timestamp>,
     /// The ids of the messages that are waiting to be paged in.

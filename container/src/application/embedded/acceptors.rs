@@ -54,7 +54,7 @@ impl Acceptors {
         let limit = network.max_connections();
         if config.max_connections.is_some_and(|configured| configured as usize > limit) {
             tracing::warn!(
-                "reducing `broker.max_connections` to {limit} to fit the open file limit (ulimit -n)"
+                "reducing `broker.max_connections` to {limit} to stay within the open file limit (ulimit -n)"
             );
         }
         let has_files = config.users_file.is_some() || config.tls.is_some();

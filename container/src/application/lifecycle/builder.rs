@@ -274,7 +274,7 @@ impl ApplicationBuilder {
             biased;
             signal = signal => {
                 let signal = signal?;
-                tracing::info!("received {signal}; stopping the standby");
+                tracing::info!("received {signal}; stopping the standby broker");
                 return Ok(None);
             }
             started = Box::pin(self.launch(standby_entered.clone())) => started?,

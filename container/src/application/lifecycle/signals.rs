@@ -99,7 +99,7 @@ mod tests {
     const ONE_MILLI: Duration = Duration::from_millis(1);
 
     #[test]
-    fn quickly_repeated_signal_counts_as_one_shutdown_request() {
+    fn duplicate_signals_within_the_debounce_window_are_ignored() {
         let (mut requests, start) = (Requests::default(), Instant::now());
         assert!(requests.is_new("SIGTERM", start));
         assert!(!requests.is_new("SIGTERM", start));
@@ -109,7 +109,7 @@ mod tests {
     }
 
     #[test]
-    fn sigint_right_after_sigterm_counts_as_a_new_shutdown_request() {
+    fn sigint_right_after_sigterm_is_treated_as_a_second_shutdown_request() {
         let (mut requests, start) = (Requests::default(), Instant::now());
         assert!(requests.is_new("SIGTERM", start));
         assert!(requests.is_new("SIGINT", start + ONE_MILLI));

@@ -293,7 +293,7 @@ mod tests {
     }
 
     #[test]
-    fn preset_applies_only_to_the_embedded_broker_and_is_overridden_by_url_options() {
+    fn broker_preset_supplies_default_url_options_only_for_the_embedded_broker() {
         let preset = read("[broker]\nname = \"shop\"\npreset = \"activemq\"");
         for (url, expected) in [
             (

@@ -178,7 +178,7 @@ fn notices(text: &str) -> Vec<String> {
 }
 
 #[test]
-fn notice_about_a_disabled_listener_points_to_the_responsible_configuration_key() {
+fn notice_names_the_config_key_that_disabled_a_listener() {
     assert_eq!(
         notices("[listeners.on_order]\nenabled = false"),
         ["listener `on_order` is disabled by `listeners.on_order.enabled` (config.toml:4:11)"]
@@ -238,7 +238,7 @@ fn factory_registered_in_code_cannot_reuse_the_name_of_a_configured_factory() {
 }
 
 #[test]
-fn notice_about_an_ignored_ack_mode_points_to_both_conflicting_keys() {
+fn notice_names_both_config_keys_when_transacted_mode_overrides_the_ack_mode() {
     let container = "[listener_containers.default]\ntransacted = true\n";
     assert_eq!(
         notices(&format!("{container}[listeners.on_order]\nack = \"client\"")),

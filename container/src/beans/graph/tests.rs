@@ -347,7 +347,7 @@ proptest! {
 }
 
 #[test]
-fn cycle_error_names_the_right_argument_when_an_earlier_argument_is_unresolved() {
+fn unresolved_dependency_does_not_make_a_cycle_error_name_the_wrong_argument() {
     let nodes = [node::<Pool>("a", vec![argument::<Mailer>("missing"), argument::<Pool>("pool")])];
     let errors = wiring_errors(&nodes, &[]);
     assert_eq!(errors[1..], ["dependency cycle: `beans.a` needs `beans.a` for argument `pool`"]);

@@ -41,7 +41,7 @@ pub enum ConfigError {
     },
     /// An active profile has no configuration file.
     #[error(
-        "profile `{profile}` (from `CORRIERE_PROFILE`) has no file: expected `{}`{}; {}{}",
+        "profile `{profile}` (from `CORRIERE_PROFILE`) has no configuration file: expected `{}`{}; {}{}",
         path.display(), did_you_mean_inline(nearest.as_deref()), known_names("available", known), location.excerpt()
     )]
     MissingProfile {
@@ -69,7 +69,7 @@ pub enum ConfigError {
         profile: String,
     },
     /// `CORRIERE_PROFILE` selects a profile, but the configuration was not loaded from a file.
-    #[error("`CORRIERE_PROFILE` requires a configuration loaded from a file")]
+    #[error("`CORRIERE_PROFILE` is set, but profiles require the configuration to be loaded from a file")]
     ProfileWithoutFile,
     /// A table or key is unknown.
     #[error(

@@ -281,7 +281,7 @@ mod tests {
     }
 
     #[test]
-    fn excerpt_masks_secrets_and_adjusts_underline() {
+    fn config_excerpt_underlines_the_right_text_after_masking_secrets() {
         assert_eq!(
             excerpt("[beans]\nm = { password = \"geheim\", port = \"x\" }", "\"x\""),
             "\n    2 | m = { password = ***, port = \"x\" }\n      |                              ^^^"

@@ -1,7 +1,7 @@
-//! Schema and parser of the `[connection_factories.NAME]` tables.
+//! Defines and parses the `[connection_factories.NAME]` configuration tables.
 //!
-//! Keys other than `url` are converted to URL options. It is an error to set both a key and its equivalent
-//! URL option.
+//! Settings in a table are added to its `url` as URL options. Specifying the same setting both as a key and
+//! in the URL is an error.
 
 use std::borrow::Cow;
 use std::path::PathBuf;

@@ -59,7 +59,7 @@ async fn nack_with_requeue_redelivers_only_that_message() {
 }
 
 #[tokio::test]
-async fn transacted_nack_takes_effect_at_commit_and_is_not_covered_by_a_later_ack() {
+async fn transacted_nack_is_not_overridden_by_a_later_cumulative_ack() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp(server.url()).await;
     peer.send("/queue/q\npersistent:true", &["1", "2"]).await;
@@ -78,7 +78,7 @@ async fn transacted_nack_takes_effect_at_commit_and_is_not_covered_by_a_later_ac
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn single_unsubscribe_frame_deletes_an_active_durable_subscription() {
+async fn unsubscribe_frame_deletes_a_durable_subscription_even_if_it_is_active() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp_with(server.url(), "accept-version:1.2\nclient-id:a\\tb").await;
     peer.subscribe("/topic/t\nack:client\nactivemq.subscriptionName:d").await;
@@ -90,7 +90,7 @@ async fn single_unsubscribe_frame_deletes_an_active_durable_subscription() {
 }
 
 #[tokio::test]
-async fn client_receives_its_whole_prefetch_of_large_messages_without_acknowledging() {
+async fn large_messages_are_dispatched_without_waiting_for_acks() {
     let (server, body) = (Server::start("stomp", "").await, "x".repeat(1 << 20));
     let mut peer = Peer::stomp(server.url()).await;
     peer.send("/queue/q", &[body.as_str(); 5]).await;
@@ -146,7 +146,7 @@ async fn blocked_producer_loses_no_messages_even_if_it_disconnects() {
 }
 
 #[tokio::test]
-async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_read() {
+async fn broker_closes_a_connection_that_is_deadlocked_by_its_own_blocked_sends() {
     let server = small_server().await;
     let mut peer = Peer::stomp(server.url()).await;
     peer.subscribe("/queue/q\nack:client\nactivemq.prefetchSize:1").await;
@@ -163,7 +163,7 @@ async fn connection_is_closed_if_its_blocked_sends_prevent_its_acks_from_being_r
 }
 
 #[tokio::test]
-async fn disconnect_rolls_back_the_transaction_but_keeps_blocked_sends_waiting() {
+async fn disconnect_rolls_back_the_open_transaction_but_does_not_discard_blocked_sends() {
     let server = small_server().await;
     let mut producer = Peer::stomp(server.url()).await;
     producer.send("/queue/input", &["order"]).await;

@@ -5,7 +5,7 @@ use crate::server::Server;
 
 /// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn invalid_frame_is_reported_after_the_receipts_of_earlier_frames() {
+async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
     let server = Server::start("stomp", "").await;
     for (head, expected) in [
         ("PUBLISH", "unknown command `PUBLISH`"),

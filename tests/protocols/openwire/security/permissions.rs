@@ -134,7 +134,7 @@ async fn denied_send_rolls_back_its_transaction() {
 
 /// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn durable_subscription_is_unreachable_for_other_users_with_the_same_client_id() {
+async fn user_cannot_take_over_another_users_durable_subscription_by_reusing_the_client_id() {
     let app = start_example("durable-owner").await;
     let topic = Destination::topic("USERS.NEWS").unwrap();
     let owner = connect_as(&app, "system").await.unwrap();
@@ -158,7 +158,7 @@ async fn durable_subscription_is_unreachable_for_other_users_with_the_same_clien
 }
 
 #[tokio::test]
-async fn user_cannot_take_over_the_connection_temporary_queue_or_producer_id_of_another_user() {
+async fn user_cannot_take_over_resources_owned_by_another_user() {
     let app = start_example("takeover").await;
     let orders = crate::peer::queue("USERS.A");
     let mut owner = peer(&app).await;
@@ -193,7 +193,7 @@ async fn user_cannot_take_over_the_connection_temporary_queue_or_producer_id_of_
 }
 
 #[tokio::test]
-async fn permissions_apply_to_xa_commands_advisories_and_sends_in_a_joined_branch() {
+async fn broker_checks_permissions_for_xa_transactions_and_advisory_topics() {
     let keys = format!(
         "listen = ['tcp://127.0.0.1:0']\nxa_groups = ['jta']
          users.first = {{ password = '{PASSWORD}', groups = ['jta'] }}

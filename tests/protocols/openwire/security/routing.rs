@@ -22,7 +22,7 @@ async fn session(app: &Application, user: &str) -> Session {
 
 /// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
-async fn wildcard_composite_and_virtual_destinations_need_permission_on_every_possible_match() {
+async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
     let app = start("routing-permissions", CONFIG).await;
     let session = session(&app, "alice").await;
     let sent = session.send(&queue("shop.a,shop.secret"), &Message::text("x"), &SendOptions::default()).await;

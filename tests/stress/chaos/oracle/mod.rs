@@ -45,7 +45,8 @@ pub(crate) struct TransactionNumber(usize);
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct DeliveryHandle {
     pub(crate) name: MessageKey,
-    /// Identifies which enqueued copy of the message was delivered, as an index into `Entry::copies`.
+    /// The index in `Entry::copies` of the copy that was delivered. A message has one copy for each queue or
+    /// durable subscription that it was routed to.
     enqueued: usize,
     index: usize,
     /// Whether the client had already lost its connection when it recorded this delivery. The oracle's checks

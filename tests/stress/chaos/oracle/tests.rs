@@ -145,7 +145,7 @@ fn detects_a_released_message_that_is_never_redelivered() {
 }
 
 #[test]
-fn detects_topic_message_that_one_subscription_never_received() {
+fn detects_a_subscription_that_missed_a_topic_message() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let news = fixture.send(TO_TOPIC);
     fixture.process(&consumer, FIRST, news);
@@ -181,7 +181,7 @@ fn recreated_subscription_must_receive_every_message_sent_after_its_creation() {
 }
 
 #[test]
-fn detects_delivery_of_a_message_that_unsubscribe_should_have_deleted() {
+fn detects_message_that_survives_the_removal_of_its_subscription() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let news = fixture.send(TO_TOPIC);
     fixture.process(&consumer, SECOND, news);
@@ -297,7 +297,7 @@ fn auto_acked_message_may_be_redelivered_only_if_the_connection_was_lost() {
 }
 
 #[test]
-fn ack_received_by_the_broker_may_be_lost_only_in_a_broker_crash() {
+fn redelivery_after_an_ack_is_allowed_only_if_the_broker_crashed() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let orders = [(); 2].map(|()| fixture.send(TO_ORDERS));
     let flushed = orders.map(|order| fixture.receive(&consumer, ORDERS, order, 1, AckState::AutoAcked));
@@ -340,7 +340,7 @@ fn detects_partial_commit_across_destinations() {
 }
 
 #[test]
-fn detects_commit_that_applied_its_send_but_not_its_ack() {
+fn detects_partial_commit_that_sends_a_message_but_loses_an_ack() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let news = fixture.send(TO_TOPIC);
     fixture.process(&consumer, SECOND, news);
@@ -374,7 +374,7 @@ fn non_persistent_message_may_be_lost_if_the_outcome_of_its_commit_is_unknown() 
 }
 
 #[test]
-fn detects_in_doubt_commit_that_applied_only_its_non_persistent_send() {
+fn detects_an_in_doubt_transaction_that_was_only_partially_committed() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let transaction = fixture.oracle.begin();
     let [_order, transient] =
@@ -423,7 +423,7 @@ fn message_past_its_redelivery_limit_must_be_dead_lettered_not_redelivered() {
 }
 
 #[test]
-fn detects_unexpected_dead_letter() {
+fn detects_a_message_that_is_dead_lettered_more_often_than_expected() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let news = fixture.send(TO_TOPIC);
     fixture.process(&consumer, FIRST, news);

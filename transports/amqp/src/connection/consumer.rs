@@ -120,8 +120,8 @@ impl Consumer {
         self.queue.pop_front_if(|_| is_excess)
     }
 
-    /// Returns the credit grant or drain that brings the provider's credit into line with the client's link
-    /// credit.
+    /// Decides how to adjust this consumer's credit at the provider, based on the link credit that the AMQP
+    /// client has granted. The returned request adds credit, drains it, does both or does nothing.
     pub(super) fn request_credit(&mut self) -> CreditRequest {
         let queued = self.queue.len() as u32;
         let grant = self.credit.min(self.batch).saturating_sub(queued + self.granted);

@@ -261,7 +261,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn range_of_delivery_ids_wraps_around() {
+    fn delivery_id_range_can_wrap_around_u32_max() {
         let mut session = Session { next_delivery_id: u32::MAX, ..Session::default() };
         for number in 1..=3 {
             session.start_delivery(LinkKey { channel: 0, handle: 0 }, SubscriptionId(2), number, false);

@@ -151,7 +151,7 @@ impl Connection {
             }
         };
         if let Err(error) = &result {
-            tracing::warn!(peer = %client.address(), "AMQP connection closed with unconfirmed messages: {error}");
+            tracing::warn!(peer = %client.address(), "a pending send or commit failed while closing the AMQP connection: {error}");
         }
         let _ = self.upstream.submit(Command::Close).await;
         result

@@ -56,7 +56,7 @@ fn binary_body_is_not_duplicated_in_memory() {
 }
 
 #[test]
-fn body_and_header_changes_by_a_forwarding_application_reach_the_consumer() {
+fn changes_to_a_received_message_are_preserved_when_it_is_forwarded() {
     let original = receive(&build(|writer| writer.described(VALUE).string("order")));
     let (mut new_body, mut new_header) = (original.clone(), original);
     *new_body.body_mut().unwrap() = Body::bytes(vec![0xff]);
@@ -66,7 +66,7 @@ fn body_and_header_changes_by_a_forwarding_application_reach_the_consumer() {
 }
 
 #[test]
-fn forwarded_message_is_delivered_with_its_modified_properties() {
+fn property_changes_are_preserved_when_a_message_is_forwarded() {
     let original = receive(&build(|writer| {
         writer.described(APPLICATION_PROPERTIES).map(|map| {
             map.string("status");

@@ -28,7 +28,7 @@ async fn connections_may_share_a_container_id_unless_sole_connection_is_requeste
 }
 
 #[tokio::test]
-async fn close_frame_tells_the_client_about_the_connection_limit_or_broker_shutdown() {
+async fn broker_sends_a_close_frame_on_shutdown_or_when_the_connection_limit_is_exceeded() {
     let server = Server::start("?maximumConnections=1").await;
     let mut peer = Peer::open(&server).await;
     peer.attach(sender(0, "orders")).await;
@@ -37,7 +37,7 @@ async fn close_frame_tells_the_client_about_the_connection_limit_or_broker_shutd
 }
 
 #[tokio::test]
-async fn broker_sends_heartbeats_and_closes_a_connection_that_never_completes_its_frame() {
+async fn idle_timeout_closes_a_connection_that_sends_a_frame_too_slowly() {
     let server = Server::start("?wireFormat.idleTimeout=3000").await;
     let mut peer = Peer::open_with(&server, Open { idle_time_out: Some(100), ..open() }).await;
     peer.find(|it, _| matches!(it, Performative::Begin(_)).then_some(())).await;

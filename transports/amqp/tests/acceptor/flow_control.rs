@@ -5,7 +5,7 @@ use fe2o3_amqp_types::definitions::SenderSettleMode;
 use crate::support::*;
 
 #[tokio::test]
-async fn drain_delivers_all_of_a_large_backlog_before_discarding_unused_credit() {
+async fn drain_delivers_the_whole_backlog_before_discarding_unused_credit() {
     let server = Server::start("").await;
     server.fill("orders", 100, &data(50_000)).await;
     let mut peer = Peer::open(&server).await;
@@ -21,7 +21,7 @@ async fn drain_delivers_all_of_a_large_backlog_before_discarding_unused_credit()
 }
 
 #[tokio::test]
-async fn withdrawn_credit_returns_unwritten_messages_to_the_queue() {
+async fn revoking_link_credit_requeues_messages_not_yet_sent_to_the_client() {
     let server = Server::start("").await;
     server.fill("orders", 5, &data(1)).await;
     let mut peer = Peer::open(&server).await;
@@ -62,7 +62,7 @@ async fn aborted_delivery_is_discarded() {
 }
 
 #[tokio::test]
-async fn full_queue_withholds_credit_only_from_its_own_link_and_loses_no_presettled_message() {
+async fn full_queue_blocks_only_the_link_that_sends_to_it() {
     let server = Server::start("").await;
     server.fill("bounded", 10, &data(1)).await;
     let mut peer = Peer::open(&server).await;

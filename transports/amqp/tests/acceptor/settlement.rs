@@ -33,7 +33,7 @@ async fn declare(peer: &mut Peer) -> (DeliveryState, Vec<u8>) {
 }
 
 #[tokio::test]
-async fn broker_applies_a_disposition_to_its_whole_range_and_confirms_an_unsettled_one() {
+async fn broker_settles_every_delivery_in_the_range_of_a_disposition_frame() {
     let server = Server::start("").await;
     server.fill("orders", 5, &data(1)).await;
     let mut peer = consume(&server, 5).await;
@@ -49,7 +49,7 @@ async fn broker_applies_a_disposition_to_its_whole_range_and_confirms_an_unsettl
 }
 
 #[tokio::test]
-async fn only_the_oldest_message_of_a_crashed_consumer_counts_as_failed() {
+async fn consumer_crash_counts_as_a_failed_delivery_only_for_the_oldest_unacked_message() {
     let server = Server::start("").await;
     server.fill("orders", 3, &data(1)).await;
     for _ in 0..4 {
@@ -94,7 +94,7 @@ async fn detaching_the_coordinator_link_rolls_back_the_open_transaction() {
 }
 
 #[tokio::test]
-async fn modified_outcome_with_annotations_applies_its_flags_and_detaches_the_link() {
+async fn acceptor_settles_the_delivery_but_detaches_if_a_modified_outcome_has_annotations() {
     let server = Server::start("").await;
     server.fill("orders", 3, &data(1)).await;
     let mut peer = consume(&server, 3).await;

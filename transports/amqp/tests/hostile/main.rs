@@ -18,7 +18,7 @@ static MEMORY: PeakAlloc = PeakAlloc;
 const MAX_GROWTH_BYTES: usize = 4 * 1024 * 1024;
 
 #[tokio::test]
-async fn hostile_input_is_rejected_in_bounded_memory_while_other_clients_continue() {
+async fn hostile_clients_cannot_exhaust_memory_or_disrupt_other_clients() {
     let server = Server::start("?wireFormat.maxFrameSize=500000").await;
     server.fill("backlog", 500, &data(60_000)).await;
     let mut bystander = Peer::open(&server).await;

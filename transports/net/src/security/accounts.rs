@@ -146,7 +146,7 @@ impl Security {
         for (name, account) in accounts
             .extract_if(|name, account| users.get(name).is_none_or(|user| user.groups != account.user.groups))
         {
-            tracing::info!(target: "corriere::audit", user = name, "user removed or group membership changed");
+            tracing::info!(target: "corriere::audit", user = name, "user was removed, or their groups changed");
             account.principal.revoke();
             revoked.push(name);
         }

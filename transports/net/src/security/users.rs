@@ -20,8 +20,8 @@ const MAX_NAME_BYTES: usize = 128;
 pub enum UsersError {
     /// The user name is invalid or reserved.
     #[error(
-        "invalid user name {0:?}: expected 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_`, `-` or `@`, and \
-         not `{ANONYMOUS}`"
+        "invalid user name {0:?}: expected 1 to {MAX_NAME_BYTES} letters, digits, `.`, `_`, `-` or `@`; the \
+         name `{ANONYMOUS}` is reserved"
     )]
     Name(String),
     /// The password is empty or too long.

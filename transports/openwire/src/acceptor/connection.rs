@@ -234,10 +234,11 @@ impl Connection {
         }
     }
 
-    /// Handles the timeout that fires when backpressure has paused socket reads for too long.
+    /// Checks for a deadlock after backpressure has paused socket reads for `stall_timeout`.
     ///
-    /// Closes the connection if it has both blocked asynchronous sends and unacknowledged messages. Such a
-    /// connection may be deadlocked, because the acks that would unblock the sends cannot be read.
+    /// Returns an error, which closes the connection, if the client has both blocked asynchronous sends and
+    /// unacknowledged messages. The sends may be waiting for the client's own acks to free space, but those
+    /// acks cannot arrive while reads are paused.
     fn on_stall_timeout(&self) -> Result<(), CloseReason> {
         let state = self.deliveries.lock();
         let awaits_acks = state.consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some());

@@ -141,7 +141,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn reading_pauses_while_in_flight_commands_exceed_a_memory_limit() {
+    fn acceptor_stops_reading_while_in_flight_commands_exceed_a_memory_limit() {
         let limits = ConnectionLimits {
             max_async_send_bytes: 100,
             max_request_bytes: 1_000,

@@ -274,7 +274,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn drain_that_completes_after_its_pull_got_a_message_does_not_end_the_next_pull() {
+    fn late_drain_completion_does_not_end_the_next_pull_request() {
         let mut pulls = Pulls::default();
         assert!(pulls.begin() && pulls.expire());
         pulls.on_delivery();

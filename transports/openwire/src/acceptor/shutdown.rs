@@ -111,7 +111,7 @@ impl Connection {
             }
             CloseReason::ConnectRejected => {}
             CloseReason::Evicted => {
-                tracing::info!(%peer, "closing connection: the client reconnected, or its user was modified or removed");
+                tracing::info!(%peer, "closing connection: the client has reconnected, or its user account was modified or removed");
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
             CloseReason::Stopping => {

@@ -38,7 +38,7 @@ mod tests {
     }
 
     #[test]
-    fn undeliverable_message_is_logged_once_and_the_set_of_logged_ids_is_bounded() {
+    fn warning_is_logged_once_per_undeliverable_message_until_the_id_cache_is_full() {
         let mut log = UndeliverableLog::default();
         for round in 0..3 {
             for sequence in 0..MAX_TRACKED_IDS {

@@ -90,7 +90,7 @@ mod tests {
     }
 
     #[test]
-    fn url_with_credentials_fails_to_parse_and_the_error_does_not_reveal_them() {
+    fn credentials_in_a_url_are_rejected_without_being_revealed() {
         for text in ["//u:geheim@h:1", "//geheim@h:1", "//geheim@h"] {
             let error = Address::parse("tcp", text).unwrap_err();
             assert!(!format!("{error} {error:?}").contains("geheim"), "{error}");

@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn unknown_exception_keeps_class_and_message() {
+    fn error_for_an_unknown_java_exception_includes_its_class_name_and_message() {
         let error = map_exception("com.example.Odd", "because", &RequestContext::Other);
         assert_eq!(error.to_string(), "broker rejected the request: because (com.example.Odd)");
         let silent = to_provider_error(None, &RequestContext::Other, "tcp://b:1");

@@ -120,7 +120,8 @@ impl Pull {
         (can_pull && self.credit > 0).then(|| self.request(Request::Wait))
     }
 
-    /// Returns the `Confirmer` of each pending drain request, so that the caller can fail the requests.
+    /// Consumes `self` and returns the `Confirmer` (completion handle) of every unfinished `Drain` command,
+    /// so that the caller can complete those commands with an error.
     pub(super) fn into_drains(self) -> impl Iterator<Item = Confirmer> {
         let queued = self.queued.into_iter().filter_map(|step| match step {
             Step::Grant(_) => None,

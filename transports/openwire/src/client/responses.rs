@@ -102,7 +102,7 @@ impl State {
             Some(confirmer) => self.effects.confirmations.push((confirmer, outcome.map(|()| confirmation))),
             None => {
                 if let Err(error) = outcome {
-                    tracing::warn!(peer = self.peer.url, %error, "broker rejected a background request");
+                    tracing::warn!(peer = self.peer.url, %error, "broker rejected an asynchronous request");
                 }
             }
         }

@@ -121,7 +121,7 @@ async fn pending_requests_fail_when_the_broker_stops() {
 }
 
 #[tokio::test]
-async fn shutdown_info_is_sent_when_a_connection_is_closed_but_not_when_it_is_dropped() {
+async fn client_sends_the_shutdown_info_command_on_close_but_not_on_drop() {
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     drop(client);
@@ -200,7 +200,7 @@ async fn undecodable_message_gets_a_poison_ack_and_later_messages_are_delivered(
 }
 
 #[tokio::test]
-async fn undeliverable_message_is_reported_to_a_corriere_broker_in_a_poison_ack() {
+async fn client_reports_an_undeliverable_message_by_sending_a_poison_ack() {
     let server = MockBroker::bind().await;
     let mut wire_options = WireFormatOptions::default();
     crate::extensions::announce(&mut wire_options.extra_properties);
@@ -302,7 +302,7 @@ async fn redelivery_timer_does_not_reset_inactivity_timeout() {
 }
 
 #[tokio::test]
-async fn client_periodically_waits_for_a_broker_response_when_sending_in_a_transaction() {
+async fn client_periodically_makes_a_transacted_send_synchronous() {
     let server = MockBroker::bind().await;
     let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
     client.open_session(&mut peer).await;
@@ -488,7 +488,7 @@ async fn close_waits_for_async_sends_and_reports_an_error_if_they_remain_unconfi
 }
 
 #[tokio::test(start_paused = true)]
-async fn close_waits_for_an_unresponsive_broker_until_the_configured_timeout() {
+async fn close_stops_waiting_for_an_unresponsive_broker_after_the_configured_timeout() {
     let mut server = MockBroker::bind().await;
     server.close_timeout = Some(Duration::from_secs(40));
     let wire_options = WireFormatOptions { maximum_inactivity: None, ..WireFormatOptions::default() };

@@ -247,7 +247,7 @@ mod tests {
     }
 
     #[test]
-    fn extra_properties_cannot_enable_unsupported_encodings() {
+    fn extra_wire_format_properties_cannot_override_the_standard_options() {
         let mut extra_properties = PrimitiveMap::default();
         extra_properties.push("Corriere", Primitive::from(true));
         extra_properties.push(TIGHT_ENCODING, Primitive::from(true));

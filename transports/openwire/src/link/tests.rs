@@ -175,7 +175,7 @@ fn budgeted_reader(budget: &FrameBudget) -> (CommandReader<ReadHalf<DuplexStream
 }
 
 #[tokio::test]
-async fn exhausted_memory_budget_blocks_reading_large_frames_but_not_small_frames() {
+async fn only_small_frames_are_read_while_the_memory_budget_is_exhausted() {
     let budget = FrameBudget::new(0);
     let ((mut first, mut to_first), (mut second, mut to_second), (mut third, mut to_third)) =
         (budgeted_reader(&budget), budgeted_reader(&budget), budgeted_reader(&budget));

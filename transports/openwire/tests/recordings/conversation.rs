@@ -93,7 +93,7 @@ fn decoded_headers_and_properties_match_the_values_sent_by_the_java_client() {
 }
 
 #[test]
-fn recorded_dead_letter_carries_its_failure_cause() {
+fn dead_letter_recorded_from_activemq_includes_its_failure_cause() {
     let mut counts = BTreeSet::new();
     let mut dead = None;
     for (_, structure) in conversation() {
@@ -129,7 +129,7 @@ fn broker_exception_classes_are_recognised() {
 }
 
 #[test]
-fn recorded_stream_splits_into_original_frames() {
+fn decoder_splits_a_recorded_byte_stream_into_the_original_frames() {
     let mut stream = Vec::new();
     let recorded = files::frames("conversation-v12.txt");
     for recording in &recorded {

@@ -7,7 +7,7 @@ fn decode(input: &[u8]) -> RawFrame {
 }
 
 #[test]
-fn header_is_unescaped_according_to_the_version() {
+fn header_escape_rules_depend_on_the_stomp_version() {
     for (version, written, expected) in [
         (Version::V1_0, r" a\c\t ", Some(r"a\c\t")),
         (Version::V1_1, r" a\c\n\\:", Some(" a:\n\\:")),
@@ -36,7 +36,7 @@ fn header_cannot_inject_lines_or_frames_in_any_version() {
 }
 
 #[test]
-fn body_ends_at_the_first_nul_unless_it_has_a_length() {
+fn body_ends_at_the_first_nul_unless_the_frame_has_a_content_length_header() {
     assert_eq!(decode(b"SEND\n\na\0b\0").parse(Version::V1_2).unwrap().body, b"a");
     let raw = decode(b"SEND\ncontent-length:3\ncontent-length:1\n\na\0b\0");
     assert_eq!(raw.parse(Version::V1_2).unwrap().body, b"a\0b");

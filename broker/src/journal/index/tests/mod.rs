@@ -294,7 +294,7 @@ fn message_lookup_stays_fast_with_large_open_transactions() {
 }
 
 #[test]
-fn recorded_delivery_attempt_never_lowers_the_failed_delivery_count() {
+fn replaying_an_older_delivery_attempt_does_not_lower_the_failed_delivery_count() {
     let mut index = Index::default();
     index.apply(sent(1, 1, 1));
     for (delivery, expected) in [(2, 2), (1, 2), (3, 3)] {
@@ -351,7 +351,7 @@ fn removing_a_subscription_stays_fast_when_other_destinations_have_large_backlog
 }
 
 #[test]
-fn messages_of_removed_subscription_pin_their_segment_until_purged() {
+fn segment_is_kept_until_the_messages_of_a_removed_subscription_are_purged() {
     let mut index = Index::default();
     index.add_segment(Lsn(0));
     index.apply(create(0));

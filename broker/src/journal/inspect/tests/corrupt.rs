@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn corrupt_record_after_checkpoint_fails_startup_and_is_skipped_by_repair() {
+fn repair_skips_a_corrupt_record_that_prevents_startup() {
     let files = fifty_messages(false);
     let third = &segments(&files, DIRECTORY)[2];
     files.flip(third, 300, 4);
@@ -30,7 +30,7 @@ fn corrupt_record_after_checkpoint_fails_startup_and_is_skipped_by_repair() {
 /// Recovery does not read journal records that precede the checkpoint. A broker therefore detects corruption
 /// in such a record only when it loads the message.
 #[test]
-fn corrupt_message_before_the_checkpoint_is_reported_by_verify_and_skipped_by_repair() {
+fn verify_and_repair_detect_a_corrupt_message_that_precedes_the_checkpoint() {
     let files = fifty_messages(true);
     let third = &segments(&files, DIRECTORY)[2];
     files.flip(third, 300, 4);
@@ -193,7 +193,7 @@ fn corrupt_checkpoint_is_treated_as_missing() {
 }
 
 #[test]
-fn repair_restores_transacted_messages_if_commit_record_is_corrupt() {
+fn repair_restores_the_messages_of_a_transaction_whose_commit_record_is_corrupt() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
     (1..=3).for_each(|stored| send(&store, stored));
@@ -212,7 +212,7 @@ fn repair_restores_transacted_messages_if_commit_record_is_corrupt() {
 }
 
 #[test]
-fn repair_output_is_valid_after_random_corruption() {
+fn repairing_a_randomly_corrupted_store_produces_a_valid_store() {
     let intact = mixed_store();
     let (mut found_nothing, mut lost_something) = (0, 0);
     for seed in 0..40_u64 {

@@ -14,7 +14,7 @@ fn verify_accepts_intact_directory_without_changing_it() {
 }
 
 #[test]
-fn dump_lists_live_messages_with_delivery_state() {
+fn dump_command_lists_unconsumed_messages_with_their_delivery_state() {
     let (report, lines) = run_dump(&mixed_store());
     assert_eq!((report.messages, report.unreadable), (20, 0));
     let line_for = |stored: u64| lines.iter().find(|line| line["stored"] == stored).unwrap();
@@ -34,7 +34,7 @@ fn dump_lists_live_messages_with_delivery_state() {
 }
 
 #[test]
-fn explain_command_reports_why_each_segment_is_retained_or_reclaimable() {
+fn inspection_explains_why_each_segment_is_kept_or_obsolete() {
     let files = mixed_store();
     let mut out = Vec::new();
     explain(&as_dyn(&files), Path::new(DIRECTORY), &mut out).unwrap();

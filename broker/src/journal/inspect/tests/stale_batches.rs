@@ -38,7 +38,7 @@ fn store_with_two_acks() -> SimFileSystem {
 }
 
 #[test]
-fn repair_without_a_checkpoint_ignores_an_ack_that_recovery_discarded() {
+fn repair_ignores_stale_acks_even_if_the_checkpoint_is_missing() {
     let files = store_with_two_acks();
     let store = tear_and_reopen(&files, 2);
     write_to_next_segment(&store);
@@ -57,7 +57,7 @@ fn repair_without_a_checkpoint_ignores_an_ack_that_recovery_discarded() {
 }
 
 #[test]
-fn repair_without_a_checkpoint_ignores_an_incomplete_multi_batch_write() {
+fn repair_ignores_a_partially_written_batch_even_without_a_checkpoint() {
     let files = SimFileSystem::new();
     let store = open(&files, DIRECTORY).unwrap();
     send(&store, 1);

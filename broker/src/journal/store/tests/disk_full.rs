@@ -195,7 +195,7 @@ fn full_store_allows_moving_a_message_to_a_subscription() {
 }
 
 #[test]
-fn lightly_used_store_preallocates_only_the_reserved_segments() {
+fn store_preallocates_extra_segments_only_when_the_write_volume_grows() {
     let longer = JournalOptions { max_file_length: 64 << 10, ..options() };
     let store = TestStore::open(SimFileSystem::new(), longer).unwrap();
     store.store.housekeep();
@@ -230,7 +230,7 @@ fn rejected_sends_do_not_fail_other_writes_in_the_same_group_commit() {
 }
 
 #[test]
-fn successfully_sent_messages_survive_a_disk_full_error_at_any_write() {
+fn disk_full_error_never_loses_a_confirmed_message() {
     for (operation, faults) in [(Operation::Write, 90), (Operation::SetLen, 10)] {
         for nth in 1..=faults {
             let store = TestStore::new();
@@ -277,7 +277,7 @@ fn store_can_be_opened_and_emptied_on_a_full_disk() {
 }
 
 #[test]
-fn transaction_id_is_reusable_after_a_rollback_deferred_by_a_full_disk() {
+fn transaction_id_can_be_reused_after_a_commit_fails_on_a_full_disk() {
     for is_prepared in [false, true] {
         let store = TestStore::new();
         store.store.housekeep();
@@ -312,7 +312,7 @@ fn transaction_id_is_reusable_after_a_rollback_deferred_by_a_full_disk() {
 }
 
 #[test]
-fn write_with_an_oversized_transaction_id_fails_and_leaks_no_transaction_state() {
+fn oversized_transaction_id_is_rejected_without_leaking_transaction_state() {
     let store = TestStore::new();
     let long = || StoreTransaction::Local(ConnectionId::from_peer(&"x".repeat(2_000)), 1);
     store.run(vec![append_op(1, 10, Some(long()), EnqueueReason::Sent)]).unwrap_err();
@@ -421,7 +421,7 @@ fn blocked_ack_completes_when_disk_space_becomes_available() {
 }
 
 #[test]
-fn sends_cannot_use_reserved_checkpoint_space_even_after_a_message_removal() {
+fn sends_cannot_use_disk_space_reserved_for_checkpoints() {
     let largest_send = |after_removal: bool| {
         let store = TestStore::new();
         store.store.housekeep();
@@ -439,7 +439,7 @@ fn sends_cannot_use_reserved_checkpoint_space_even_after_a_message_removal() {
 }
 
 #[test]
-fn queue_removal_does_not_overtake_a_message_move_that_is_waiting_for_disk_space() {
+fn queue_is_removed_only_after_an_earlier_move_that_is_waiting_for_disk_space() {
     let store = TestStore::new();
     store.store.housekeep();
     store.ok(send(1));

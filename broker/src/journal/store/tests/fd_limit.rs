@@ -201,7 +201,7 @@ fn loading_a_message_is_retried_until_a_file_descriptor_is_available() {
 }
 
 #[test]
-fn acking_or_scanning_paged_out_messages_waits_for_a_free_file_descriptor() {
+fn store_recovers_from_running_out_of_file_descriptors_while_messages_are_paged_out() {
     let (limited, store) =
         open_limited(JournalOptions { resident_messages: 0, max_file_length: 64 << 10, ..options() });
     (1..=6).for_each(|stored| store.ok(send(stored)));

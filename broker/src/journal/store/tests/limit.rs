@@ -13,7 +13,7 @@ fn send_large(stored: u64) -> Vec<StoreOperation> {
 }
 
 #[test]
-fn store_signals_available_space_once_a_previously_rejected_message_would_fit() {
+fn full_store_emits_a_space_available_event_after_space_is_reclaimed() {
     let store = store_limited_to_two_large();
     let events = watch(&store.store);
     (1..=2).for_each(|stored| store.ok(send_large(stored)));
@@ -32,7 +32,7 @@ fn store_signals_available_space_once_a_previously_rejected_message_would_fit() 
 }
 
 #[test]
-fn large_send_eventually_succeeds_at_any_fill_level_of_the_active_segment() {
+fn large_send_eventually_succeeds_no_matter_how_full_the_active_segment_is() {
     // Vary the position in the segment at which the large messages start.
     for before in 0..40 {
         let store = store_limited_to_two_large();

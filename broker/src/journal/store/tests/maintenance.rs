@@ -75,7 +75,7 @@ fn crash_during_compaction_neither_loses_nor_resurrects_messages() {
 /// Exercises stale maintenance records. Compaction and paging build their records while other writes are
 /// still queued, so the index has often changed by the time the records are applied.
 #[test]
-fn store_matches_model_when_updates_and_restarts_are_interleaved_with_maintenance() {
+fn store_matches_the_model_when_writes_are_interleaved_with_compaction_and_paging() {
     for seed in 1..=6 {
         let (mut rng, mut store) = (TestRng(seed), paged(SimFileSystem::new(), 4));
         let (mut expected, mut last) = (Vec::<(u64, u32)>::new(), 0);
@@ -196,7 +196,7 @@ fn large_backlog_is_paged_out_in_the_background() {
 }
 
 #[test]
-fn scattered_live_messages_block_neither_sends_nor_segment_reclamation() {
+fn segments_are_reclaimed_even_if_each_holds_a_few_live_messages() {
     const SEGMENT: u64 = 512 << 10;
     let options =
         JournalOptions { cleanup_interval: Duration::from_millis(100), ..limited(SEGMENT, 3 * SEGMENT) };
@@ -219,7 +219,7 @@ fn scattered_live_messages_block_neither_sends_nor_segment_reclamation() {
 }
 
 #[test]
-fn store_limit_includes_spare_segments_large_message_files_and_the_checkpoint() {
+fn spare_segments_large_messages_and_the_checkpoint_count_towards_the_store_limit() {
     // The rows of a large transaction take more space than its messages.
     for (bytes, transaction) in [(200_000, None), (1, Some(local(1)))] {
         let options = limited(512 << 10, 3 << 20);
@@ -241,7 +241,7 @@ fn store_fails_to_open_if_its_size_limit_is_below_the_minimum() {
 }
 
 #[test]
-fn completion_is_flagged_as_last_even_if_a_compaction_write_follows_it() {
+fn compaction_write_does_not_change_the_completion_hint_of_the_preceding_send() {
     let store = sparse_store();
     store.store.compact();
     let (sender, hints) = mpsc::channel();
@@ -252,7 +252,7 @@ fn completion_is_flagged_as_last_even_if_a_compaction_write_follows_it() {
 }
 
 #[test]
-fn compaction_counts_a_shared_record_once_when_its_index_entries_are_paged_out() {
+fn compaction_does_not_double_count_a_record_shared_by_several_subscriptions() {
     for is_shared in [true, false] {
         let store = paged(SimFileSystem::new(), 0);
         let topic = Destination::topic("prices").unwrap();
@@ -293,7 +293,7 @@ fn compaction_counts_a_shared_record_once_when_its_index_entries_are_paged_out()
 }
 
 #[test]
-fn queue_can_be_drained_on_a_full_disk_after_every_paged_message_is_redelivered() {
+fn queue_can_be_drained_even_if_the_disk_is_too_full_to_store_delivery_counts() {
     let options = JournalOptions { max_file_length: 256 << 10, resident_messages: 1_024, ..options() };
     let store = TestStore::open(SimFileSystem::new(), options.clone()).unwrap();
     let batches = || (0..300).map(|batch| batch * 200 + 1..=batch * 200 + 200);
@@ -327,7 +327,7 @@ fn queue_can_be_drained_on_a_full_disk_after_every_paged_message_is_redelivered(
 }
 
 #[test]
-fn removing_expiring_messages_out_of_order_does_not_reread_index_pages() {
+fn index_pages_are_not_read_from_disk_when_messages_with_a_ttl_are_removed() {
     const MESSAGES: u64 = 1_000;
     let options = JournalOptions { resident_messages: 0, max_file_length: 1 << 20, ..options() };
     let store = TestStore::open(SimFileSystem::new(), options).unwrap();

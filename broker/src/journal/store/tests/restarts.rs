@@ -445,7 +445,7 @@ fn second_open_fails_while_directory_is_locked() {
 }
 
 #[test]
-fn close_completes_pending_batches_in_order_and_rejects_new_batches() {
+fn closing_the_store_completes_pending_batches_in_order() {
     let store = TestStore::new();
     let seen = Arc::new(Mutex::new(Vec::new()));
     for stored in 1..=50 {

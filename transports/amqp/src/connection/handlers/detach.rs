@@ -71,9 +71,10 @@ impl Connection {
         }
     }
 
-    /// Closes a link and deletes its dynamic node (temporary destination), if any. If the link has a durable
-    /// subscription, returns the command that deletes it, and the caller decides whether to submit the
-    /// command.
+    /// Closes a link and deletes the temporary destination that was created for it, if any.
+    ///
+    /// A durable subscription is not deleted. If the link has one, this method returns an unsubscribe
+    /// command, which the caller can submit to delete it.
     fn close_link(&mut self, link: Link) -> Option<Command> {
         match link.role {
             LinkRole::Producer(id) => self.close_producer(id),

@@ -53,7 +53,7 @@ fn ack_range_starts_at_the_oldest_delivery_unless_first_message_id_is_set() {
 }
 
 #[test]
-fn ack_covers_only_the_ends_of_its_range_if_its_message_count_is_too_small() {
+fn only_the_first_and_last_messages_are_acked_if_the_count_is_smaller_than_the_range() {
     let mut unacked = unacked();
     let ranges = |unacked: &UnackedDeliveries, first, last, count| {
         unacked.ranges(Some(&id(first)), Some(&id(last)), Some(count))
@@ -70,7 +70,7 @@ fn ack_covers_only_the_ends_of_its_range_if_its_message_count_is_too_small() {
 }
 
 #[test]
-fn reversed_ack_range_covers_all_its_messages_only_if_message_count_matches() {
+fn reversed_ack_range_is_treated_as_a_range_only_if_its_message_count_is_correct() {
     let unacked = unacked();
     let ranges = |count| unacked.ranges(Some(&id(4)), Some(&id(2)), count);
     assert_eq!(ranges(Some(3)), [Some((2, 4)), None]);
@@ -79,7 +79,7 @@ fn reversed_ack_range_covers_all_its_messages_only_if_message_count_matches() {
 }
 
 #[test]
-fn ack_with_one_unknown_message_id_covers_only_the_known_message() {
+fn ack_range_covers_only_the_known_message_if_its_first_or_last_id_is_unknown() {
     let unacked = unacked();
     let unknown = id(77);
     for count in [None, Some(1), Some(9)] {
@@ -91,7 +91,7 @@ fn ack_with_one_unknown_message_id_covers_only_the_known_message() {
 }
 
 #[test]
-fn deliveries_are_unacked_after_rollback_and_settled_after_commit() {
+fn transacted_acks_are_undone_by_rollback_and_applied_by_commit() {
     let mut unacked = unacked();
     let transaction = TransactionId::Local(1);
     unacked.lock(1, 2, &transaction);
@@ -105,7 +105,7 @@ fn deliveries_are_unacked_after_rollback_and_settled_after_commit() {
 }
 
 #[test]
-fn second_transaction_cannot_take_over_a_delivery_acked_in_an_open_transaction() {
+fn delivery_acked_in_an_open_transaction_cannot_be_claimed_by_another_transaction() {
     let mut unacked = unacked();
     let (one, other) = (TransactionId::Local(1), TransactionId::Local(2));
     unacked.lock(1, 2, &one);
@@ -159,7 +159,7 @@ fn deliveries_with_the_same_message_id_are_settled_separately() {
 }
 
 #[test]
-fn duplicate_message_id_resolves_to_the_oldest_delivery_if_the_broker_sequence_id_is_missing() {
+fn duplicate_message_id_resolves_to_the_oldest_delivery_by_default() {
     let mut unacked = with_duplicate();
     assert_eq!(unacked.range(Some(&id(1)), Some(&id(1))), Some((1, 1)));
     assert_eq!(unacked.range(Some(&id(2)), Some(&id(1))), Some((2, 3)));
@@ -250,7 +250,7 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
 }
 
 #[test]
-fn non_activemq_message_id_is_found_even_without_its_text_view_field() {
+fn lookup_of_a_non_activemq_message_id_works_without_the_text_view_field() {
     let mut unacked = UnackedDeliveries::default();
     let mut message = Message::text("");
     message.headers_mut().message_id = Some(MessageId { producer: "ID:4711-18c2".into(), sequence: 7 });

@@ -129,7 +129,7 @@ fn message_is_delayed_indefinitely_if_its_redelivery_deadline_overflows() {
 }
 
 #[test]
-fn prefetch_window_grows_by_the_number_of_delivered_messages_up_to_a_limit() {
+fn client_extends_the_prefetch_window_for_delivered_messages_up_to_a_limit() {
     let mut unbounded = windowed(4, None);
     arrive(&mut unbounded, 1..=4);
     delivered(&mut unbounded);
@@ -183,7 +183,7 @@ fn skipping_an_undelivered_message_does_not_mark_earlier_messages_as_delivered()
 }
 
 #[test]
-fn last_delivered_returns_the_last_unsettled_message_seen_by_the_application() {
+fn last_delivered_sequence_id_ignores_prefetched_and_acknowledged_messages() {
     let mut subscription = windowed(5, None);
     arrive(&mut subscription, 1..=4);
     delivered(&mut subscription);
@@ -200,7 +200,7 @@ fn last_delivered_returns_the_last_unsettled_message_seen_by_the_application() {
 }
 
 #[test]
-fn asking_the_broker_to_redeliver_marks_earlier_dispatches_as_stale() {
+fn redelivery_request_invalidates_messages_that_were_dispatched_before_it() {
     let flow = Flow::BrokerManaged { drains: VecDeque::new(), is_browser: false };
     let mut subscription = new_subscription(flow, Redelivery::Broker);
     arrive(&mut subscription, 1..=4);

@@ -42,7 +42,7 @@ pub enum ConversionError {
         maximum: usize,
     },
     /// A destination is invalid or unsupported.
-    #[error("invalid message {field}: {error}")]
+    #[error("invalid `{field}` field in message: {error}")]
     Destination {
         /// The name of the invalid field: `destination` or `reply_to`.
         field: &'static str,
@@ -58,7 +58,9 @@ pub enum ConversionError {
         object: &'static str,
     },
     /// The message id has no producer id, and its `text_view` field does not hold a valid id either.
-    #[error("message id has neither a producer id nor a valid `text_view` field")]
+    #[error(
+        "invalid message id: it has no producer id, and its text form (`text_view`) is missing or invalid"
+    )]
     NoProducer,
     /// The properties cannot be encoded.
     #[error("cannot encode message properties: {0}")]

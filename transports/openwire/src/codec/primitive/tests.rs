@@ -146,7 +146,7 @@ fn decoding_fails_if_many_small_values_together_exceed_the_memory_limit() {
 }
 
 #[test]
-fn null_map_decodes_to_none_and_a_duplicate_key_keeps_its_last_value() {
+fn map_decoder_accepts_a_null_map_and_keeps_the_last_value_of_a_duplicate_key() {
     assert_eq!(PrimitiveMap::decode(&Bytes::from_static(b"\xff\xff\xff\xff"), LIMITS), Ok(None));
     let duplicated = Bytes::from_static(b"\0\0\0\x02\0\x01k\x02\x01\0\x01k\x02\x02");
     let map = PrimitiveMap::decode(&duplicated, LIMITS).unwrap().unwrap();

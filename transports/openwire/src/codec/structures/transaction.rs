@@ -123,7 +123,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn display_formats_local_and_xa_transaction_ids() {
+    fn transaction_ids_are_displayed_with_a_tx_or_xid_prefix() {
         let connection_id = ConnectionId { value: "ID:host-1:1".into() };
         let local = TransactionId::Local(LocalTransactionId { value: 7, connection_id });
         assert_eq!(local.to_string(), "TX:ID:host-1:1:7");
