@@ -56,6 +56,10 @@ impl StepContext {
         self.due_consumers.pop_front()
     }
 
+    pub(crate) fn has_due_work(&self) -> bool {
+        self.has_due_consumers() || !self.due_queues.is_empty()
+    }
+
     pub(crate) fn has_due_consumers(&self) -> bool {
         !self.due_consumers.is_empty()
     }

@@ -19,13 +19,13 @@ pub(crate) struct Candidates {
 }
 
 impl Candidates {
-    /// Adds a candidate. Whenever the list has doubled in length, removes the candidates for which `is_valid`
+    /// Adds a candidate. Whenever the list has grown fourfold, removes the candidates for which `is_valid`
     /// returns `false`.
     pub(crate) fn push(&mut self, at: EntryKey, is_valid: impl Fn(&EntryKey) -> bool) {
         self.keys.push(at);
         if self.keys.len() > self.prune_length.max(MIN_PRUNE_LENGTH) {
             self.keys.retain(is_valid);
-            self.prune_length = self.keys.len() * 2;
+            self.prune_length = self.keys.len() * 4;
         }
     }
 

@@ -6,56 +6,76 @@ use std::sync::Arc;
 
 use super::Value;
 
+/// The maximum number of entries that are stored in a vector and searched linearly.
+const MAX_FEW: usize = 16;
+
 /// A copy-on-write map sorted by name. An empty map does not allocate.
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 pub(super) struct Entries(Option<Arc<Inner>>);
 
-#[derive(Clone, Default, PartialEq, Eq)]
+#[derive(Clone, Default)]
 struct Inner {
-    values: BTreeMap<Arc<str>, Value>,
+    /// The entries of a small map, sorted by name. Most messages have few properties, and a vector needs a
+    /// fraction of the memory of a B-tree node.
+    few: Vec<(Arc<str>, Value)>,
+    /// The entries of a map that has outgrown `few`. At least one of `few` and `many` is empty.
+    many: BTreeMap<Arc<str>, Value>,
     /// Estimated memory usage in bytes, cached because every send reads it.
     size: usize,
 }
 
 impl Entries {
     pub(super) fn get(&self, name: &str) -> Option<&Value> {
-        self.0.as_ref()?.values.get(name)
+        let Inner { few, many, .. } = self.0.as_deref()?;
+        few.iter().find(|(key, _)| **key == *name).map(|(_, value)| value).or_else(|| many.get(name))
     }
 
     pub(super) fn insert(&mut self, name: impl AsRef<str> + Into<Arc<str>>, value: Value) {
-        let inner = Arc::make_mut(self.0.get_or_insert_default());
-        inner.size += entry_size(name.as_ref(), &value);
-        if let Some(slot) = inner.values.get_mut(name.as_ref()) {
-            inner.size -= entry_size(name.as_ref(), slot);
-            *slot = value;
+        self.remove(name.as_ref());
+        let Inner { few, many, size } = Arc::make_mut(self.0.get_or_insert_default());
+        *size += entry_size(name.as_ref(), &value);
+        if many.is_empty() && few.len() < MAX_FEW {
+            let index = few.partition_point(|(key, _)| **key < *name.as_ref());
+            few.insert(index, (name.into(), value));
         } else {
-            inner.values.insert(name.into(), value);
+            many.extend(std::mem::take(few));
+            many.insert(name.into(), value);
         }
     }
 
     pub(super) fn remove(&mut self, name: &str) -> Option<Value> {
         self.get(name)?;
-        let inner = Arc::make_mut(self.0.as_mut()?);
-        let value = inner.values.remove(name)?;
-        inner.size -= entry_size(name, &value);
-        if inner.values.is_empty() {
-            self.0 = None;
-        }
+        let Inner { few, many, size } = Arc::make_mut(self.0.as_mut()?);
+        let value = match few.iter().position(|(key, _)| **key == *name) {
+            Some(index) => few.remove(index).1,
+            None => many.remove(name)?,
+        };
+        *size -= entry_size(name, &value);
         Some(value)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&str, &Value)> {
-        self.0.iter().flat_map(|inner| &inner.values).map(|(name, value)| (&**name, value))
+        static EMPTY: Inner = Inner { few: Vec::new(), many: BTreeMap::new(), size: 0 };
+        let Inner { few, many, .. } = self.0.as_deref().unwrap_or(&EMPTY);
+        few.iter().map(|(name, value)| (name, value)).chain(many).map(|(name, value)| (&**name, value))
     }
 
     pub(super) fn len(&self) -> usize {
-        self.0.as_ref().map_or(0, |inner| inner.values.len())
+        self.0.as_ref().map_or(0, |inner| inner.few.len() + inner.many.len())
     }
 
     pub(super) fn size(&self) -> usize {
         self.0.as_ref().map_or(0, |inner| inner.size)
     }
 }
+
+impl PartialEq for Entries {
+    fn eq(&self, other: &Self) -> bool {
+        self.len() == other.len() && self.iter().eq(other.iter())
+    }
+}
+
+impl Eq for Entries {}
 
 impl fmt::Debug for Entries {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -88,6 +108,22 @@ mod tests {
         entries.remove("a");
         assert_eq!((entries.size(), entries.len()), (0, 0));
         assert_eq!(entries, Entries::default());
+    }
+
+    #[test]
+    fn entries_stay_sorted_and_unique_when_the_map_grows_and_shrinks() {
+        let (mut entries, mut expected) = (Entries::default(), BTreeMap::new());
+        for step in 0..MAX_FEW * 8 {
+            let name = (step * 7 % (MAX_FEW * 2)).to_string();
+            if (MAX_FEW * 3..MAX_FEW * 6).contains(&step) {
+                assert_eq!(entries.remove(&name), expected.remove(&name));
+            } else {
+                entries.insert(name.as_str(), Value::Long(step as i64));
+                expected.insert(name.clone(), Value::Long(step as i64));
+            }
+            assert_eq!((entries.get(&name), entries.len()), (expected.get(&name), expected.len()));
+            assert!(entries.iter().eq(expected.iter().map(|(name, value)| (name.as_str(), value))));
+        }
     }
 
     #[test]

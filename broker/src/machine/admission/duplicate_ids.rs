@@ -28,7 +28,7 @@ pub(crate) struct DuplicateKey {
 impl DuplicateKey {
     pub(crate) fn of(message: &Message) -> Result<Option<Self>, MessageError> {
         let name = if message.is_bridged() { BRIDGE_DUPLICATE_ID } else { DUPLICATE_ID };
-        let Some(id) = message.property::<String>(name)? else { return Ok(None) };
+        let Some(id) = message.properties().read::<String>(name)? else { return Ok(None) };
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
             return Err(MessageError::property_value(name, format!("expected 1 to {MAX_ID_BYTES} bytes")));
         }

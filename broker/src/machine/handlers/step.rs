@@ -55,8 +55,9 @@ impl Machine {
 
     fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
         self.context.advance_to(now);
-        self.fire_timers();
-        self.run_until_idle();
+        if self.fire_timers() || self.context.has_due_work() {
+            self.run_until_idle();
+        }
         let mut follows_completion = false;
         for input in inputs {
             let is_completion = matches!(input, Input::Stored { .. });
@@ -93,8 +94,11 @@ impl Machine {
         effects
     }
 
-    fn fire_timers(&mut self) {
+    /// Fires the timers that are due. Returns `false` if there were none.
+    fn fire_timers(&mut self) -> bool {
+        let mut has_fired = false;
         while let Some(timer) = self.timers.pop_due(self.context.now()) {
+            has_fired = true;
             self.admission.recheck();
             match timer {
                 Timer::SendTimeout(number) => self.fail_blocked_send(number),
@@ -110,6 +114,7 @@ impl Machine {
                 Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
             }
         }
+        has_fired
     }
 
     fn handle_input(&mut self, input: Input) {
