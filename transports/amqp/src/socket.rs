@@ -7,6 +7,7 @@ use bytes::{BufMut, BytesMut};
 use corriere_net::{
     CLOSE_LINGER, FrameBudget, FrameReservation, ReadHalf, SMALL_FRAME_BYTES, Stream, WriteHalf,
 };
+use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -194,6 +195,11 @@ impl SocketWriter {
         sleep_until(self.last_write + self.heartbeat_interval).await;
         output.heartbeat();
         Ok(())
+    }
+
+    /// Writes part of `output` without waiting. Returns `false` if the socket is not ready.
+    pub(crate) fn try_write(&mut self, output: &mut Output) -> io::Result<bool> {
+        Ok(self.write(output).now_or_never().transpose()?.is_some())
     }
 
     pub(crate) async fn write_all(&mut self, output: &mut Output) -> io::Result<()> {

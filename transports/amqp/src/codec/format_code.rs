@@ -43,3 +43,35 @@ pub(super) const ARRAY32: u8 = 0xf0;
 
 /// The bit that selects four-byte instead of one-byte size and count fields.
 pub(super) const WIDE: u8 = 0x10;
+
+/// The layout of the bytes that follow a format code.
+#[derive(Clone, Copy)]
+pub(super) enum Layout {
+    /// The given number of bytes.
+    Fixed(u8),
+    /// A size field, followed by that number of bytes.
+    Variable,
+    /// The specification does not define the code.
+    Unknown,
+}
+
+/// The layout of every format code. The reader consults it for each value, and a lookup is faster than a `match`.
+pub(super) static LAYOUTS: [Layout; 256] = {
+    let (mut layouts, mut index) = ([Layout::Unknown; 256], 0);
+    while index < layouts.len() {
+        layouts[index] = match index as u8 {
+            NULL..=LIST0 => Layout::Fixed(0),
+            UBYTE..=BOOLEAN => Layout::Fixed(1),
+            USHORT | SHORT => Layout::Fixed(2),
+            UINT..=DECIMAL32 => Layout::Fixed(4),
+            ULONG..=DECIMAL64 => Layout::Fixed(8),
+            DECIMAL128 | UUID => Layout::Fixed(16),
+            code if matches!(code & !WIDE, BINARY8 | STRING8 | SYMBOL8 | LIST8 | MAP8 | ARRAY8) => {
+                Layout::Variable
+            }
+            _ => Layout::Unknown,
+        };
+        index += 1;
+    }
+    layouts
+};

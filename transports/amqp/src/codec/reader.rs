@@ -1,4 +1,7 @@
 //! Validates and reads AMQP values in place, without allocating.
+//!
+//! Several values are read for each field of each message, so the small functions are always inlined. This
+//! halves the cost of decoding.
 
 use super::format_code::*;
 use crate::error::{Condition, Error, Result};
@@ -72,17 +75,23 @@ impl<'a> Encoded<'a> {
 
     /// If this value is an AMQP described type with the descriptor `expected`, returns the value that it
     /// wraps.
+    #[inline]
     pub(crate) fn described_as(self, expected: Descriptor) -> Option<Self> {
         match self.0 {
             [DESCRIBED, SMALL_ULONG, code, value @ ..] => (*code == expected.0).then_some(Self(value)),
-            _ => {
-                let Value::Described(descriptor, value) = self.value() else { return None };
-                match descriptor.value() {
-                    Value::Unsigned(code) => (code == u64::from(expected.0)).then_some(value),
-                    Value::Symbol(name) => (name == expected.1).then_some(value),
-                    _ => None,
-                }
-            }
+            [DESCRIBED, ..] => self.described_in_long_form_as(expected),
+            _ => None,
+        }
+    }
+
+    /// Handles the descriptor encodings that clients rarely use: a symbol, or a code of more than one byte.
+    #[cold]
+    fn described_in_long_form_as(self, expected: Descriptor) -> Option<Self> {
+        let Value::Described(descriptor, value) = self.value() else { return None };
+        match descriptor.value() {
+            Value::Unsigned(code) => (code == u64::from(expected.0)).then_some(value),
+            Value::Symbol(name) => (name == expected.1).then_some(value),
+            _ => None,
         }
     }
 
@@ -91,12 +100,17 @@ impl<'a> Encoded<'a> {
         self.decode().unwrap_or(Value::Null)
     }
 
+    #[inline(always)]
     fn decode(self) -> Option<Value<'a>> {
         let (&code, mut rest) = self.0.split_first()?;
         if code == DESCRIBED {
             return Some(Value::Described(skip(&mut rest)?, Self(rest)));
         }
-        let mut bytes = take_content(code, &mut rest)?;
+        // The slice holds exactly one value, so the content is everything after the size field.
+        if code >= BINARY8 {
+            take_size(code, &mut rest)?;
+        }
+        let mut bytes = rest;
         Some(match code {
             NULL => Value::Null,
             TRUE | FALSE | BOOLEAN => Value::Boolean(code == TRUE || number(bytes) != 0),
@@ -155,16 +169,15 @@ impl<'a> Value<'a> {
 impl<'a> Items<'a> {
     /// Reads the next field of a composite type. Returns `None` if the field is null or omitted, and an error
     /// if `convert` rejects its value.
+    #[inline(always)]
     pub(crate) fn field<T>(
         &mut self,
         name: &str,
         convert: impl FnOnce(Value<'a>) -> Option<T>,
     ) -> Result<Option<T>> {
-        match self.next().map(Encoded::value) {
-            None | Some(Value::Null) => Ok(None),
-            Some(value) => {
-                convert(value).map(Some).ok_or_else(|| invalid(format_args!("field `{name}` is invalid")))
-            }
+        match self.next() {
+            None | Some(Encoded([NULL])) => Ok(None),
+            Some(field) => field.decode().and_then(convert).map(Some).ok_or_else(|| invalid_field(name)),
         }
     }
 
@@ -177,6 +190,7 @@ impl<'a> Items<'a> {
 impl<'a> Iterator for Items<'a> {
     type Item = Encoded<'a>;
 
+    #[inline(always)]
     fn next(&mut self) -> Option<Self::Item> {
         self.count = self.count.checked_sub(1)?;
         skip(&mut self.bytes)
@@ -190,6 +204,7 @@ impl<'a> Iterator for Items<'a> {
 impl ExactSizeIterator for Items<'_> {}
 
 /// Removes the first encoded value from `input` and returns it. `input` must already have been validated.
+#[inline(always)]
 fn skip<'a>(input: &mut &'a [u8]) -> Option<Encoded<'a>> {
     let (start, mut remaining) = (*input, 1);
     while remaining > 0 {
@@ -204,6 +219,7 @@ fn skip<'a>(input: &mut &'a [u8]) -> Option<Encoded<'a>> {
     Some(Encoded(&start[..start.len() - input.len()]))
 }
 
+#[inline(always)]
 fn validate(input: &mut &[u8], mut depth: usize) -> Result<()> {
     let code = validate_constructor(input, &mut depth)?;
     validate_content(code, input, depth)
@@ -211,6 +227,7 @@ fn validate(input: &mut &[u8], mut depth: usize) -> Result<()> {
 
 /// Validates the descriptors that precede a format code, and returns the code. Increments the nesting `depth`
 /// once per descriptor.
+#[inline(always)]
 fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
     while *depth <= MAX_DEPTH {
         let code = *input.split_off_first().ok_or_else(truncated)?;
@@ -218,15 +235,32 @@ fn validate_constructor(input: &mut &[u8], depth: &mut usize) -> Result<u8> {
             return Ok(code);
         }
         *depth += 1;
-        validate(input, *depth)?;
+        match **input {
+            [SMALL_ULONG, _, ref rest @ ..] => *input = rest,
+            _ => validate_descriptor(input, *depth)?,
+        }
     }
     Err(invalid(format_args!("values are nested more than {MAX_DEPTH} levels deep")))
 }
 
+/// Validates a descriptor that is not a one-byte code. This function breaks the recursion, so that the others
+/// can be inlined.
+#[cold]
+fn validate_descriptor(input: &mut &[u8], depth: usize) -> Result<()> {
+    validate(input, depth)
+}
+
+#[inline(always)]
 fn validate_content(code: u8, input: &mut &[u8], depth: usize) -> Result<()> {
-    let mut bytes = take_content(code, input).ok_or_else(|| {
+    let bytes = take_content(code, input).ok_or_else(|| {
         invalid(format_args!("value with format code {code:#04x} is truncated or has an unknown type"))
     })?;
+    // Any bytes are a valid fixed-width or binary value.
+    if code <= BINARY8 || code == BINARY32 { Ok(()) } else { validate_elements(code, bytes, depth) }
+}
+
+/// Validates the characters of a string or symbol, or the elements of a list, map or array.
+fn validate_elements(code: u8, mut bytes: &[u8], depth: usize) -> Result<()> {
     match code {
         STRING8 | STRING32 | SYMBOL8 | SYMBOL32 => return str::from_utf8(bytes).map(drop).map_err(invalid),
         LIST8 | LIST32 | MAP8 | MAP32 => {
@@ -234,7 +268,9 @@ fn validate_content(code: u8, input: &mut &[u8], depth: usize) -> Result<()> {
             if matches!(code, MAP8 | MAP32) && count % 2 == 1 {
                 return Err(invalid("map has a key without a value"));
             }
-            (0..count).try_for_each(|_| validate(&mut bytes, depth + 1))?;
+            for _ in 0..count {
+                validate(&mut bytes, depth + 1)?;
+            }
         }
         ARRAY8 | ARRAY32 => {
             let (count, mut depth) = (take_size(code, &mut bytes).ok_or_else(truncated)?, depth + 1);
@@ -257,27 +293,26 @@ fn validate_content(code: u8, input: &mut &[u8], depth: usize) -> Result<()> {
 }
 
 /// Splits off the bytes that follow the format code and the size field of a value.
+#[inline(always)]
 fn take_content<'a>(code: u8, input: &mut &'a [u8]) -> Option<&'a [u8]> {
-    let length = match code {
-        NULL..=LIST0 => 0,
-        UBYTE..=BOOLEAN => 1,
-        USHORT | SHORT => 2,
-        UINT..=DECIMAL32 => 4,
-        ULONG..=DECIMAL64 => 8,
-        DECIMAL128 | UUID => 16,
-        _ if matches!(code & !WIDE, BINARY8 | STRING8 | SYMBOL8 | LIST8 | MAP8 | ARRAY8) => {
-            take_size(code, input)?
-        }
-        _ => return None,
+    let length = match LAYOUTS[usize::from(code)] {
+        Layout::Fixed(length) => length.into(),
+        Layout::Variable => take_size(code, input)?,
+        Layout::Unknown => return None,
     };
     input.split_off(..length)
 }
 
 /// Reads a size or count field from the front of `input`. The type code `code` determines whether the field
 /// is 1 or 4 bytes wide.
+#[inline(always)]
 fn take_size(code: u8, input: &mut &[u8]) -> Option<usize> {
-    let width = if code & WIDE == 0 { 1 } else { 4 };
-    usize::try_from(number(input.split_off(..width)?)).ok()
+    if code & WIDE == 0 {
+        return input.split_off_first().map(|size| usize::from(*size));
+    }
+    let (size, rest) = input.split_first_chunk()?;
+    *input = rest;
+    usize::try_from(u32::from_be_bytes(*size)).ok()
 }
 
 fn number(bytes: &[u8]) -> u64 {
@@ -286,6 +321,11 @@ fn number(bytes: &[u8]) -> u64 {
 
 fn invalid(description: impl std::fmt::Display) -> Error {
     Condition::DECODE_ERROR.error(description)
+}
+
+#[cold]
+fn invalid_field(name: &str) -> Error {
+    invalid(format_args!("field `{name}` is invalid"))
 }
 
 fn truncated() -> Error {

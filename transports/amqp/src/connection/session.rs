@@ -236,7 +236,9 @@ impl Session {
     /// Returns the first unsettled delivery whose id is in the range `first..=last`. The range may wrap
     /// around at `u32::MAX`.
     pub(super) fn first_unsettled(&self, first: u32, last: u32) -> Option<Delivery> {
-        let entry = if first <= last {
+        let entry = if first == last {
+            self.unsettled.get_key_value(&first)
+        } else if first < last {
             self.unsettled.range(first..=last).next()
         } else {
             self.unsettled.range(first..).chain(self.unsettled.range(..=last)).next()

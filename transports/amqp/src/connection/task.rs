@@ -27,6 +27,8 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(60);
 /// How long a closing connection waits for sends that flow control has blocked before it discards them.
 /// Applies only if no memory could be reserved for these sends.
 const ORPHAN_TIMEOUT: Duration = Duration::from_secs(5);
+/// The maximum number of socket writes in a row before the connection checks for input again.
+const MAX_EAGER_WRITES: usize = 4;
 
 impl Connection {
     /// Serves the client until either side closes the connection.
@@ -69,6 +71,13 @@ impl Connection {
                 self.complete(operation, result)?;
             }
             self.write_deliveries()?;
+            // Write before submitting the acks, so that the client can work while the broker processes them.
+            for _ in 0..MAX_EAGER_WRITES {
+                if self.output.backlog() == 0 || !writer.try_write(&mut self.output)? {
+                    break;
+                }
+                self.write_deliveries()?;
+            }
             self.acks.flush(&self.upstream);
 
             let is_output_full = self.output.backlog() > MAX_OUTPUT_BYTES;
