@@ -33,7 +33,7 @@ fn forward_message(bytes: &[u8]) {
     let (target, now) = (Destination::queue("fuzz").ok(), Timestamp(1));
     let Ok(received) = message::decode(bytes, target.as_ref(), now) else { return };
     let mut encoded = Vec::new();
-    message::encode(&mut encoded, &received, 1, now);
+    message::encode(&mut encoded, &received, 1, now, true);
     let forwarded = message::decode(&encoded, target.as_ref(), now).expect("the encoding should be valid");
     assert_eq!(forwarded.body(), received.body());
 }

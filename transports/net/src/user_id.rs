@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_core::provider::{Capabilities, Command, ProviderConnection, Receipt};
 use corriere_core::{Message, Value};
 
-const USER_ID: &str = "JMSXUserID";
+pub(crate) const USER_ID: &str = "JMSXUserID";
 
 /// Sets a message's `JMSXUserID` to the verified `user`, or removes the property if the sender is anonymous.
 pub fn set_user_id(message: &mut Message, user: Option<&Arc<str>>) {

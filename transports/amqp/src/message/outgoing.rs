@@ -20,8 +20,15 @@ const ANNOTATION_PREFIX: &str = "x-opt-";
 const BROKER_PROPERTY_PREFIXES: &[&str] =
     &["JMS", "ActiveMQ.", "AMQ_", "_AMQ_", "bridge", "dlq", "originalExpiration", "scheduled", "$corriere."];
 
-/// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery.
-pub(crate) fn encode(buffer: &mut Vec<u8>, message: &Message, delivery_count: u32, now: Timestamp) {
+/// Appends the encoding of `message`. `delivery_count` is 1 for the first delivery. `has_users` is `true` if the
+/// broker authenticates clients, in which case the `user-id` field is either unset or names the verified sender.
+pub(crate) fn encode(
+    buffer: &mut Vec<u8>,
+    message: &Message,
+    delivery_count: u32,
+    now: Timestamp,
+    has_users: bool,
+) {
     let headers = message.headers();
     let ttl = headers.expiration.and_then(|time| u32::try_from(time.since(now).as_millis().max(1)).ok());
     Writer::new(buffer).described(HEADER).list(|fields| {
@@ -31,22 +38,28 @@ pub(crate) fn encode(buffer: &mut Vec<u8>, message: &Message, delivery_count: u3
         fields.null(); // first-acquirer
         fields.uint(delivery_count.saturating_sub(1));
     });
-    if restore_original(buffer, message).is_none() {
+    if restore_original(buffer, message, has_users).is_none() {
         convert(&mut Writer::new(buffer), message);
     }
 }
 
 /// Appends the message's original AMQP sections, as its producer sent them, to `buffer`. Returns `None` and
-/// appends nothing if the message has no original sections, or if they are outdated because an application
-/// changed and forwarded the message.
-fn restore_original(buffer: &mut Vec<u8>, message: &Message) -> Option<()> {
+/// appends nothing if the message has no original sections, if they name an unverified sender, or if they are
+/// outdated because an application changed and forwarded the message.
+fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) -> Option<()> {
     let JmsValue::Bytes(bytes) = message.properties().get(ORIGINAL_SECTIONS)? else { return None };
     let sections = Sections::parse(bytes).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
-    // A client of another protocol can supply sections that the AMQP acceptor has never checked.
-    let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str);
+    // A client of another protocol can supply sections that the AMQP acceptor has never checked. An anonymous
+    // sender has the empty name.
+    let sender = message.properties().get(USER_ID).and_then(JmsValue::as_str).or(has_users.then_some(""));
     let is_unchanged = sender.is_none_or(|user| sections.user_id_matches(user))
+        && sections
+            .application_properties
+            .clone()
+            .entries()
+            .all(|(name, _)| name.value().text() != Some(USER_ID))
         && before.correlation_id == after.correlation_id
         && before.reply_to == after.reply_to
         && before.message_type == after.message_type

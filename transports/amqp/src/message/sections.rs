@@ -156,7 +156,7 @@ impl<'a> Cursor<'a> {
         Ok(Self { rest, next: if rest.is_empty() { None } else { Some(Encoded::read(&mut &*rest)?) } })
     }
 
-    /// Returns the bytes that have been consumed since `earlier` was the remaining input.
+    /// Given an earlier value of `rest`, returns the bytes that have been consumed in the meantime.
     fn consumed_of(&self, earlier: &'a [u8]) -> &'a [u8] {
         &earlier[..earlier.len() - self.rest.len()]
     }

@@ -19,7 +19,7 @@ fn receive(bytes: &[u8]) -> Message {
 
 fn deliver(message: &Message) -> Vec<u8> {
     let mut bytes = Vec::new();
-    encode(&mut bytes, message, 1, NOW);
+    encode(&mut bytes, message, 1, NOW, true);
     bytes
 }
 
@@ -87,19 +87,26 @@ fn property_changes_are_preserved_when_a_message_is_forwarded() {
 
 #[test]
 fn sender_cannot_forge_the_verified_user() {
-    let mut message = receive(&build(|writer| {
+    let with_annotation = receive(&build(|writer| {
         writer.described(ANNOTATIONS).map(|map| {
             map.symbol("x-opt-JMSXUserID");
             map.string("admin");
         });
     }));
-    for user in [None, Some("shop")] {
-        corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
-        let delivered = deliver(&message);
-        assert_eq!(
-            Sections::parse(&delivered).unwrap().annotation("x-opt-JMSXUserID").and_then(Value::text),
-            user
-        );
+    let with_property = receive(&build(|writer| {
+        writer.described(APPLICATION_PROPERTIES).map(|map| {
+            map.string("JMSXUserID");
+            map.described(VALUE).string("admin");
+        });
+    }));
+    for mut message in [with_annotation, with_property] {
+        for user in [None, Some("shop")] {
+            corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
+            let delivered = deliver(&message);
+            let sections = Sections::parse(&delivered).unwrap();
+            assert_eq!(sections.annotation("x-opt-JMSXUserID").and_then(Value::text), user);
+            assert_eq!(sections.application_properties.len(), 0);
+        }
     }
 }
 
@@ -111,10 +118,17 @@ fn forwarded_message_has_the_user_id_of_its_verified_sender() {
             fields.binary(b"admin");
         });
     }));
-    corriere_net::set_user_id(&mut message, Some(&"shop".into()));
-    let delivered = deliver(&message);
-    check_user_id(&delivered, "shop").unwrap();
-    check_user_id(&delivered, "admin").unwrap_err();
+    // Without users, the broker has no verified name to compare with.
+    let mut delivered = Vec::new();
+    encode(&mut delivered, &message, 1, NOW, false);
+    check_user_id(&delivered, "admin").unwrap();
+    check_user_id(&delivered, "shop").unwrap_err();
+
+    for user in [None, Some("shop")] {
+        corriere_net::set_user_id(&mut message, user.map(Into::into).as_ref());
+        check_user_id(&deliver(&message), user.unwrap_or_default()).unwrap();
+    }
+    check_user_id(&deliver(&message), "admin").unwrap_err();
 }
 
 #[test]

@@ -6,6 +6,7 @@ use corriere_core::message::{FromValue, GROUP_SEQUENCE};
 use corriere_core::{DeliveryMode, Message, Priority, Properties, Timestamp, Value};
 
 use super::error::{MappingError, excerpt, parse_value};
+use crate::user_id::USER_ID;
 
 /// The maximum number of headers that a client may send with one message.
 pub const MAX_HEADERS: usize = 1_000;
@@ -64,11 +65,13 @@ pub fn content_type(message: &Message) -> Option<&str> {
 }
 
 /// Returns the properties to send to a client as headers. Skips null and binary values, AMQP encoding
-/// properties and the media type, which has its own header.
+/// properties and the media type, which has its own header. Also skips names that imitate `JMSXUserID`, because
+/// HTTP and many STOMP clients ignore the case of a header name and the spaces around it.
 pub fn visible_properties(message: &Message) -> impl Iterator<Item = (&str, &Value)> {
     message.properties().iter().filter(|(name, value)| {
         !matches!(*name, "" | Properties::CONTENT_TYPE | "content-type")
             && !name.starts_with(AMQP_PREFIX)
+            && (*name == USER_ID || !name.trim().eq_ignore_ascii_case(USER_ID))
             && !matches!(value, Value::Null | Value::Bytes(_))
     })
 }

@@ -102,6 +102,7 @@ impl Connection {
     fn write_messages(&mut self, id: SubscriptionId) -> Result<()> {
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
         consumer.is_scheduled = false;
+        let is_presettled = consumer.is_presettled;
         let (link, now, mut last_written) = (consumer.link, self.upstream.now(), None);
         let session = self.sessions.get(link.channel)?;
         while session.is_writing() || consumer.can_send() {
@@ -117,14 +118,20 @@ impl Connection {
                 && let Some(dispatch) = consumer.pop()
             {
                 let payload = session.payload_buffer();
-                message::encode(payload, &dispatch.message, dispatch.delivery_count, now);
+                message::encode(
+                    payload,
+                    &dispatch.message,
+                    dispatch.delivery_count,
+                    now,
+                    self.user.is_some(),
+                );
                 let (size, limit) = (payload.len() as u64, consumer.max_message_bytes);
                 if size > limit {
                     let reason =
                         format!("message of {size} bytes exceeds the receiver's max-message-size of {limit}");
                     return self.fail_link(link, Condition::MESSAGE_SIZE_EXCEEDED.error(reason));
                 }
-                session.start_delivery(link, id, dispatch.number, consumer.is_presettled);
+                session.start_delivery(link, id, dispatch.number, is_presettled);
                 last_written = Some(dispatch.number);
             }
             if let Some(delivery) = session.write_frame(&mut self.output)
@@ -132,6 +139,10 @@ impl Connection {
             {
                 self.acks.add(&self.upstream, delivery.subscription, delivery.number, None);
             }
+        }
+        if is_presettled {
+            // At-most-once delivery requires the broker to remove the messages before they reach the socket.
+            self.acks.flush(&self.upstream);
         }
         if let Some(number) = last_written {
             self.upstream.submit_oneway(Command::MarkWritten { subscription: id, number });
