@@ -36,7 +36,7 @@ impl Server {
 async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
     let server = Server::start("http", "").await;
     let form = "body=a+%C3%BC&JMSCorrelationID=c&JMSReplyTo=r&JMSPriority=7&JMSTimeToLive=5&JMSType=t\
-                &cityName=K%C3%B6ln%0A&Set-Cookie=x&Refresh=0&id=forged";
+                &cityName=K%C3%B6ln%0A&Set-Cookie=x&Refresh=0&id=forged&jmsxuserid=admin";
     let sent =
         server.http("POST /api/message/a/b?type=queue", &[FORM], form).await.expect("200", "Message sent");
     let received = server.call("DELETE /api/message?destination=queue://a.b&clientId=c").await;
@@ -46,13 +46,24 @@ async fn activemq_style_form_post_sets_the_body_headers_and_properties() {
         names.map(|name| received.header(name)),
         ["c", "queue://r", "7", "1700000000005", "t", "true", "K%C3%B6ln%0A"]
     );
-    assert_eq!((received.get("set-cookie"), received.get("refresh")), (None, None));
+    assert_eq!(["set-cookie", "refresh", "jmsxuserid"].map(|name| received.get(name)), [None; 3]);
     let properties: Value = serde_json::from_str(received.header("properties")).unwrap();
     assert_eq!(
         properties,
         json!({ "cityName": "Köln\n", "Set-Cookie": "x", "Refresh": "0", "id": "forged" })
     );
     assert_eq!(server.stats("a.b").pending, 0);
+}
+
+#[tokio::test]
+async fn destination_prefix_is_recognized_in_the_path_and_in_parameters() {
+    let server = Server::start("http", "").await;
+    for target in ["/queue://a/b", "?destination=queue://a.b", "?destination=/queue/a.b"] {
+        let request = format!("POST /api/message{target}");
+        server.http(&request, &[FORM], "body=x&JMSReplyTo=/topic/r").await.expect("200", "Message sent");
+        let received = server.call("DELETE /api/message/a.b?type=queue").await;
+        assert_eq!(received.header("reply-to"), "topic://r", "{target}");
+    }
 }
 
 #[tokio::test]

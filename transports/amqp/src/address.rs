@@ -3,6 +3,7 @@
 use std::borrow::Cow;
 
 use corriere_core::{Destination, DestinationKind};
+use corriere_net::mapping::parse_destination;
 
 use crate::error::{Condition, Result};
 
@@ -15,11 +16,12 @@ pub(crate) const KINDS: [(DestinationKind, &str); 4] = [
     (DestinationKind::TemporaryTopic, "temporary-topic"),
 ];
 
-/// Parses an AMQP address. The destination kind comes from a prefix such as `topic://`, or else from `kind`.
-/// If neither is given, the destination is a queue.
+/// Parses an AMQP address. The destination kind comes from a prefix such as `topic://` or `/topic/`, or else
+/// from `kind`. If neither is given, the destination is a queue.
 pub(crate) fn parse(address: &str, kind: Option<DestinationKind>) -> Result<Destination> {
-    Destination::parse(address, kind.unwrap_or(DestinationKind::Queue))
-        .map_err(|error| Condition::INVALID_FIELD.error(error))
+    let kind = kind.unwrap_or(DestinationKind::Queue);
+    let parse = if address.starts_with('/') { parse_destination } else { Destination::parse };
+    parse(address, kind).map_err(|error| Condition::INVALID_FIELD.error(error))
 }
 
 /// Formats `destination` as an AMQP address. Every kind except a queue gets a prefix such as `topic://`, so
@@ -28,5 +30,22 @@ pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
     match destination.kind() {
         DestinationKind::Queue => destination.name().into(),
         _ => destination.to_string().into(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn prefix_of_an_address_overrides_the_requested_kind() {
+        for (address, expected) in [
+            ("a", "queue://a"),
+            ("topic://a", "topic://a"),
+            ("/topic/a", "topic://a"),
+            ("/a/b", "queue:///a/b"),
+        ] {
+            assert_eq!(parse(address, Some(DestinationKind::Queue)).unwrap().to_string(), expected);
+        }
     }
 }

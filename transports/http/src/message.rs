@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderName, HeaderValue};
 use axum::response::{IntoResponse, Response};
-use corriere_core::{Destination, Message, Timestamp};
+use corriere_core::{DestinationKind, Message, Timestamp};
 use corriere_net::mapping::{self, BodyType, MAX_HEADER_BYTES, MappingError};
 use percent_encoding::{AsciiSet, CONTROLS, utf8_percent_encode};
 
@@ -106,7 +106,9 @@ fn set_parameter(message: &mut Message, name: &str, value: &str, now: Timestamp)
             _ => return Err(MappingError::value(name, value, "`persistent` or `non_persistent`").into()),
         },
         "JMSReplyTo" | "reply-to" => {
-            message.headers_mut().reply_to = Some(value.parse::<Destination>().map_err(Error::bad_request)?);
+            let reply_to =
+                mapping::parse_destination(value, DestinationKind::Queue).map_err(Error::bad_request)?;
+            message.headers_mut().reply_to = Some(reply_to);
             return Ok(());
         }
         "JMSTimeToLive" => {

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::http::HeaderMap;
 use corriere_core::{Destination, DestinationKind};
-use corriere_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_value};
+use corriere_net::mapping::{MAX_HEADERS, MappingError, excerpt, parse_destination, parse_value};
 use percent_encoding::percent_decode;
 
 use crate::error::{Error, Result};
@@ -88,8 +88,12 @@ impl Parameters {
             Some("topic") | None => DestinationKind::Topic,
             Some(other) => return Err(MappingError::value("type", other, "`queue` or `topic`").into()),
         };
-        let name = self.take_or_header("destination", headers).or_else(|| Some(path?.replace('/', ".")));
-        Destination::parse(&name.unwrap_or_default(), kind).map_err(Error::bad_request)
+        let from_path = |path: &str| {
+            let (scheme, name) = path.split_at(path.find("://").map_or(0, |index| index + "://".len()));
+            format!("{scheme}{}", name.replace('/', "."))
+        };
+        let name = self.take_or_header("destination", headers).or_else(|| path.map(from_path));
+        parse_destination(&name.unwrap_or_default(), kind).map_err(Error::bad_request)
     }
 
     pub(crate) fn into_remaining(self) -> BTreeMap<String, String> {

@@ -4,8 +4,9 @@ use std::collections::HashMap;
 use std::fmt::{self, Display};
 
 use corriere_core::Destination;
-use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic, Topic};
+use corriere_core::DestinationKind::{self, Queue, TemporaryQueue, TemporaryTopic};
 use corriere_net::Upstream;
+use corriere_net::mapping::{destination_prefix, parse_destination};
 
 use super::limit;
 use crate::error::Result;
@@ -29,8 +30,9 @@ impl Destinations {
             return Ok(destination.clone());
         }
         let Some((_, kind)) = ALIAS_PREFIXES.into_iter().find(|(prefix, _)| name.starts_with(prefix)) else {
-            return parse(name)
-                .inspect(|destination| self.recent = Some((name.to_owned(), destination.clone())));
+            let destination = parse_destination(name, Queue)?;
+            self.recent = Some((name.to_owned(), destination.clone()));
+            return Ok(destination);
         };
         if let Some(destination) = self.temporaries.get(name) {
             return Ok(destination.clone());
@@ -47,28 +49,7 @@ impl Destinations {
     pub(super) fn name(&self, destination: &Destination) -> impl Display {
         fmt::from_fn(move |f| match self.aliases.get(destination) {
             Some(alias) => f.write_str(alias),
-            None => write!(f, "{}{}", prefix(destination.kind()), destination.name()),
+            None => write!(f, "{}{}", destination_prefix(destination.kind()), destination.name()),
         })
     }
-}
-
-fn prefix(kind: DestinationKind) -> &'static str {
-    match kind {
-        Queue => "/queue/",
-        Topic => "/topic/",
-        TemporaryQueue => "/remote-temp-queue/",
-        TemporaryTopic => "/remote-temp-topic/",
-    }
-}
-
-/// Parses a name, or a comma-separated list of names. As in ActiveMQ, a name without a prefix denotes a queue.
-fn parse(names: &str) -> Result<Destination> {
-    let with_scheme = |name: &str| {
-        [Queue, Topic, TemporaryQueue, TemporaryTopic]
-            .into_iter()
-            .find_map(|kind| Some(format!("{}://{}", kind.scheme(), name.strip_prefix(prefix(kind))?)))
-            .unwrap_or_else(|| name.to_owned())
-    };
-    let members: Vec<_> = names.split(',').map(str::trim).map(with_scheme).collect();
-    Ok(Destination::parse(&members.join(","), Queue)?)
 }
