@@ -188,7 +188,7 @@ pub struct SlotUpdate {
 pub struct FlowWarning {
     /// The affected destination.
     pub destination: Destination,
-    /// A description of the destination's consumer that is furthest behind.
+    /// A description of the consumer that is furthest behind.
     pub consumer: String,
     /// The warning text, which describes what happened and names the relevant configuration setting.
     pub text: String,

@@ -18,8 +18,7 @@ pub struct Invocation {
     /// All deliveries of a batch, including `delivery`. Empty for a single message, to avoid an allocation.
     batch: Vec<Delivery>,
     success_actions: SuccessActions,
-    /// Whether the idempotent consumer has locked the idempotency keys of these deliveries and moved the lock
-    /// guard into `success_actions`.
+    /// Whether this call already holds the locks on its idempotency keys, so that a retry must not lock them again.
     pub(crate) holds_key_locks: bool,
     /// The open database transaction, if the handler has an `Inbox` argument.
     #[cfg(feature = "sql")]

@@ -9,7 +9,7 @@ use super::Value;
 /// The maximum number of entries that are stored in a vector and searched linearly.
 const MAX_FEW: usize = 16;
 
-/// A copy-on-write map sorted by name. An empty map does not allocate.
+/// A copy-on-write map sorted by name. It does not allocate until the first insertion.
 #[derive(Clone, Default)]
 pub(super) struct Entries(Option<Arc<Inner>>);
 

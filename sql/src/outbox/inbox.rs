@@ -57,7 +57,9 @@ pub enum InboxError {
     #[error("the `Inbox` argument is still in use after the handler returned")]
     StillInUse,
     /// The transaction ended while the handler was running, for example because of a deadlock.
-    #[error("the database rolled back the inbox transaction; the handler must not ignore SQL errors")]
+    #[error(
+        "the database rolled back the inbox transaction after a failed statement; the handler must not ignore SQL errors"
+    )]
     RolledBack,
     /// The database is unreachable or rejected a statement.
     #[error("the inbox transaction failed: {0}")]

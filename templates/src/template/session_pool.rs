@@ -225,8 +225,8 @@ impl SessionPool {
     }
 
     /// Returns the session of the running message handler, if it can be used for a non-transacted send. The
-    /// broker lets sends on that session exceed its limits, because a blocked handler could never acknowledge
-    /// its message and free space.
+    /// broker gives sends on that session some headroom above its limits, because a blocked handler could never
+    /// acknowledge its message and free space.
     fn handler_session(&self) -> Option<Session> {
         Session::current().filter(|session| {
             self.mode == AcknowledgeMode::Auto

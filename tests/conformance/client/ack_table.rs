@@ -367,8 +367,8 @@ async fn observe_failure(case: Case) -> String {
     outcome.to_owned()
 }
 
-/// Handles nine messages, then crashes or closes the consumer. Returns how many of the messages are
-/// redelivered.
+/// Handles nine messages, then either crashes the broker or closes the consumer. Returns the number of
+/// redelivered messages, formatted as a table cell.
 async fn observe_redeliveries(case: Case, crash: bool) -> String {
     let fixture = Fixture::start(case, false).await;
     fixture.handle_nine().await;

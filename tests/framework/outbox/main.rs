@@ -95,7 +95,7 @@ async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
     for (listener, factory, expected) in [
         (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),
         (ListenerDef::new("twice", async |_: Inbox, _: Inbox| {}), "broker", "several `Inbox` arguments"),
-        (record(), "other", "another `connection_factory`"),
+        (record(), "other", "a different `connection_factory`"),
     ] {
         let broker = support::broker();
         let builder = support::builder(&broker, "sqlite:unused.db")

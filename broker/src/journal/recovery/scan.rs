@@ -149,7 +149,7 @@ impl<'a> BatchChain<'a> {
 struct TrailingData {
     /// The result of trying to read a batch at the LSN where replay stopped.
     at_position: BatchProbe,
-    /// The highest durable LSN recorded in the header of any batch beyond the point where replay stopped.
+    /// The highest LSN that a trailing batch reports as already fsynced.
     durable: Lsn,
     epoch: u64,
     /// The file and offset of the first batch beyond the point where replay stopped. Stale batches from

@@ -85,9 +85,10 @@ impl Segments {
         Err(io::Error::new(io::ErrorKind::StorageFull, reason))
     }
 
-    /// Like [`Segments::check_limit`], but remembers the size of a rejected write, so that `has_space` can
-    /// later check whether that write would fit. May delete spare segments to make room for `large` bytes of
-    /// large message files.
+    /// Checks that a write fits within the store limit. See [`Segments::check_limit`] for the parameters.
+    ///
+    /// Remembers the size of a rejected write for `has_space`. May delete spare segments to make room for a
+    /// large message.
     pub(in crate::journal) fn admit(&self, segments: usize, large: u64) -> io::Result<()> {
         self.check_limit(segments, large)
             .inspect_err(|_| self.state.lock().last_rejected = Some((segments, large)))?;

@@ -1,6 +1,7 @@
 //! Paging of message bodies between memory and the store.
 //!
-//! - Bodies are paged out when memory usage exceeds half of the limit, or when a send would otherwise block.
+//! - Bodies are paged out when memory usage exceeds half of the limit, when too many bodies are in memory, or
+//!   when a send would otherwise block.
 //! - Uncommitted messages are paged out first, so a transaction can be larger than memory. Idle messages are
 //!   paged out next, newest first.
 //! - Bodies are paged in for dispatch and for dead-lettering. While the first message in a queue is being

@@ -5,11 +5,12 @@ use corriere_core::destination::MAXIMUM_PREFETCH;
 
 use crate::codec::structures as wire;
 
-/// The ActiveMQ client's default prefetch sizes. Two defaults are listed for topics because ActiveMQ's
-/// documentation and code disagree. Two defaults are listed for durable subscriptions because the value
-/// depends on `optimizedMessageDispatch`.
+/// The ActiveMQ client's default prefetch size for queues.
 const DEFAULT_QUEUE_PREFETCH: i32 = 1_000;
+/// The ActiveMQ client's default prefetch sizes for topics. Its documentation and its code disagree.
 const DEFAULT_TOPIC_PREFETCH: [i32; 2] = [32_766, 32_767];
+/// The ActiveMQ client's default prefetch sizes for durable subscriptions, without and with
+/// `optimizedMessageDispatch`.
 const DEFAULT_DURABLE_PREFETCH: [i32; 2] = [100, 1_000];
 
 /// Returns the requested prefetch size, capped at `MAXIMUM_PREFETCH`. Returns `None` if `size` is zero or

@@ -74,8 +74,8 @@ pub(super) struct State {
     /// Running total of bytes sent in transactions. When it reaches `MAX_ASYNC_SEND_BYTES`, the client makes
     /// one synchronous send and resets the total.
     pub(super) async_send_bytes: usize,
-    /// The number of synchronous sends triggered by `async_send_bytes` that are still awaiting a response.
-    /// Each response confirms one window of asynchronous transacted sends.
+    /// The number of outstanding flow control requests. Transacted sends are asynchronous, but the client
+    /// periodically requests a response to a send, so that it cannot get too far ahead of the broker.
     pub(super) unconfirmed_send_windows: usize,
     /// Whether the connection has made an asynchronous send that the broker may not have accepted yet. The
     /// flag is cleared only when the broker responds to a close request. Other responses do not prove

@@ -241,7 +241,7 @@ fn store_fails_to_open_if_its_size_limit_is_below_the_minimum() {
 }
 
 #[test]
-fn compaction_write_does_not_change_the_completion_hint_of_the_preceding_send() {
+fn compaction_does_not_delay_the_confirmation_of_a_send() {
     let store = sparse_store();
     store.store.compact();
     let (sender, hints) = mpsc::channel();

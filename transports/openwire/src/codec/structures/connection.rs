@@ -23,7 +23,7 @@ describe! {
         broker_master_connector: bool,
         /// Whether the client accepts [`ConnectionControl`](super::ConnectionControl) commands.
         manageable: bool,
-        /// Whether the client is connected to only one broker.
+        /// Java's `clientMaster` flag, which is `false` only on the extra connections of a fan-out transport.
         client_master: bool,
         /// Whether the client reconnects automatically.
         fault_tolerant: bool [6..],
