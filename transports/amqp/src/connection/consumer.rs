@@ -11,6 +11,7 @@ use fe2o3_amqp_types::messaging::Outcome;
 use fe2o3_amqp_types::performatives::{Attach, Flow};
 
 use super::session::{LinkKey, Session};
+use crate::codec::MAX_FRAME_BYTES;
 
 /// The number of messages that a new consumer requests from the provider, before their size is known.
 const INITIAL_BATCH: u32 = 16;
@@ -101,6 +102,11 @@ impl Consumer {
 
     pub(super) fn can_send(&self) -> bool {
         self.credit > 0 && !self.queue.is_empty()
+    }
+
+    /// Returns whether the consumer has credit for its next message, and that message needs several frames.
+    pub(super) fn is_next_large(&self) -> bool {
+        self.credit > 0 && self.queue.front().is_some_and(|next| next.message.size() > MAX_FRAME_BYTES)
     }
 
     /// Removes the next queued message and deducts one link credit. Returns `None` if the queue is empty or

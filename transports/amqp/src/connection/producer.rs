@@ -15,7 +15,7 @@ use super::transactions::TransactionNumber;
 use crate::error::{Condition, Result};
 
 /// The credit that a new producer link receives, before the size of its messages is known.
-const INITIAL_WINDOW: u32 = 100;
+const INITIAL_WINDOW: u32 = 8;
 const MAX_WINDOW: usize = 2_000;
 /// The approximate total size of the messages that a client may send on one link before the provider confirms
 /// them.

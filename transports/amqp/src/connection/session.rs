@@ -83,6 +83,11 @@ impl Sessions {
         self.by_channel.get_mut(&channel).ok_or_else(|| no_session(channel))
     }
 
+    /// Returns the total size of the messages that the sessions have begun to write.
+    pub(super) fn partly_written_bytes(&self) -> usize {
+        self.by_channel.values().map(|session| session.payload.len()).sum()
+    }
+
     pub(super) fn has_unsettled_deliveries(&self) -> bool {
         self.by_channel.values().any(|session| !session.unsettled.is_empty())
     }
@@ -250,6 +255,9 @@ impl Session {
     /// unsettled deliveries, or `None` if it has none.
     pub(super) fn remove_consumer(&mut self, id: SubscriptionId) -> Option<(u64, u64)> {
         self.current.take_if(|(delivery, _)| delivery.subscription == id);
+        if self.current.is_none() {
+            self.payload = Vec::new();
+        }
         self.blocked.remove(&id);
         let removed = self.unsettled.extract_if(.., |_, delivery| delivery.subscription == id);
         removed

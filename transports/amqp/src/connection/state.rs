@@ -28,6 +28,9 @@ pub(crate) struct Connection {
     pub(super) consumers: BTreeMap<SubscriptionId, Consumer>,
     /// The consumers that may have messages to write or credit to request, in round-robin order.
     pub(super) scheduled: VecDeque<SubscriptionId>,
+    /// The consumers whose next message is large and must wait until other large messages have been written.
+    /// They still count as scheduled.
+    pub(super) waiting_for_memory: VecDeque<SubscriptionId>,
     pub(super) transactions: Transactions,
     pub(super) receipts: Receipts,
     pub(super) acks: AckBatch,
@@ -57,6 +60,7 @@ impl Connection {
             producers: BTreeMap::new(),
             consumers: BTreeMap::new(),
             scheduled: VecDeque::new(),
+            waiting_for_memory: VecDeque::new(),
             transactions: Transactions::default(),
             receipts: Receipts::default(),
             acks: AckBatch::default(),

@@ -1,6 +1,6 @@
 //! Link credit, session windows and multi-frame transfers.
 
-use fe2o3_amqp_types::definitions::SenderSettleMode;
+use fe2o3_amqp_types::definitions::{Handle, SenderSettleMode};
 
 use crate::support::*;
 
@@ -82,4 +82,45 @@ async fn full_queue_blocks_only_the_link_that_sends_to_it() {
     consumer.attach(Attach { snd_settle_mode: SenderSettleMode::Settled, ..receiver(0, "bounded") }).await;
     consumer.send(credit(0, 1_000), &[]).await;
     server.wait_for("bounded", |stats| stats.acknowledged == u64::from(10 + granted)).await;
+}
+
+#[tokio::test]
+async fn stalled_sessions_hold_a_limited_number_of_large_messages() {
+    const SESSIONS: u16 = 6;
+    let (server, message) = (Server::start("").await, data(5 << 20));
+    let mut peer = Peer::open(&server).await;
+    peer.attach(sender(0, "orders")).await;
+    for id in 0..SESSIONS.into() {
+        for part in message.chunks(60_000) {
+            peer.send(Transfer { more: true, ..transfer(0, id) }, part).await;
+        }
+        assert!(peer.request(transfer(0, id), &[]).await.is_accepted());
+    }
+    for channel in 1..=SESSIONS {
+        peer.send_on(channel, begin(), &[]).await;
+        peer.send_on(channel, receiver(0, "orders"), &[]).await;
+        peer.send_on(channel, Flow { incoming_window: 1, ..credit(0, 1) }, &[]).await;
+    }
+    // Four messages exceed the limit of 16 MiB.
+    for _ in 0..4 {
+        peer.receive().await;
+    }
+    server.wait_for("orders", |stats| stats.in_flight == u64::from(SESSIONS)).await;
+    for _ in 0..3 {
+        peer.send(Flow { handle: None, echo: true, ..credit(0, 0) }, &[]).await;
+        let is_flow = |it, _| match it {
+            Performative::Transfer(_) => panic!("the broker started a fifth message"),
+            Performative::Flow(_) => Some(()),
+            _ => None,
+        };
+        peer.find(is_flow).await;
+    }
+
+    // Detaching a link or finishing a message lets the next session start.
+    peer.send_on(1, Detach { handle: Handle(0), closed: true, error: None }, &[]).await;
+    peer.find(|it, _| matches!(it, Performative::Detach(_)).then_some(())).await;
+    peer.receive().await;
+    peer.send_on(2, credit(0, 1), &[]).await;
+    while peer.receive().await.0.more {}
+    assert!(peer.receive().await.0.more);
 }

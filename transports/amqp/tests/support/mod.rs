@@ -93,12 +93,19 @@ impl Peer {
 
     /// Opens a connection and begins a session in the first write, as pipelining clients do.
     pub(crate) async fn open_with(server: &Server, open: Open) -> Self {
-        let begin = b"\0\x53\x11\xc0\x05\x04\x40\x43\x43\x43";
-        Self::connect(server, &[PROTOCOL_HEADER, &frame(&encode(&open)), &frame(begin)].concat()).await.0
+        Self::connect(server, &[PROTOCOL_HEADER, &frame(&encode(&open)), &frame(&encode(&begin()))].concat())
+            .await
+            .0
     }
 
     pub(crate) async fn send(&mut self, performative: impl Serialize, payload: &[u8]) {
-        self.0.write_all(&frame(&[&encode(&performative), payload].concat())).await.unwrap();
+        self.send_on(0, performative, payload).await;
+    }
+
+    pub(crate) async fn send_on(&mut self, channel: u16, performative: impl Serialize, payload: &[u8]) {
+        let mut frame = frame(&[&encode(&performative), payload].concat());
+        frame[6..8].copy_from_slice(&channel.to_be_bytes());
+        self.0.write_all(&frame).await.unwrap();
     }
 
     pub(crate) async fn read_body(&mut self) -> Vec<u8> {
@@ -219,6 +226,10 @@ pub(crate) fn data(size: u32) -> Vec<u8> {
 
 pub(crate) fn open() -> Open {
     serde_amqp::from_slice(b"\0\x53\x10\xc0\x07\x01\xa1\x04peer").unwrap()
+}
+
+pub(crate) fn begin() -> Begin {
+    serde_amqp::from_slice(b"\0\x53\x11\xc0\x05\x04\x40\x43\x43\x43").unwrap()
 }
 
 pub(crate) fn sender(handle: u32, address: &str) -> Attach {

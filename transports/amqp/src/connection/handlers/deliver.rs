@@ -1,5 +1,7 @@
 //! Passes the client's credit to the provider, and the provider's messages to the client.
 
+use std::mem::take;
+
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{Command, Event};
 use corriere_net::Inbound;
@@ -13,12 +15,15 @@ use crate::message;
 
 /// The amount of unwritten output at which no further messages are encoded.
 const MAX_DELIVERY_BACKLOG_BYTES: usize = 128 * 1024;
+/// Each session holds a copy of the message that it is writing. While these copies exceed this total size, the
+/// connection starts no further large message.
+const MAX_PARTLY_WRITTEN_BYTES: usize = 16 * 1024 * 1024;
 
 impl Connection {
     pub(in crate::connection) fn on_flow(&mut self, channel: u16, flow: &Flow) -> Result<()> {
         let session = self.sessions.get(channel)?;
         session.update_window(flow);
-        for id in std::mem::take(&mut session.blocked) {
+        for id in take(&mut session.blocked) {
             self.schedule(id);
         }
         let key = flow.handle.as_ref().map(|handle| LinkKey { channel, handle: handle.0 });
@@ -91,7 +96,7 @@ impl Connection {
     pub(in crate::connection) fn write_deliveries(&mut self) -> Result<()> {
         self.receive_inbound()?;
         while self.output.backlog() < MAX_DELIVERY_BACKLOG_BYTES
-            && let Some(id) = self.scheduled.pop_front()
+            && let Some(id) = self.next_consumer()
         {
             self.write_messages(id)?;
             self.request_messages(id)?;
@@ -99,18 +104,31 @@ impl Connection {
         Ok(())
     }
 
+    fn next_consumer(&mut self) -> Option<SubscriptionId> {
+        let has_memory = || self.sessions.partly_written_bytes() <= MAX_PARTLY_WRITTEN_BYTES;
+        self.waiting_for_memory.pop_front_if(|_| has_memory()).or_else(|| self.scheduled.pop_front())
+    }
+
     fn write_messages(&mut self, id: SubscriptionId) -> Result<()> {
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
+        let (link, now, mut last_written) = (consumer.link, self.upstream.now(), None);
+        let mut may_start_large = consumer.is_next_large() && !self.sessions.get(link.channel)?.is_writing();
+        if may_start_large && self.sessions.partly_written_bytes() > MAX_PARTLY_WRITTEN_BYTES {
+            self.waiting_for_memory.push_back(id);
+            return Ok(());
+        }
         consumer.is_scheduled = false;
         let is_presettled = consumer.is_presettled;
-        let (link, now, mut last_written) = (consumer.link, self.upstream.now(), None);
         let session = self.sessions.get(link.channel)?;
         while session.is_writing() || consumer.can_send() {
             if session.is_window_closed() {
                 session.blocked.insert(id);
                 break;
             }
-            if self.output.backlog() >= MAX_DELIVERY_BACKLOG_BYTES {
+            // A large message can start only at the beginning of a turn, where the memory check is made.
+            let needs_new_turn =
+                !session.is_writing() && consumer.is_next_large() && !take(&mut may_start_large);
+            if needs_new_turn || self.output.backlog() >= MAX_DELIVERY_BACKLOG_BYTES {
                 self.schedule(id);
                 break;
             }

@@ -104,6 +104,7 @@ impl Connection {
     /// is set, the oldest message also counts as a failed attempt, because it may have crashed the client.
     fn close_consumer(&mut self, subscription: SubscriptionId, has_client_failed: bool) {
         let Some(consumer) = self.consumers.remove(&subscription) else { return };
+        self.waiting_for_memory.retain(|id| *id != subscription);
         self.acks.flush(&self.upstream);
         let session = self.sessions.get(consumer.link.channel).ok();
         let mut unsettled = session.and_then(|session| session.remove_consumer(subscription));
