@@ -1,5 +1,6 @@
 //! Tests of behaviour that is specific to the RabbitMQ provider.
 
+use std::collections::HashSet;
 use std::process::Command;
 use std::time::Duration;
 
@@ -15,7 +16,10 @@ use futures_util::future::join_all;
 use lapin::options::{QueueDeclareOptions, QueueDeleteOptions};
 use lapin::types::{AMQPValue, FieldTable};
 
-use crate::peer::{Peer, first_deliveries, next, nth, or_timeout, receive_summaries, send_text};
+use crate::peer::{
+    Peer, first_deliveries, next, next_unacked, nth, or_timeout, receive_summaries, redeliver, send_text,
+    text, wait_until,
+};
 
 /// A URL at which no broker listens, to show that startup validation needs no connection.
 const UNREACHABLE: &str = "rabbitmq://127.0.0.1:1";
@@ -94,7 +98,7 @@ async fn new_consumer_takes_over_the_prefetched_messages_of_the_consumer_it_repl
     let (q, session) = (peer.queue("q"), peer.session(Auto).await);
     peer.send_numbered(&q, 30).await;
     let mut consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
-    crate::peer::wait_until("all messages are prefetched", || consumer.buffered() == 30).await;
+    wait_until("all messages are prefetched", || consumer.buffered() == 30).await;
     for number in 1..=30 {
         assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(number..=number));
         consumer = or_timeout(session.create_consumer(&q)).await.unwrap();
@@ -181,6 +185,96 @@ async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
     assert!(error.to_string().contains("the queue has been deleted"), "{error}");
     send_text(&sender, &q, "m1").await;
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
+}
+
+/// The provider replaces its AMQP consumer to change the prefetch count. A quorum queue does not requeue the
+/// messages of a cancelled consumer when that consumer's node fails.
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn messages_held_across_a_prefetch_change_are_redelivered_when_their_node_is_killed() {
+    const MESSAGES: usize = 40;
+    let mut cluster = RabbitMq::start(3, &std::env::temp_dir(), "");
+    let peer = Peer::on_rabbitmq(&cluster);
+    let mut consumers = Vec::new();
+    for (name, prefetch, new_prefetch, held) in [
+        ("pull", 0, None, 3),
+        ("transaction-larger-than-window", 2, None, 10),
+        ("raised", 2, Some(20), 10),
+        ("lowered", 20, Some(1), 1),
+        ("lowered-on-empty-queue", 200, Some(40), 1),
+    ] {
+        let q = peer.queue(name);
+        peer.send_numbered(&q, MESSAGES).await;
+        let session = peer.session(Transacted).await;
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
+        next(&consumer).await;
+        if let Some(prefetch) = new_prefetch {
+            or_timeout(consumer.set_prefetch(prefetch)).await.unwrap();
+        }
+        assert_eq!(receive_summaries(&consumer, held - 1).await, first_deliveries(2..=held), "{name}");
+        consumers.push((q, consumer));
+    }
+
+    cluster.kill(0);
+    let survivors = ConnectionFactory::from_url(&format!("failover:({},{})", cluster.url(1), cluster.url(2)));
+    let connection = or_timeout(survivors.unwrap().create_connection()).await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(Client).await.unwrap();
+    for (q, _) in &consumers {
+        println!("receiving from {q}");
+        let consumer = or_timeout(session.create_consumer(q)).await.unwrap();
+        let mut texts = HashSet::new();
+        while texts.len() < MESSAGES {
+            texts.insert(text(next(&consumer).await.message()).to_owned());
+        }
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn withheld_ack_is_sent_after_a_timeout_and_on_close() {
+    let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
+    let peer = Peer::on_rabbitmq(&broker);
+    for case in ["timeout", "close", "close-during-redelivery-delay"] {
+        let (q, session) = (peer.queue(case), peer.session(Client).await);
+        peer.send_numbered(&q, 4).await;
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+        let mut deliveries = Vec::new();
+        for _ in 0..3 {
+            deliveries.push(next_unacked(&consumer).await);
+        }
+        // Three messages fill the AMQP prefetch window, so this change retires the AMQP consumer.
+        or_timeout(consumer.set_prefetch(10)).await.unwrap();
+        deliveries.push(next_unacked(&consumer).await);
+        or_timeout(deliveries.remove(0).acknowledge()).await.unwrap();
+        if case == "timeout" {
+            let row = format!("{}\t3\n", q.name());
+            let has_ack = || broker.control(0, "list_queues name messages").contains(&row);
+            wait_until("RabbitMQ has received the ack", has_ack).await;
+        } else if case == "close-during-redelivery-delay" {
+            for delivery in deliveries.drain(..) {
+                or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+            }
+        }
+        or_timeout(session.connection().close()).await.unwrap();
+        assert_eq!(peer.drain(&q, 3).await, ["m2", "m3", "m4"].map(|text| nth(text, 2)), "{case}");
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn transaction_larger_than_the_prefetch_window_completes_on_a_single_active_consumer_queue() {
+    let peer = Peer::rabbitmq();
+    let (q, session) = (peer.queue("q"), peer.session(Transacted).await);
+    let mut arguments = FieldTable::default();
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+    let channel = raw_channel(&peer).await;
+    channel.queue_declare(q.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
+    peer.send_numbered(&q, 10).await;
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(1..=10));
+    or_timeout(session.commit()).await.unwrap();
 }
 
 /// These checks share one test because they need a dedicated node, which takes several seconds to start.

@@ -1,9 +1,17 @@
 //! An AMQP channel that consumes from one queue and tracks the unacknowledged deliveries.
+//!
+//! When a node fails, a quorum queue requeues the messages of that node's consumers, except for consumers that
+//! had been cancelled. Their messages stay unavailable until the node returns. The channel therefore *retires* a
+//! consumer instead of cancelling it. A retired consumer stays registered, but receives nothing because its
+//! prefetch window is full. An ack would free space in that window, so the channel withholds the consumer's acks.
+//! It cancels the consumer and sends the acks when all of the consumer's messages have been processed, when
+//! [`MAX_ACK_DELAY`] has elapsed, or when it has to requeue messages or close.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::future::pending;
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::try_join_all;
 use futures_util::{StreamExt, TryStreamExt};
@@ -14,15 +22,21 @@ use lapin::options::{
 };
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, Result};
+use tokio::time::Instant;
 
 use crate::error::REPLY_SUCCESS;
 use crate::topology::inspect;
+
+/// The maximum time for which an ack is withheld. It limits the number of duplicates after a process crash.
+const MAX_ACK_DELAY: Duration = Duration::from_secs(10);
 
 pub(crate) struct QueueChannel {
     connection: Arc<Connection>,
     channel: Channel,
     queue: ShortString,
     consumer: Option<AmqpConsumer>,
+    /// The retired consumers, by their last delivery tag.
+    retired: BTreeMap<u64, RetiredConsumer>,
     consumers_started: u64,
     unacked: BTreeSet<u64>,
     last_tag: u64,
@@ -31,10 +45,25 @@ pub(crate) struct QueueChannel {
 struct AmqpConsumer {
     deliveries: lapin::Consumer,
     prefetch: u16,
-    /// The consumer's first delivery tag. Lower tags belong to earlier, cancelled consumers on the same
+    /// The consumer's first delivery tag. Lower tags belong to earlier consumers on the same
     /// channel.
     first_tag: u64,
     unacked: usize,
+}
+
+impl AmqpConsumer {
+    /// Cancels the consumer and returns its unread deliveries.
+    async fn cancel(self, channel: &Channel) -> Result<Vec<Delivery>> {
+        channel.basic_cancel(self.deliveries.tag(), BasicCancelOptions::default()).await?;
+        self.deliveries.try_collect().await
+    }
+}
+
+struct RetiredConsumer {
+    consumer: AmqpConsumer,
+    withheld_acks: Vec<u64>,
+    /// The time at which to cancel the consumer even if it has unprocessed messages. Set by the first ack.
+    deadline: Option<Instant>,
 }
 
 impl QueueChannel {
@@ -45,6 +74,7 @@ impl QueueChannel {
             channel,
             queue,
             consumer: None,
+            retired: BTreeMap::new(),
             consumers_started: 0,
             unacked: BTreeSet::new(),
             last_tag: 0,
@@ -60,6 +90,21 @@ impl QueueChannel {
     /// be on its way from RabbitMQ.
     pub(super) fn is_full(&self) -> bool {
         self.consumer.as_ref().is_none_or(|consumer| consumer.unacked >= consumer.prefetch.into())
+    }
+
+    /// Returns the number of unacknowledged messages of the current AMQP consumer.
+    pub(super) fn window_used(&self) -> usize {
+        self.consumer.as_ref().map_or(0, |consumer| consumer.unacked)
+    }
+
+    /// Returns `true` if the current AMQP consumer replaces a retired consumer and has not received a message.
+    pub(super) fn is_replacement_idle(&self) -> bool {
+        !self.retired.is_empty() && self.consumer.as_ref().is_some_and(|it| it.first_tag > self.last_tag)
+    }
+
+    /// Returns the time at which [`Self::ack`] must be called to send overdue acks.
+    pub(super) fn ack_deadline(&self) -> Option<Instant> {
+        self.retired.values().filter_map(|retired| retired.deadline).min()
     }
 
     /// Returns the number of messages that the channel has received.
@@ -93,12 +138,37 @@ impl QueueChannel {
         Ok(())
     }
 
+    /// Retires the AMQP consumer, whose prefetch window must be full.
+    pub(super) fn retire(&mut self) {
+        debug_assert!(self.is_full());
+        if let Some(consumer) = self.consumer.take() {
+            let retired = RetiredConsumer { consumer, withheld_acks: Vec::new(), deadline: None };
+            self.retired.insert(self.last_tag, retired);
+        }
+    }
+
+    /// Cancels all retired consumers and sends their withheld acks.
+    pub(super) async fn cancel_retired(&mut self) -> Result<()> {
+        self.cancel_retired_if(|_| true).await
+    }
+
+    async fn cancel_retired_if(&mut self, is_due: impl Fn(&RetiredConsumer) -> bool) -> Result<()> {
+        let due: Vec<_> = self.retired.extract_if(.., |_, retired| is_due(retired)).collect();
+        for (_, RetiredConsumer { consumer, withheld_acks, .. }) in due {
+            // After a network partition, RabbitMQ resets the window and can deliver to a retired consumer.
+            for delivery in consumer.cancel(&self.channel).await? {
+                delivery.nack(BasicNackOptions { multiple: false, requeue: true }).await?;
+            }
+            self.send_acks(withheld_acks).await?;
+        }
+        Ok(())
+    }
+
     /// Cancels the AMQP consumer and returns the deliveries that had not been read from it yet. Messages that
     /// were delivered to the consumer can still be settled afterwards.
     pub(super) async fn cancel(&mut self) -> Result<Vec<Delivery>> {
-        let Some(AmqpConsumer { deliveries, .. }) = self.consumer.take() else { return Ok(Vec::new()) };
-        self.channel.basic_cancel(deliveries.tag(), BasicCancelOptions::default()).await?;
-        let remaining: Vec<_> = deliveries.try_collect().await?;
+        let Some(consumer) = self.consumer.take() else { return Ok(Vec::new()) };
+        let remaining = consumer.cancel(&self.channel).await?;
         for delivery in &remaining {
             self.record(delivery);
         }
@@ -115,15 +185,37 @@ impl QueueChannel {
         self.channel.basic_qos(self.prefetch(), BasicQosOptions::default()).await.map(|()| true)
     }
 
-    pub(super) async fn ack(&mut self, tags: Vec<u64>) -> Result<()> {
+    /// Acknowledges `tags`, but withholds the acks of retired consumers. Cancels each retired consumer that has
+    /// no unprocessed messages left or whose acks are overdue.
+    pub(super) async fn ack(&mut self, mut tags: Vec<u64>) -> Result<()> {
+        let now = Instant::now();
+        tags.retain(|&tag| match self.retired.range_mut(tag..).next() {
+            Some((_, retired)) if tag >= retired.consumer.first_tag => {
+                retired.withheld_acks.push(tag);
+                retired.deadline.get_or_insert(now + MAX_ACK_DELAY);
+                false
+            }
+            _ => true,
+        });
+        self.send_acks(tags).await?;
+        self.cancel_retired_if(|retired| {
+            retired.withheld_acks.len() == retired.consumer.unacked
+                || retired.deadline.is_some_and(|deadline| deadline <= now)
+        })
+        .await
+    }
+
+    async fn send_acks(&mut self, tags: Vec<u64>) -> Result<()> {
         let frames = self.settle(tags);
         try_join_all(frames.map(|(tag, multiple)| self.channel.basic_ack(tag, BasicAckOptions { multiple })))
             .await
             .map(drop)
     }
 
-    /// Stops consuming, and requeues `tags` together with any deliveries that the caller has not received.
+    /// Cancels all consumers, including the retired ones. Requeues `tags` together with any deliveries that the
+    /// caller has not received.
     pub(super) async fn requeue(&mut self, mut tags: Vec<u64>) -> Result<()> {
+        self.cancel_retired().await?;
         if self.consumer.is_some() && tags.len() == self.unacked.len() {
             // Cancelling would requeue the messages in transit ahead of `tags`. Closing the channel keeps the order.
             self.channel.close(REPLY_SUCCESS, "OK".into()).await?;
@@ -155,6 +247,7 @@ impl QueueChannel {
     /// Closes the channel, which requeues the unacknowledged messages. If `delete_queue` is set, deletes the
     /// queue first.
     pub(super) async fn close(&mut self, delete_queue: bool) -> Result<()> {
+        self.cancel_retired_if(|retired| !retired.withheld_acks.is_empty()).await?;
         self.cancel().await?;
         if delete_queue {
             self.channel.queue_delete(self.queue.clone(), QueueDeleteOptions::default()).await?;

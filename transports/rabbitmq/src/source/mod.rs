@@ -5,7 +5,8 @@
 //!
 //! The prefetch count of an AMQP consumer is fixed, so the source replaces the consumer to change the count. A
 //! quorum queue requeues the messages that are in transit to a cancelled consumer. To avoid that, the source
-//! withholds its acks until the consumer's window is full or the queue is empty, and only then cancels.
+//! withholds its acks until the consumer's window is full or the queue is empty, and only then stops the consumer.
+//! The [`channel`] module explains why a consumer with a full window is retired instead of cancelled.
 
 mod channel;
 mod dispatcher;
@@ -37,10 +38,13 @@ const SURPLUS_LINGER: Duration = Duration::from_secs(1);
 /// consumer, in which case no messages arrive.
 const FILL_TIMEOUT: Duration = Duration::from_secs(5);
 const FILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The minimum number of deliveries between attempts to increase the prefetch count.
-const GROWTH_CHECK_DELIVERIES: u64 = 64;
+/// The minimum number of deliveries between attempts to change the prefetch count.
+const RESIZE_CHECK_DELIVERIES: u64 = 64;
 /// The AMQP prefetch count is reduced once it exceeds the local consumers' total prefetch by this factor.
 const SHRINK_FACTOR: u16 = 3;
+/// The interval at which the source checks an AMQP consumer that has too large a prefetch count, or that has
+/// received nothing since it replaced a retired consumer.
+const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the task that consumes one RabbitMQ queue. The task ends when all handles have been dropped
@@ -66,13 +70,15 @@ impl Source {
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
         let mut task = Task {
+            can_retire: !config.is_private && !config.destination.is_temporary(),
             config,
             channel,
             dispatcher: Dispatcher::default(),
             confirmers: Vec::new(),
             dead_letters: JoinSet::new(),
             requeue_at: None,
-            next_growth_check: 0,
+            next_resize_check: 0,
+            check_at: None,
         };
         context.spawn(async move {
             if let Err(error) = Box::pin(task.run(&mut commands)).await {
@@ -99,8 +105,13 @@ struct Task {
     /// The time at which to return the ready messages to RabbitMQ. Set only while far more messages are ready
     /// than the consumers can take (see `Dispatcher::has_surplus`).
     requeue_at: Option<Instant>,
-    /// The value of `channel.received()` at which the source may next try to increase the prefetch count.
-    next_growth_check: u64,
+    /// The value of `channel.received()` at which the source may next try to change the prefetch count.
+    next_resize_check: u64,
+    /// The time of the next check of the AMQP consumer (see [`CONSUMER_CHECK_INTERVAL`]).
+    check_at: Option<Instant>,
+    /// Whether a replaced AMQP consumer is retired instead of cancelled. `false` for an exclusive queue, which
+    /// does not survive its node, and for a queue that is known to have a single active consumer.
+    can_retire: bool,
 }
 
 impl Task {
@@ -113,6 +124,7 @@ impl Task {
             if !is_open && !holds_messages && self.dead_letters.is_empty() {
                 return self.channel.close(self.config.is_private).await;
             }
+            let wakeup = [wakeup, self.check_at, self.channel.ack_deadline()].into_iter().flatten().min();
             tokio::select! {
                 request = commands.recv(), if is_open => match request {
                     Some(request) => self.execute(request).await?,
@@ -164,23 +176,23 @@ impl Task {
                 self.fill().await?;
             }
             if self.dispatcher.is_pull(subscription) && self.dispatcher.prefetch() <= 1 {
-                // Cancel before the credit is revoked, so that a message in transit still reaches the consumer.
-                self.cancel().await?;
+                // Stop before the credit is revoked, so that a message in transit still reaches the consumer.
+                self.stop_consumer().await?;
             }
         }
         self.dispatcher.apply(command, Instant::now());
         Ok(())
     }
 
-    /// Dispatches messages and sends the pending acks. Also starts, cancels or resizes the AMQP consumer to
+    /// Dispatches messages and sends the pending acks. Also starts, stops or replaces the AMQP consumer to
     /// match the demand of the local consumers.
     async fn flush(&mut self) -> Result<()> {
         self.receive_buffered()?;
-        self.cancel_if_resized().await?;
+        self.stop_if_resized().await?;
         self.channel.ack(take(&mut self.dispatcher.acks)).await?;
         if self.channel.is_full() && self.dispatcher.has_demand() {
             // The window is occupied by messages that a transaction holds or that await redelivery.
-            self.cancel().await?;
+            self.stop_consumer().await?;
         }
         let finished = self.dispatcher.take_finished();
         let now = Instant::now();
@@ -201,36 +213,60 @@ impl Task {
         if self.channel.prefetch() == 0 && (self.dispatcher.has_demand() || prevents_expiry) {
             self.channel.consume(self.dispatcher.prefetch()).await?;
         }
+        let needs_check = self.is_prefetch_too_large() || self.channel.is_replacement_idle();
+        self.check_at = needs_check.then(|| self.check_at.unwrap_or(now + CONSUMER_CHECK_INTERVAL));
         Ok(())
     }
 
-    /// Cancels the AMQP consumer if its prefetch count is far too large or too small, so that it can be
+    fn is_prefetch_too_large(&self) -> bool {
+        self.channel.prefetch() > self.dispatcher.prefetch().saturating_mul(SHRINK_FACTOR)
+    }
+
+    /// Stops the AMQP consumer if its prefetch count is far too large or too small, so that it can be
     /// replaced. The prefetch count of an existing AMQP consumer cannot be changed.
-    async fn cancel_if_resized(&mut self) -> Result<()> {
+    async fn stop_if_resized(&mut self) -> Result<()> {
         let (current, target) = (self.channel.prefetch(), self.dispatcher.prefetch());
-        let is_too_large = current > target.saturating_mul(SHRINK_FACTOR);
-        let is_too_small = current < target - target / 3;
-        if is_too_large || (is_too_small && self.channel.received() >= self.next_growth_check) {
-            self.fill().await?;
-            self.next_growth_check =
-                self.channel.received() + GROWTH_CHECK_DELIVERIES.max(4 * u64::from(current));
+        if current == 0 {
+            return Ok(());
         }
-        // Requeueing a surplus also stops the consumer, and keeps the order of messages that are still arriving.
+        let needs_resize = self.is_prefetch_too_large() || current < target - target / 3;
+        let is_check_due = self.check_at.take_if(|due| *due <= Instant::now()).is_some();
+        if target == 0 || is_check_due || (needs_resize && self.channel.received() >= self.next_resize_check)
+        {
+            self.fill().await?;
+            self.next_resize_check =
+                self.channel.received() + RESIZE_CHECK_DELIVERIES.max(4 * u64::from(current));
+        }
         let is_due = if self.channel.is_full() {
-            is_too_large || is_too_small
+            needs_resize
+        } else if target == 0 {
+            // Requeueing a surplus also stops the consumer, and keeps the order of messages that are still arriving.
+            !self.dispatcher.has_surplus() || self.config.destination.is_temporary()
         } else {
-            is_too_large && (!self.dispatcher.has_surplus() || self.config.destination.is_temporary())
+            // The consumer cannot be retired, because its window is not full. Cancelling would leave its messages
+            // unprotected, so wait for the check, and keep a consumer that holds only the intended number.
+            let holds_few = (1..=target.into()).contains(&self.channel.window_used());
+            is_check_due && self.is_prefetch_too_large() && !holds_few
         };
         if is_due {
-            self.cancel().await?;
+            self.stop_consumer().await?;
         }
         Ok(())
     }
 
     /// Receives messages until the window of the AMQP consumer is full or the queue is empty.
     async fn fill(&mut self) -> Result<()> {
-        let deadline = Instant::now() + FILL_TIMEOUT;
-        while !self.channel.is_full() && Instant::now() < deadline && !self.channel.is_queue_empty().await? {
+        let mut deadline = Instant::now() + FILL_TIMEOUT;
+        while !self.channel.is_full() && !self.channel.is_queue_empty().await? {
+            if Instant::now() >= deadline {
+                if !self.channel.is_replacement_idle() {
+                    break;
+                }
+                // The queue has `x-single-active-consumer` set, and a retired consumer is still the active one.
+                self.can_retire = false;
+                self.channel.cancel_retired().await?;
+                deadline = Instant::now() + FILL_TIMEOUT;
+            }
             if let Ok(delivery) = timeout(FILL_POLL_INTERVAL, self.channel.next()).await {
                 self.accept(delivery?);
             }
@@ -239,9 +275,14 @@ impl Task {
         self.receive_buffered()
     }
 
-    async fn cancel(&mut self) -> Result<()> {
-        for delivery in self.channel.cancel().await? {
-            self.accept(delivery);
+    /// Retires the AMQP consumer if possible, and cancels it otherwise.
+    async fn stop_consumer(&mut self) -> Result<()> {
+        if self.can_retire && self.channel.is_full() {
+            self.channel.retire();
+        } else {
+            for delivery in self.channel.cancel().await? {
+                self.accept(delivery);
+            }
         }
         self.receive_buffered()
     }
