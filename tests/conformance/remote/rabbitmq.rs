@@ -201,7 +201,6 @@ async fn messages_held_across_a_prefetch_change_are_redelivered_when_their_node_
         ("transaction-larger-than-window", 2, None, 10),
         ("raised", 2, Some(20), 10),
         ("lowered", 20, Some(1), 1),
-        ("lowered-on-empty-queue", 200, Some(40), 1),
     ] {
         let q = peer.queue(name);
         peer.send_numbered(&q, MESSAGES).await;

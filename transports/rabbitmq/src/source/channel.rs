@@ -29,6 +29,8 @@ use crate::topology::inspect;
 
 /// The maximum time for which an ack is withheld. It limits the number of duplicates after a process crash.
 const MAX_ACK_DELAY: Duration = Duration::from_secs(10);
+/// The maximum number of retired consumers. A commit or a close needs one round trip to cancel each of them.
+const MAX_RETIRED_CONSUMERS: usize = 100;
 
 pub(crate) struct QueueChannel {
     connection: Arc<Connection>,
@@ -92,11 +94,6 @@ impl QueueChannel {
         self.consumer.as_ref().is_none_or(|consumer| consumer.unacked >= consumer.prefetch.into())
     }
 
-    /// Returns the number of unacknowledged messages of the current AMQP consumer.
-    pub(super) fn window_used(&self) -> usize {
-        self.consumer.as_ref().map_or(0, |consumer| consumer.unacked)
-    }
-
     /// Returns `true` if the current AMQP consumer replaces a retired consumer and has not received a message.
     pub(super) fn is_replacement_idle(&self) -> bool {
         !self.retired.is_empty() && self.consumer.as_ref().is_some_and(|it| it.first_tag > self.last_tag)
@@ -138,13 +135,17 @@ impl QueueChannel {
         Ok(())
     }
 
-    /// Retires the AMQP consumer, whose prefetch window must be full.
-    pub(super) fn retire(&mut self) {
-        debug_assert!(self.is_full());
+    /// Retires the AMQP consumer. Returns `false` if its prefetch window is not full, or if too many consumers
+    /// are already retired.
+    pub(super) fn try_retire(&mut self) -> bool {
+        if !self.is_full() || self.retired.len() == MAX_RETIRED_CONSUMERS {
+            return false;
+        }
         if let Some(consumer) = self.consumer.take() {
             let retired = RetiredConsumer { consumer, withheld_acks: Vec::new(), deadline: None };
             self.retired.insert(self.last_tag, retired);
         }
+        true
     }
 
     /// Cancels all retired consumers and sends their withheld acks.

@@ -198,12 +198,12 @@ impl Task {
         let now = Instant::now();
         self.requeue_at =
             self.dispatcher.has_surplus().then(|| self.requeue_at.unwrap_or(now + SURPLUS_LINGER));
-        if self
-            .requeue_at
-            .take_if(|due| *due <= now || self.dispatcher.subscriptions().next().is_none())
-            .is_some()
-        {
+        let is_unused = self.dispatcher.subscriptions().next().is_none();
+        if self.requeue_at.take_if(|due| *due <= now || is_unused).is_some() {
             self.channel.requeue(self.dispatcher.take_ready()).await?;
+        } else if is_unused {
+            // A retired consumer would block a queue that has a single active consumer.
+            self.channel.cancel_retired().await?;
         }
         for subscription in finished {
             // The router no longer listens if the connection is closing.
@@ -243,10 +243,9 @@ impl Task {
             // Requeueing a surplus also stops the consumer, and keeps the order of messages that are still arriving.
             !self.dispatcher.has_surplus() || self.config.destination.is_temporary()
         } else {
-            // The consumer cannot be retired, because its window is not full. Cancelling would leave its messages
-            // unprotected, so wait for the check, and keep a consumer that holds only the intended number.
-            let holds_few = (1..=target.into()).contains(&self.channel.window_used());
-            is_check_due && self.is_prefetch_too_large() && !holds_few
+            // The consumer cannot be retired, because its window is not full. Cancelling leaves its messages
+            // unprotected, so it waits for the check, by which time the target has often risen again.
+            is_check_due && self.is_prefetch_too_large()
         };
         if is_due {
             self.stop_consumer().await?;
@@ -258,28 +257,30 @@ impl Task {
     async fn fill(&mut self) -> Result<()> {
         let mut deadline = Instant::now() + FILL_TIMEOUT;
         while !self.channel.is_full() && !self.channel.is_queue_empty().await? {
-            if Instant::now() >= deadline {
-                if !self.channel.is_replacement_idle() {
-                    break;
-                }
-                // The queue has `x-single-active-consumer` set, and a retired consumer is still the active one.
-                self.can_retire = false;
-                self.channel.cancel_retired().await?;
-                deadline = Instant::now() + FILL_TIMEOUT;
-            }
             if let Ok(delivery) = timeout(FILL_POLL_INTERVAL, self.channel.next()).await {
                 self.accept(delivery?);
             }
             self.receive_buffered()?;
+            if Instant::now() >= deadline {
+                if !self.channel.is_replacement_idle() {
+                    break;
+                }
+                tracing::info!(
+                    destination = %self.config.destination,
+                    "new RabbitMQ consumer received no messages; assuming a single active consumer queue"
+                );
+                self.can_retire = false;
+                self.channel.cancel_retired().await?;
+                deadline = Instant::now() + FILL_TIMEOUT;
+            }
         }
         self.receive_buffered()
     }
 
     /// Retires the AMQP consumer if possible, and cancels it otherwise.
     async fn stop_consumer(&mut self) -> Result<()> {
-        if self.can_retire && self.channel.is_full() {
-            self.channel.retire();
-        } else {
+        let is_retired = self.can_retire && self.channel.try_retire();
+        if !is_retired {
             for delivery in self.channel.cancel().await? {
                 self.accept(delivery);
             }
