@@ -260,6 +260,33 @@ async fn withheld_ack_is_sent_after_a_timeout_and_on_close() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn provider_cancels_oversized_and_excess_amqp_consumers() {
+    let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
+    let peer = Peer::on_rabbitmq(&broker);
+    let prefetch_counts = || broker.control(0, "list_consumers prefetch_count");
+
+    // A lower prefetch size takes effect even if the queue is empty.
+    let session = peer.session(Auto).await;
+    let consumer =
+        or_timeout(session.create_consumer_with_prefetch(&peer.queue("empty"), 100)).await.unwrap();
+    or_timeout(consumer.set_prefetch(1)).await.unwrap();
+    wait_until("the prefetch count is 1", || prefetch_counts() == "1\n").await;
+    or_timeout(session.close()).await.unwrap();
+
+    // Each receive without prefetch needs a new AMQP consumer, and at most 100 of them stay registered.
+    let (q, session) = (peer.queue("q"), peer.session(Transacted).await);
+    peer.send_numbered(&q, 110).await;
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
+    assert_eq!(receive_summaries(&consumer, 110).await, first_deliveries(1..=110));
+    let is_at_limit =
+        || broker.control(0, "list_channels consumer_count").lines().any(|count| count == "100");
+    wait_until("the channel has 100 consumers", is_at_limit).await;
+    or_timeout(session.commit()).await.unwrap();
+    wait_until("all consumers are cancelled", || prefetch_counts().is_empty()).await;
+}
+
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
 async fn transaction_larger_than_the_prefetch_window_completes_on_a_single_active_consumer_queue() {

@@ -62,6 +62,20 @@ async fn aborted_delivery_is_discarded() {
 }
 
 #[tokio::test]
+async fn new_producer_gets_little_credit_until_its_message_size_is_known() {
+    let server = Server::start("").await;
+    let mut peer = Peer::open(&server).await;
+    let link_credit = |performative, _| match performative {
+        Performative::Flow(flow) => flow.link_credit,
+        _ => None,
+    };
+    peer.attach(sender(0, "orders")).await;
+    assert_eq!(peer.find(link_credit).await, 8);
+    peer.send(transfer(0, 0), &data(1)).await;
+    assert!(peer.find(link_credit).await > 1_000);
+}
+
+#[tokio::test]
 async fn full_queue_blocks_only_the_link_that_sends_to_it() {
     let server = Server::start("").await;
     server.fill("bounded", 10, &data(1)).await;
