@@ -150,7 +150,7 @@ mod tests {
 
     #[test]
     fn invalid_address_is_rejected() {
-        let email = Email { to_address: "nobody".to_owned(), ..email() };
+        let email = Email { to_address: "no-domain".to_owned(), ..email() };
         assert!(matches!(email.to_mime(), Err(EmailError::Address(_))));
     }
 }

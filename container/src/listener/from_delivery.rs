@@ -33,7 +33,7 @@ use crate::beans::{Bean, BeanRequest};
 /// impl FromDelivery for Tenant {
 ///     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
 ///         let tenant = invocation.message().property::<String>("tenant").or_dead_letter()?;
-///         Ok(Self(tenant.unwrap_or_else(|| "nobody".to_owned())))
+///         Ok(Self(tenant.unwrap_or_else(|| "unknown".to_owned())))
 ///     }
 /// }
 /// ```

@@ -185,10 +185,10 @@ async fn url_with_an_unknown_option_unknown_broker_or_unknown_scheme_is_rejected
     assert!(error.to_string().contains("jms.redeliveryPolicy.maximumRedelivery"), "{error}");
     assert!(error.to_string().contains("did you mean `jms.redeliveryPolicy.maximumRedeliveries`"), "{error}");
 
-    let absent = ConnectionFactory::from_url("vm://nobody-at-home").unwrap();
+    let absent = ConnectionFactory::from_url("vm://missing-broker").unwrap();
     let error = absent.create_connection().await.unwrap_err();
     assert!(matches!(error, Error::Provider(ProviderError::Unreachable { .. })), "{error:?}");
-    assert!(error.to_string().contains("vm://nobody-at-home"), "{error}");
+    assert!(error.to_string().contains("vm://missing-broker"), "{error}");
     assert!(error.to_string().contains(broker.broker.name()), "{error}");
 
     let unknown_scheme = ConnectionFactory::from_url("carrier-pigeon://roof");
@@ -225,7 +225,7 @@ async fn dropping_all_handles_releases_broker_resources() {
     let consumer = session.create_consumer(&q).await.unwrap();
     let subscriber = session.create_consumer(&t).await.unwrap();
     broker.send_numbered(&q, 4).await;
-    broker.send(&t, ["to nobody"]).await;
+    broker.send(&t, ["no subscriber"]).await;
     let received = receive_summaries(&consumer, 2).await;
     assert_eq!(received, first_deliveries(1..=2));
     producer.send(&Message::text("never committed")).await.unwrap();

@@ -30,7 +30,7 @@ async fn startup_fails_if_a_vm_url_refers_to_an_unknown_broker() {
          `harbour`?)";
     assert!(errors[0].starts_with(expected), "{errors:?}");
 
-    let factory = ConnectionFactory::from_url("vm://nobody").unwrap();
+    let factory = ConnectionFactory::from_url("vm://missing").unwrap();
     let errors = startup_errors(application("").connection_factory("extra", factory).listeners([])).await;
     assert!(errors[0].starts_with("`connection_factories.extra`"), "{errors:?}");
 }

@@ -59,7 +59,7 @@ async fn error_for_a_locked_data_directory_mentions_the_config_key_and_lock_hold
     let directory = tempfile::tempdir().unwrap();
     let broker_directory = directory.path().join("taken");
     Disk.create_directory(&broker_directory).unwrap();
-    let lock = Disk.lock(&broker_directory.join("lock"), "somebody else").unwrap();
+    let lock = Disk.lock(&broker_directory.join("lock"), "another process").unwrap();
     let builder = || {
         application(CONFIG)
             .set("broker.name", "taken")
@@ -70,7 +70,7 @@ async fn error_for_a_locked_data_directory_mentions_the_config_key_and_lock_hold
     assert_eq!(errors.len(), 1);
     assert!(errors[0].starts_with("`broker.data_directory`: "), "{errors:?}");
     assert!(
-        errors[0].contains(broker_directory.to_str().unwrap()) && errors[0].contains("somebody else"),
+        errors[0].contains(broker_directory.to_str().unwrap()) && errors[0].contains("another process"),
         "{errors:?}"
     );
     drop(lock);

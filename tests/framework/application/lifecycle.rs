@@ -72,11 +72,12 @@ async fn broker_name_can_be_reused_after_the_application_stops() {
 #[tokio::test]
 async fn failed_start_leaves_no_broker_running() {
     let text = "[broker]\nname = \"failing\"";
-    let errors =
-        startup_errors(application(text).listeners([]).set("application.required_listeners", vec!["nobody"]))
-            .await;
+    let errors = startup_errors(
+        application(text).listeners([]).set("application.required_listeners", vec!["missing"]),
+    )
+    .await;
     assert!(
-        errors[0].starts_with("`application.required_listeners`: required listener `nobody` not found"),
+        errors[0].starts_with("`application.required_listeners`: required listener `missing` not found"),
         "{errors:?}"
     );
     application(text).listeners([]).start().await.unwrap();

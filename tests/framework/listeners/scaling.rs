@@ -114,7 +114,7 @@ async fn worker_count_can_be_changed_while_the_container_is_running() {
 async fn paused_container_leaves_messages_queued_until_resumed() {
     let fixture = Fixture::new().await;
     let container = fixture.start(busy::DEF).await;
-    fixture.send("work", "under way").await;
+    fixture.send("work", "before pause").await;
     fixture.log.wait_for(1).await;
     container.pause().unwrap();
     fixture.log.gate.add_permits(1);
@@ -124,10 +124,10 @@ async fn paused_container_leaves_messages_queued_until_resumed() {
 
     fixture.send("work", "for others").await;
     assert_eq!(fixture.drain_texts("work").await, [("for others".to_owned(), 1)]);
-    fixture.send("work", "waits").await;
+    fixture.send("work", "during pause").await;
     container.resume().unwrap();
     fixture.log.gate.add_permits(1);
-    assert_eq!(fixture.log.wait_for(2).await, ["under way", "waits"]);
+    assert_eq!(fixture.log.wait_for(2).await, ["before pause", "during pause"]);
 }
 
 #[tokio::test]

@@ -41,7 +41,7 @@ public final class TemplateApp {
                 template.send(new ActiveMQQueue(other), session -> session.createTextMessage("other"));
                 System.out.println("by name " + text(template.receive(other)));
                 ActiveMQTopic topic = new ActiveMQTopic(arguments[2]);
-                template.send(topic, session -> session.createTextMessage("nobody hears this"));
+                template.send(topic, session -> session.createTextMessage("no subscriber"));
                 converting.convertAndSend(new MessageObj("8", "both"));
                 System.out.println("converted " + converting.receiveAndConvert());
                 template.setReceiveTimeout(50);

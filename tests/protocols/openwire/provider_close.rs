@@ -11,8 +11,8 @@ use crate::log::{capture_warnings, logged};
 use crate::mock_provider::MockProvider;
 use crate::peer::{Peer, queue};
 
-/// Makes the mock provider end the most recently opened subscription. Asserts that the client is told to
-/// close `consumer`.
+/// Makes the mock provider end the most recently opened subscription. Asserts that the acceptor asks the
+/// client to close `consumer`.
 async fn close_from_provider(mock: &MockProvider, peer: &mut Peer, consumer: &ConsumerId) {
     let subscription = *mock.opened.lock().unwrap().last().unwrap();
     let reason = "its queue was removed".to_owned();

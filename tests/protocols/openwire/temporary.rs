@@ -79,7 +79,7 @@ async fn only_the_owner_can_create_delete_or_consume_from_a_temporary_queue() {
     owner.request(change(&replies, DestinationOperation::Add)).await;
     let (class, _) = other.expect_rejection(consumer).await;
     assert_eq!(class, "javax.jms.InvalidDestinationException", "queue belongs to another connection");
-    let unowned = wire::Destination::new(DestinationKind::TemporaryQueue, "nobodys");
+    let unowned = wire::Destination::new(DestinationKind::TemporaryQueue, "unowned");
     let (class, _) = other.expect_rejection(change(&unowned, DestinationOperation::Add)).await;
     assert_eq!(class, "javax.jms.IllegalStateException");
 }

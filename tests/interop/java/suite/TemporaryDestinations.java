@@ -147,7 +147,7 @@ final class TemporaryDestinations {
 
     private static void unknownQueue(TestContext context) throws Exception {
         Session session = context.session();
-        ActiveMQTempQueue queue = new ActiveMQTempQueue("ID:nobody-1-1-1:1:1");
+        ActiveMQTempQueue queue = new ActiveMQTempQueue("ID:unknown-1-1-1:1:1");
         assertThrows(JMSException.class, "sending to an unknown temporary queue",
                 () -> session.createProducer(queue).send(session.createTextMessage("a")));
         // The connection is still usable.

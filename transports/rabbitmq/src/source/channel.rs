@@ -47,8 +47,7 @@ pub(crate) struct QueueChannel {
 struct AmqpConsumer {
     deliveries: lapin::Consumer,
     prefetch: u16,
-    /// The consumer's first delivery tag. Lower tags belong to earlier consumers on the same
-    /// channel.
+    /// The consumer's first delivery tag. Lower tags belong to earlier consumers on the same channel.
     first_tag: u64,
     unacked: usize,
 }
@@ -61,6 +60,7 @@ impl AmqpConsumer {
     }
 }
 
+/// A replaced AMQP consumer that stays registered with RabbitMQ until its messages have been processed.
 struct RetiredConsumer {
     consumer: AmqpConsumer,
     withheld_acks: Vec<u64>,

@@ -110,7 +110,7 @@ struct Task {
     /// The time of the next check of the AMQP consumer (see [`CONSUMER_CHECK_INTERVAL`]).
     check_at: Option<Instant>,
     /// Whether a replaced AMQP consumer is retired instead of cancelled. `false` for an exclusive queue, which
-    /// does not survive its node, and for a queue that is known to have a single active consumer.
+    /// does not survive its node, and for a queue that appears to have `x-single-active-consumer` set.
     can_retire: bool,
 }
 
@@ -202,7 +202,7 @@ impl Task {
         if self.requeue_at.take_if(|due| *due <= now || is_unused).is_some() {
             self.channel.requeue(self.dispatcher.take_ready()).await?;
         } else if is_unused {
-            // A retired consumer would block a queue that has a single active consumer.
+            // A retired consumer would block a queue that has `x-single-active-consumer` set.
             self.channel.cancel_retired().await?;
         }
         for subscription in finished {
@@ -243,8 +243,8 @@ impl Task {
             // Requeueing a surplus also stops the consumer, and keeps the order of messages that are still arriving.
             !self.dispatcher.has_surplus() || self.config.destination.is_temporary()
         } else {
-            // The consumer cannot be retired, because its window is not full. Cancelling leaves its messages
-            // unprotected, so it waits for the check, by which time the target has often risen again.
+            // The consumer cannot be retired, because its window is not full, and a node failure would not requeue
+            // its messages after a cancel. Wait for the periodic check, because the target often rises again.
             is_check_due && self.is_prefetch_too_large()
         };
         if is_due {
@@ -253,7 +253,8 @@ impl Task {
         Ok(())
     }
 
-    /// Receives messages until the window of the AMQP consumer is full or the queue is empty.
+    /// Receives messages until the window of the AMQP consumer is full or the queue is empty. If a replacement
+    /// consumer receives nothing from a non-empty queue, cancels the retired consumers, which may be blocking it.
     async fn fill(&mut self) -> Result<()> {
         let mut deadline = Instant::now() + FILL_TIMEOUT;
         while !self.channel.is_full() && !self.channel.is_queue_empty().await? {
@@ -267,7 +268,7 @@ impl Task {
                 }
                 tracing::info!(
                     destination = %self.config.destination,
-                    "new RabbitMQ consumer received no messages; assuming a single active consumer queue"
+                    "new RabbitMQ consumer received no messages; assuming that `x-single-active-consumer` is set"
                 );
                 self.can_retire = false;
                 self.channel.cancel_retired().await?;

@@ -125,10 +125,10 @@ impl Connection {
                 session.blocked.insert(id);
                 break;
             }
-            // A large message can start only at the beginning of a turn, where the memory check is made.
-            let needs_new_turn =
+            // The memory check above covers one large message, so reschedule the consumer before another.
+            let needs_memory_check =
                 !session.is_writing() && consumer.is_next_large() && !take(&mut may_start_large);
-            if needs_new_turn || self.output.backlog() >= MAX_DELIVERY_BACKLOG_BYTES {
+            if needs_memory_check || self.output.backlog() >= MAX_DELIVERY_BACKLOG_BYTES {
                 self.schedule(id);
                 break;
             }
