@@ -126,6 +126,14 @@ impl Document {
         path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
     }
 
+    /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
+    #[cfg(feature = "testing")]
+    pub(crate) fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
+        let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
+        let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
+        tables.keys().map(|name| key_path::format(&[table, name, key])).collect()
+    }
+
     /// Returns a copy of the document that also contains the settings of the given listener definitions.
     pub(crate) fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
         Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }

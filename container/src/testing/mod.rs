@@ -18,6 +18,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_core::{Clock, Timestamp};
+use tempfile::TempDir;
 use tracing::level_filters::LevelFilter;
 use tracing_subscriber::layer::SubscriberExt;
 
@@ -72,6 +73,10 @@ impl TestApp {
 
     /// Sets the configuration from a TOML string. All connection factories connect to the test broker,
     /// regardless of their URLs. `data_directory` and environment variables are ignored.
+    ///
+    /// The URL of each `[data_sources.NAME]` table is replaced by an empty SQLite database, which survives
+    /// simulated crashes and is deleted after the test. To use another database, name it with
+    /// `.set("data_sources.NAME.url", url)`.
     ///
     /// # Panics
     /// Panics if `text` is not valid TOML.
@@ -128,13 +133,29 @@ impl TestApp {
     /// # Panics
     /// Panics if startup fails.
     pub async fn start(mut self) -> RunningTestApp {
+        // The outbox relay would publish a real database's rows to the test broker, and then delete them.
+        let databases = use_temporary_databases(&mut self.document);
         for (key, value) in self.overrides {
             self.document.set(key, value);
         }
         let Self { document, customizers, listeners, .. } = self;
-        let setup = Setup { document, customizers, listeners, clock: Clock::manual(START_TIME) };
+        let setup = Setup { document, customizers, listeners, databases, clock: Clock::manual(START_TIME) };
         setup.start(SimFileSystem::new(), "").await
     }
+}
+
+/// Points each data source at a new SQLite file. Returns the directory of the files, if there are any.
+fn use_temporary_databases(document: &mut Document) -> Option<TempDir> {
+    let keys = document.key_in_each("data_sources", "url");
+    if keys.is_empty() {
+        return None;
+    }
+    let directory = TempDir::with_prefix("corriere-test-")
+        .unwrap_or_else(|error| panic!("cannot create a directory for the test databases: {error}"));
+    for (index, key) in keys.into_iter().enumerate() {
+        document.set(key, format!("sqlite:{}", directory.path().join(format!("{index}.db")).display()));
+    }
+    Some(directory)
 }
 
 /// Runs a `#[corriere::test]` function on its own runtime.

@@ -8,6 +8,7 @@ use corriere_broker::Broker;
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::JournalStore;
 use corriere_core::Clock;
+use tempfile::TempDir;
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
@@ -20,6 +21,8 @@ use crate::listener::ListenerDef;
 const DIRECTORY: &str = "/test";
 /// Default journal segment size in bytes. Small, because most tests store little data.
 const MAX_FILE_LENGTH: u64 = 1 << 20;
+const DATABASE_HINT: &str = "\nnote: a test replaces each configured database with an empty SQLite database; \
+    to use another one, call `.set(\"data_sources.NAME.url\", url)`";
 
 /// A callback that customizes the application builder each time the test application starts.
 pub(super) type Customizer = Box<dyn Fn(ApplicationBuilder) -> ApplicationBuilder + Send + Sync>;
@@ -30,6 +33,8 @@ pub(super) struct Setup {
     /// Functions that customize the application builder. They are applied in order on every start.
     pub(super) customizers: Vec<Customizer>,
     pub(super) listeners: Vec<ListenerDef>,
+    /// The directory of the databases that replace the configured ones.
+    pub(super) databases: Option<TempDir>,
     pub(super) clock: Clock,
 }
 
@@ -62,11 +67,12 @@ impl Setup {
         for customize in &self.customizers {
             builder = customize(builder);
         }
+        let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
         let application = builder
             .treat_beans_as_fakes()
             .start()
             .await
-            .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}"));
+            .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
         RunningTestApp::new(Instance { setup: self, files, application, broker, config, outcomes, faults })
     }
 }
