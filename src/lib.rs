@@ -62,7 +62,7 @@ pub mod prelude {
     pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
     pub use corriere_macros::{jms_listener, jms_listeners};
     #[cfg(feature = "sql")]
-    pub use corriere_sql::{Inbox, SendInTransaction};
+    pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
     pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
     pub use serde::{Deserialize, Serialize};
 }

@@ -20,7 +20,7 @@ struct Shop {
 impl Shop {
     /// Inserts the order and its outbox message atomically. Returns `false` if the order already exists.
     async fn store(&self, order: &Order) -> anyhow::Result<bool> {
-        let mut transaction = self.pool.begin().await?;
+        let mut transaction = self.pool.begin_write().await?;
         let insert = sqlx::query("INSERT INTO orders VALUES ($1, $2, $3, 'placed') ON CONFLICT DO NOTHING");
         let insert = insert.bind(order.id).bind(&order.email).bind(&order.product);
         if insert.execute(&mut *transaction).await?.rows_affected() == 0 {

@@ -11,7 +11,7 @@ pub use data_source::DataSource;
 pub use dialect::Dialect;
 pub use error::SqlError;
 pub use outbox::{
-    Driver, Inbox, InboxError, InboxTransaction, MESSAGE_KEY, Outbox, OutboxOptions, OutboxStatus,
-    SendInTransaction,
+    BeginWrite, Driver, Inbox, InboxError, InboxTransaction, MESSAGE_KEY, Outbox, OutboxOptions,
+    OutboxStatus, SendInTransaction,
 };
 pub use sqlx;

@@ -7,6 +7,10 @@ use crate::dialect::Dialect;
 
 /// A `sqlx` driver that the outbox and the inbox support: `Postgres`, `MySql`, `Sqlite` or `Any`.
 pub trait Driver: Database {
+    /// Returns the kind of database that `connection` is connected to.
+    #[doc(hidden)]
+    fn dialect(connection: &Self::Connection) -> Dialect;
+
     /// Binds `texts` and then `blob`, runs the statement, and returns the number of affected rows.
     #[doc(hidden)]
     fn execute<'a>(
@@ -20,14 +24,18 @@ pub trait Driver: Database {
 macro_rules! driver {
     ($driver:ty, $dialect:expr) => {
         impl Driver for $driver {
+            fn dialect(connection: &Self::Connection) -> Dialect {
+                let dialect: fn(&Self::Connection) -> Dialect = $dialect;
+                dialect(connection)
+            }
+
             fn execute<'a>(
                 connection: &'a mut Self::Connection,
                 statement: &str,
                 texts: &[&str],
                 blob: Option<Vec<u8>>,
             ) -> BoxFuture<'a, sqlx::Result<u64>> {
-                let dialect: fn(&Self::Connection) -> Dialect = $dialect;
-                let mut query = sqlx::query::<Self>(dialect(connection).sql(statement));
+                let mut query = sqlx::query::<Self>(Self::dialect(connection).sql(statement));
                 for text in texts {
                     query = query.bind(*text);
                 }

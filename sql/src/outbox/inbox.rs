@@ -11,6 +11,7 @@ use sqlx::{Any, Pool, Transaction};
 use thiserror::Error;
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use super::begin::BeginWrite;
 use super::driver::Driver;
 use super::{keys, send};
 
@@ -88,11 +89,7 @@ impl<DB: Driver> Inbox<DB> {
         // A common lock order prevents deadlocks between overlapping batches.
         keys.sort_unstable();
         let listener = keys::bounded(listener.to_owned());
-        // A handler timeout can cancel this call. The MySQL driver would then return a connection with an open
-        // transaction to the pool, so `begin` runs in its own task.
-        let pool = pool.clone();
-        let begin = tokio::spawn(async move { pool.begin().await });
-        let mut transaction = begin.await.map_err(|_| sqlx::Error::WorkerCrashed)??;
+        let mut transaction = pool.begin_write().await?;
         for key in &keys {
             let insert =
                 "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";

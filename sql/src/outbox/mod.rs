@@ -1,5 +1,6 @@
 //! The transactional outbox and the deduplicating inbox.
 
+mod begin;
 mod driver;
 mod inbox;
 mod keys;
@@ -19,6 +20,7 @@ use tokio::sync::Notify;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
+pub use self::begin::BeginWrite;
 pub use self::driver::Driver;
 pub use self::inbox::{Inbox, InboxError, InboxTransaction};
 pub use self::keys::MESSAGE_KEY;

@@ -18,10 +18,10 @@ use super::keys::{self, MESSAGE_KEY};
 /// If a call fails or is cancelled, roll the transaction back.
 ///
 /// ```
-/// use corriere_sql::SendInTransaction;
+/// use corriere_sql::{BeginWrite, SendInTransaction};
 ///
 /// # async fn example(template: corriere_templates::JmsTemplate, pool: sqlx::AnyPool) -> Result<(), Box<dyn std::error::Error>> {
-/// let mut transaction = pool.begin().await?;
+/// let mut transaction = pool.begin_write().await?;
 /// sqlx::query("INSERT INTO orders (id) VALUES (7)").execute(&mut *transaction).await?;
 /// template.to("orders").convert_and_send_in(&mut transaction, &7).await?;
 /// transaction.commit().await?;

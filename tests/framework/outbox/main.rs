@@ -7,6 +7,7 @@ mod crashes;
 mod inbox;
 mod relay;
 mod support;
+mod test_kit;
 
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
@@ -21,6 +22,7 @@ use support::Fixture;
 async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
     relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
     relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
+    relay::transaction_can_read_and_then_write_while_the_relay_runs(&create("read_write")).await;
     relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
     relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
     inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;

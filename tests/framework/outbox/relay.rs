@@ -5,7 +5,7 @@ use corriere::sql::{Driver, MESSAGE_KEY, Outbox};
 use futures_util::future::join_all;
 use sqlx::{Executor, Pool};
 
-use crate::support::{Fixture, broker, builder};
+use crate::support::{Fixture, add_effect, broker, builder};
 
 pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     let fixture = Fixture::start(url).await;
@@ -27,6 +27,23 @@ pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     assert_eq!(headers.priority.level(), 7);
     assert!((secs(1)..=secs(3600)).contains(&headers.expiration.unwrap().since(headers.timestamp)));
     assert!(fixture.drain("orders").await.is_empty());
+    fixture.app.stop().await;
+}
+
+pub(crate) async fn transaction_can_read_and_then_write_while_the_relay_runs(url: &str) {
+    let fixture =
+        Fixture::start_with(url, |builder| builder.set("data_sources.db.outbox_poll_interval", "1ms")).await;
+    for expected in 0..300 {
+        let mut transaction = fixture.pool.begin_write().await.unwrap();
+        let count = sqlx::query_scalar("SELECT COUNT(*) FROM effects");
+        let count: i64 = count.fetch_one(&mut *transaction).await.unwrap();
+        assert_eq!(count, expected);
+        add_effect(&mut transaction, count).await.unwrap();
+        fixture.template.to("orders").convert_and_send_in(&mut transaction, &count).await.unwrap();
+        transaction.commit().await.unwrap();
+    }
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.drain("orders").await.len(), 300);
     fixture.app.stop().await;
 }
 

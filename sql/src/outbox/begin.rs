@@ -1,0 +1,35 @@
+//! Begins transactions that can write on every supported database.
+
+use sqlx::{Pool, Transaction};
+
+use super::driver::Driver;
+use crate::dialect::Dialect;
+
+/// Begins transactions that write.
+pub trait BeginWrite<DB: Driver> {
+    /// Begins a transaction that can read and then write. Cancel safe.
+    ///
+    /// On SQLite, this method waits up to 30 s for the write lock (`BEGIN IMMEDIATE`). A transaction from
+    /// [`Pool::begin`] takes that lock at its first write instead, and fails with `database is locked` if another
+    /// connection has written since its first read. On other databases, the two methods are equivalent.
+    ///
+    /// # Errors
+    /// Fails if the pool has no connection within its timeout, or if the database rejects the transaction.
+    fn begin_write(&self) -> impl Future<Output = sqlx::Result<Transaction<'static, DB>>> + Send;
+}
+
+impl<DB: Driver> BeginWrite<DB> for Pool<DB> {
+    async fn begin_write(&self) -> sqlx::Result<Transaction<'static, DB>> {
+        let pool = self.clone();
+        // If it were cancelled, the MySQL driver would return a connection with an open transaction to the pool.
+        let begin = tokio::spawn(async move {
+            let connection = pool.acquire().await?;
+            let statement = match DB::dialect(&connection) {
+                Dialect::Sqlite => Some(Dialect::Sqlite.sql("BEGIN IMMEDIATE")),
+                Dialect::Postgres | Dialect::MySql => None,
+            };
+            Transaction::begin(connection, statement).await
+        });
+        begin.await.map_err(|_| sqlx::Error::WorkerCrashed)?
+    }
+}
