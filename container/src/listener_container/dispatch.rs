@@ -73,7 +73,7 @@ impl Drop for BusyGuard<'_> {
 /// Invokes the handler and settles `deliveries` according to the result. Only a batch listener has more than one
 /// delivery.
 pub(super) async fn handle(
-    shared: &Shared,
+    shared: &Arc<Shared>,
     chain: &Chain,
     session: &Session,
     deliveries: &[Delivery],
@@ -93,6 +93,12 @@ pub(super) async fn handle(
     busy.finished.store(true, Ordering::Release);
     drop(invocation);
     span::record(&span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
+    if settlement.outcome == DeliveryOutcome::Redelivered && settlement.session_state == SessionState::Usable
+    {
+        // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
+        shared.pool().await_redelivery(busy.worker);
+        shared.grow();
+    }
     // Report before marking the worker idle, so that counters and observer are up to date whenever no worker
     // is busy. The messages of a requeued batch have no outcome yet.
     if settlement.session_state != SessionState::Requeued {

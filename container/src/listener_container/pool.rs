@@ -23,7 +23,16 @@ pub(super) struct Pool {
 struct Entry {
     subscribed: bool,
     invocation: Option<ActiveInvocation>,
+    /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
+    /// nothing else until the delay has passed.
+    awaits_redelivery: bool,
     task: Option<AbortHandle>,
+}
+
+impl Entry {
+    fn is_available(&self) -> bool {
+        self.invocation.is_none() && !self.awaits_redelivery
+    }
 }
 
 /// A handler invocation in progress.
@@ -42,6 +51,8 @@ pub(super) struct ActiveInvocation {
 pub(super) struct Summary {
     pub(super) workers: usize,
     pub(super) busy: usize,
+    /// The workers that can take a new message: they are neither busy nor waiting for a redelivery.
+    pub(super) available: usize,
     pub(super) subscribed: usize,
 }
 
@@ -64,6 +75,7 @@ impl Pool {
         Summary {
             workers: self.workers.len(),
             busy: count(|worker| worker.invocation.is_some()),
+            available: count(Entry::is_available),
             subscribed: count(|worker| worker.subscribed),
         }
     }
@@ -73,15 +85,13 @@ impl Pool {
         (self.workers.len() < self.concurrency.lower()).then(|| self.add())
     }
 
-    /// Adds a worker if all workers are busy and the pool is below its maximum size. Returns the new worker's
-    /// id.
-    pub(super) fn add_if_all_busy(&mut self) -> Option<u64> {
+    /// Adds a worker if none is available and the pool is below its maximum size. Returns the new worker's id.
+    pub(super) fn add_if_none_available(&mut self) -> Option<u64> {
         self.may_grow().then(|| self.add())
     }
 
     pub(super) fn may_grow(&self) -> bool {
-        self.workers.len() < self.concurrency.upper()
-            && self.workers.values().all(|worker| worker.invocation.is_some())
+        self.workers.len() < self.concurrency.upper() && !self.workers.values().any(Entry::is_available)
     }
 
     fn add(&mut self) -> u64 {
@@ -104,7 +114,17 @@ impl Pool {
 
     pub(super) fn set_invocation(&mut self, id: u64, invocation: Option<ActiveInvocation>) {
         if let Some(worker) = self.workers.get_mut(&id) {
+            if invocation.is_some() {
+                worker.awaits_redelivery = false;
+            }
             worker.invocation = invocation;
+        }
+    }
+
+    /// Marks the worker as unavailable until its next handler invocation.
+    pub(super) fn await_redelivery(&mut self, id: u64) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.awaits_redelivery = true;
         }
     }
 
@@ -124,12 +144,17 @@ impl Pool {
     /// Removes the idle worker `id` if the pool exceeds its minimum size. Returns `true` if the worker was
     /// removed.
     ///
-    /// If `keep_last_idle` is set and all other workers are busy, the worker is kept so that it can receive
-    /// new messages.
+    /// The last available worker is kept for new messages while another worker waits for a redelivery. If
+    /// `keep_last_idle` is set, it is also kept while the others are busy.
     pub(super) fn retire_idle(&mut self, id: u64, keep_last_idle: bool) -> bool {
-        let Summary { workers, busy, .. } = self.summary();
-        let is_last_idle = busy > 0 && workers - busy <= 1;
-        !(keep_last_idle && is_last_idle) && self.retire(id, self.concurrency.lower())
+        let is_last_available =
+            self.workers.iter().all(|(other, worker)| worker.is_available() == (*other == id));
+        if is_last_available
+            && (keep_last_idle || self.workers.values().any(|worker| worker.awaits_redelivery))
+        {
+            return false;
+        }
+        self.retire(id, self.concurrency.lower())
     }
 
     fn retire(&mut self, id: u64, bound: usize) -> bool {
@@ -169,6 +194,6 @@ mod tests {
         assert!(pool.retire_surplus(first));
         assert!(!pool.retire_surplus(second));
         assert!(!pool.contains(first) && pool.contains(second));
-        assert_eq!(pool.summary(), Summary { workers: 1, busy: 0, subscribed: 0 });
+        assert_eq!(pool.summary(), Summary { workers: 1, busy: 0, available: 1, subscribed: 0 });
     }
 }

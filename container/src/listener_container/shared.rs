@@ -165,7 +165,7 @@ impl Shared {
         if self.is_stopping() {
             return false;
         }
-        let added = self.update(Pool::add_if_all_busy);
+        let added = self.update(Pool::add_if_none_available);
         if let Some(id) = added {
             self.spawn(id);
         }

@@ -381,11 +381,11 @@ impl Worker {
             && consumer.buffered() > SURPLUS_FACTOR * consumer.prefetch().max(1) as usize
     }
 
-    /// Returns `true` if the pool has an idle worker. Otherwise tries to start a new worker, and returns
+    /// Returns `true` if the pool has an available worker. Otherwise tries to start a new worker, and returns
     /// whether one was started.
     fn find_or_start_worker(&self) -> bool {
-        let summary = self.shared.pool().summary();
-        summary.busy < summary.workers || self.shared.grow()
+        let available = self.shared.pool().summary().available;
+        available > 0 || self.shared.grow()
     }
 }
 

@@ -100,7 +100,8 @@ impl RunningTestApp {
             let counts = broker.counts(destination).unwrap_or_default();
             let delayed = broker.delayed(destination);
             let (is_receiving, status) = (container.is_receiving(), container.status());
-            let has_work = is_receiving && (counts.in_flight > 0 || status.subscribed == 0);
+            let has_work =
+                is_receiving && (counts.in_flight > 0 || status.subscribed < status.workers.max(1));
             // Wait for pending writes, which a crash would otherwise lose.
             let is_idle = !has_work && !is_firing && status.busy == 0 && broker.pending_writes() == 0;
             if is_idle

@@ -1,6 +1,6 @@
 //! Tests for scaling a listener container's workers, changing its concurrency and pausing it.
 
-use corriere::listener::Concurrency;
+use corriere::listener::{AckMode, Concurrency};
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 
@@ -89,6 +89,36 @@ async fn worker_is_added_if_a_message_arrives_while_all_workers_are_busy() {
     fixture.log.wait_for(2).await;
     fixture.log.gate.add_permits(2);
     assert!(with_timeout("the stop", container.stop()).await.is_clean());
+}
+
+#[jms_listener(queue = "work", concurrency = "1-8")]
+async fn picky(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
+    if text == "bad" {
+        return Err("unavailable").or_retry_after(secs(3_600));
+    }
+    log.add(&text);
+    Ok(())
+}
+
+#[tokio::test]
+async fn spare_workers_take_new_messages_while_the_others_wait_for_a_redelivery() {
+    for acknowledge in [AckMode::Auto, AckMode::Transacted] {
+        let fixture = Fixture::new().await;
+        let container = fixture.start_with(picky::DEF, |settings| settings.acknowledge = acknowledge).await;
+        for text in ["bad"; 3].into_iter().chain(["good"; 20]) {
+            fixture.send("work", text).await;
+        }
+        fixture.log.wait_for(20).await;
+
+        // The worker that outlasts the idle timeout can still receive.
+        wait_until("the surplus workers have retired", || {
+            fixture.clock.advance(secs(10));
+            container.status().workers == 1
+        })
+        .await;
+        fixture.send("work", "good").await;
+        fixture.log.wait_for(21).await;
+    }
 }
 
 #[tokio::test]
