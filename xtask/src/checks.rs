@@ -98,8 +98,7 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
             let fast = workspace.test_flags().filter(|flag| !slow.contains(flag));
             workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16").run()?;
         }
-        // Keep the chaos tests short here. `cargo xtask soak` runs them for longer.
-        Check::Tests => workspace.cargo_test().arg("--tests").env(soak::CHAOS_SECONDS_VAR, "10").run()?,
+        Check::Tests => workspace.cargo_test().arg("--tests").run()?,
         Check::Loom => {
             workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
         }

@@ -1,10 +1,12 @@
-//! `cargo xtask interop`: the tests that need external programs.
+//! `cargo xtask interop`: the tests that need external programs, and a short run of those that depend on thread
+//! timing.
 //!
 //! These tests are marked `#[ignore]` and start the programs themselves. They fail if a program is missing.
 
 use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
+use crate::soak;
 use crate::workspace::Workspace;
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
@@ -58,7 +60,12 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
     build_connection_pool(workspace)?;
-    Ok(workspace.cargo_test().args(["--tests", "--", "--ignored"]).run()?)
+    // The chaos tests are short here. `cargo xtask soak` runs them for longer.
+    Ok(workspace
+        .cargo_test()
+        .args(["--tests", "--", "--ignored"])
+        .env(soak::CHAOS_SECONDS_VAR, "10")
+        .run()?)
 }
 
 /// Installs the JDK, ActiveMQ, Spring, PostgreSQL and RabbitMQ if they are missing.

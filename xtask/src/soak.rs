@@ -9,6 +9,7 @@ use clap::Args;
 use crate::workspace::Workspace;
 
 pub(crate) const CASES_VAR: &str = "CORRIERE_CASES";
+const SEED_VAR: &str = "CORRIERE_SEED";
 pub(crate) const CHAOS_SECONDS_VAR: &str = "CORRIERE_CHAOS_SECONDS";
 /// Number of chaos scenarios. Each runs for the time set in [`CHAOS_SECONDS_VAR`].
 const CHAOS_SCENARIOS: u64 = 2;
@@ -33,27 +34,35 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let Options { minutes, chaos_minutes, seed, cases } = *options;
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     let randomized = workspace.test_group_flags("randomized")?;
+    let timing = workspace.test_group_flags("timing")?;
     let chaos = workspace.test_group_flags("chaos")?;
-    workspace.cargo_test().args(&randomized).arg("--no-run").run()?;
+    workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();
     for round in (0..).take_while(|round| *round == 0 || start.elapsed().as_secs() / 60 < minutes) {
         let seed = round_seed(first_seed, round);
         eprintln!("\n==> round {}, seed {seed}", round + 1);
-        let env = [(CASES_VAR, cases), ("CORRIERE_SEED", seed), ("CORRIERE_KILLS", 200)];
-        let tests = workspace.cargo_test().args(&randomized);
-        tests.envs(env.map(|(name, value)| (name, value.to_string()))).run().with_context(|| {
+        let tests = |cases: u64| {
+            let env =
+                [(CASES_VAR, cases), (SEED_VAR, seed), ("PROPTEST_RNG_SEED", seed), ("CORRIERE_KILLS", 50)];
+            workspace.cargo_test().envs(env.map(|(name, value)| (name, value.to_string())))
+        };
+        let reproduce = || {
             format!(
                 "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --seed {seed} --cases {cases}"
             )
-        })?;
+        };
+        tests(cases).arg("--lib").args(&randomized).run().with_context(reproduce)?;
+        // These cases take far longer than a simulated history.
+        let timed = tests(cases.div_ceil(10)).args(&timing).args(["--", "--ignored", "_at_random_times_"]);
+        timed.run().with_context(reproduce)?;
     }
 
     if chaos_minutes > 0 {
         eprintln!("\n==> chaos test, {chaos_minutes} minutes, seed {first_seed}");
         let seconds = chaos_minutes.saturating_mul(60) / CHAOS_SCENARIOS;
-        let env = [("CORRIERE_CHAOS_SEED", first_seed.to_string()), (CHAOS_SECONDS_VAR, seconds.to_string())];
-        workspace.cargo_test().args(chaos).args(["--", "--nocapture"]).envs(env).run()?;
+        let env = [(SEED_VAR, first_seed.to_string()), (CHAOS_SECONDS_VAR, seconds.to_string())];
+        workspace.cargo_test().args(chaos).args(["--", "--ignored", "--nocapture"]).envs(env).run()?;
     }
     Ok(())
 }

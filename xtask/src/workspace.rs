@@ -105,7 +105,7 @@ mod tests {
     #[test]
     fn unknown_binary_in_a_test_group_is_rejected() {
         let mut workspace = Workspace::load().unwrap();
-        for group in ["slow", "randomized", "chaos"] {
+        for group in ["slow", "randomized", "timing", "chaos"] {
             workspace.test_group_flags(group).unwrap();
         }
         workspace.metadata.packages[0].metadata["xtask"]["slow"] = vec!["typo"].into();

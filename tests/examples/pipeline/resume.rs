@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 use std::thread;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::Duration;
 
 use corriere_templates::{JsonConverter, MessageConverter};
 use corriere_tests::random::{Random, env_u64};
@@ -111,8 +111,9 @@ fn pipeline_resumes_after_sigterm() {
 }
 
 #[test]
-fn repeatedly_killing_the_pipeline_neither_loses_nor_duplicates_orders() {
-    let seed = env_u64("CORRIERE_SEED").unwrap_or_else(seed_from_clock);
+#[ignore = "depends on process timing; run `cargo xtask soak`"]
+fn killing_the_pipeline_at_random_times_neither_loses_nor_duplicates_orders() {
+    let seed = env_u64("CORRIERE_SEED").unwrap_or(1);
     let kills = env_u64("CORRIERE_KILLS").unwrap_or(20);
     println!("to reproduce: CORRIERE_SEED={seed} CORRIERE_KILLS={kills}");
     let rounds = u32::try_from(kills.div_ceil(2)).unwrap();
@@ -192,8 +193,4 @@ fn assert_dead_letters(data: &Path, rounds: u32) {
         .map(|(category, count)| (category, count * u64::from(rounds)));
     assert_eq!(reasons, expected.collect());
     assert!(dead_letters::on_queue(data, "DLQ.shop.emails").is_empty());
-}
-
-fn seed_from_clock() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64
 }

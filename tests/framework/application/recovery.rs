@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere::core::{Destination, SendOptions};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
+use corriere_tests::client_helpers::wait_until;
 use tokio::sync::{Notify, Semaphore};
 
 const TEST_TIMEOUT: Duration = Duration::from_secs(120);
@@ -88,15 +89,18 @@ fn on_work_blocking(text: String, delivery: Delivery, watch: Bean<DeliveryProbe>
     std::thread::sleep(Duration::from_mins(10));
 }
 
-fn pause(app: &RunningTestApp, id: &str) {
-    app.application().container(id).unwrap().pause().unwrap();
+/// Pauses a listener, and waits until the broker can no longer dispatch to it.
+async fn pause(app: &RunningTestApp, id: &str) {
+    let container = app.application().container(id).unwrap();
+    container.pause().unwrap();
+    wait_until("the consumer is closed", || container.status().subscribed == 0).await;
 }
 
 #[corriere::test]
 async fn queued_message_is_delivered_after_crash(app: TestApp) {
     let watch = DeliveryProbe::open();
     let app = app.bean(watch.clone()).listeners([on_work::DEF]).start().await;
-    pause(&app, "on_work");
+    pause(&app, "on_work").await;
     app.send("work", "one").await;
     assert_eq!(watch.seen(), []);
     let app = app.crash().await;

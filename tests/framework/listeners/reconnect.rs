@@ -1,7 +1,14 @@
 //! Tests how listener containers behave when the broker is unavailable or restarts.
 
+use std::sync::Mutex;
+
 use corriere::listener_container::ListenerContainer;
 use corriere::prelude::*;
+use corriere_core::ConnectionFactory;
+use corriere_core::provider::{
+    Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+};
+use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
 use crate::support::{Fixture, Log, queue, start_broker, wait_until, with_timeout};
 
@@ -68,4 +75,52 @@ async fn container_can_start_and_stop_while_the_broker_is_unavailable() {
     let _broker = start_broker(&name, &fixture.clock);
     with_timeout("the container to be ready", container.ready()).await;
     assert_eq!(container.status().subscribed, 2);
+}
+
+#[jms_listener(queue = "a", ack = "individual")]
+async fn always_fails(delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {
+    log.add(delivery.delivery_count().to_string());
+    Err(ListenerError::retry_after(secs(0), "failed"))
+}
+
+/// The broker can notice a lost connection before the client does. Another consumer then sees a count that
+/// includes an attempt whose handler has not been called yet.
+#[tokio::test]
+async fn handler_is_called_for_an_attempt_that_was_recorded_just_before_the_connection_was_lost() {
+    let fixture = Fixture::new().await;
+    let factory = ConnectionFactory::from_url(&format!("cutting://{}", fixture.broker.name())).unwrap();
+    let _container = fixture.start_with(always_fails::DEF, |settings| settings.factory = factory).await;
+    fixture.send("a", "order").await;
+    wait_until("the connection is cut", || LOST_RESPONSE.lock().unwrap().is_some()).await;
+
+    let consumer = fixture.session.create_consumer(&queue("a")).await.unwrap();
+    let delivery = with_timeout("the redelivery", consumer.receive()).await.unwrap().unwrap();
+    assert_eq!(delivery.delivery_count(), 4);
+    assert_eq!(fixture.log.all(), ["1", "2"]);
+
+    LOST_RESPONSE.lock().unwrap().take().unwrap().confirm(Err(ProviderError::ConnectionLost));
+    assert_eq!(fixture.log.wait_for(3).await, ["1", "2", "3"]);
+}
+
+static LOST_RESPONSE: Mutex<Option<Confirmer>> = Mutex::new(None);
+
+inventory::submit! {
+    ProviderScheme { scheme: "cutting", open: |name| intercepted_provider(name, || CutAtThirdDelivery) }
+}
+
+/// Ends the broker's side of the connection once the broker has recorded the third delivery.
+#[derive(Debug)]
+struct CutAtThirdDelivery;
+
+impl Interceptor for CutAtThirdDelivery {
+    fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
+        if !matches!(command, Command::MarkDelivered { number: 3, .. }) {
+            return broker.submit(command);
+        }
+        broker.submit_oneway(command);
+        broker.submit_oneway(Command::Close);
+        let (response, receipt) = Receipt::pending();
+        *LOST_RESPONSE.lock().unwrap() = Some(response);
+        receipt
+    }
 }

@@ -26,7 +26,7 @@
 //! `tcp:`. [`deployment::InProcess`] runs the broker on a simulated file system that supports power failures;
 //! half of the clients use `vm:`.
 //!
-//! Each test prints its seed. Set `CORRIERE_CHAOS_SEED` to reproduce the plan; the timing will still vary.
+//! Each test prints its seed. Set `CORRIERE_SEED` to reproduce the plan; the timing will still vary.
 //! `CORRIERE_CHAOS_SECONDS` sets the duration per deployment (default: 25). Longer durations repeat 25-second
 //! runs on the same data directory.
 
@@ -43,7 +43,7 @@ mod producers;
 mod runner;
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use tokio::sync::Mutex;
 
@@ -57,12 +57,14 @@ const RUN_DURATION: Duration = Duration::from_secs(25);
 static SERIAL: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "depends on thread timing; run `cargo xtask soak`"]
 async fn killing_the_process_neither_loses_nor_duplicates_messages() {
     let _guard = SERIAL.lock().await;
     run_repeatedly(Deployment::ChildProcess(Box::new(ChildProcess::start().await))).await;
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "depends on thread timing; run `cargo xtask soak`"]
 async fn power_failures_neither_lose_nor_duplicate_messages() {
     let _guard = SERIAL.lock().await;
     run_repeatedly(Deployment::InProcess(Box::new(InProcess::start().await))).await;
@@ -70,18 +72,14 @@ async fn power_failures_neither_lose_nor_duplicate_messages() {
 
 /// Repeats chaos runs until the configured duration has elapsed.
 async fn run_repeatedly(deployment: Deployment) {
-    let first = env_u64("CORRIERE_CHAOS_SEED").unwrap_or_else(seed_from_clock);
+    let first = env_u64("CORRIERE_SEED").unwrap_or(1);
     let total = env_u64("CORRIERE_CHAOS_SECONDS").map_or(RUN_DURATION, Duration::from_secs);
     let (deployment, start) = (Arc::new(deployment), Instant::now());
     let mut seeds = Random::new(first);
     let mut seed = first;
     while start.elapsed() < total {
-        println!("to repeat this run: CORRIERE_CHAOS_SEED={seed}");
+        println!("to repeat this run: CORRIERE_SEED={seed}");
         runner::run(&deployment, seed, RUN_DURATION.min(total)).await;
         seed = seeds.next();
     }
-}
-
-fn seed_from_clock() -> u64 {
-    SystemTime::now().duration_since(UNIX_EPOCH).unwrap().as_nanos() as u64
 }

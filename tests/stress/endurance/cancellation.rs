@@ -23,12 +23,14 @@ const MEMORY_LIMIT_BYTES: u64 = 16_000;
 type MessageKey = (u64, u64);
 
 #[test]
-fn cancelling_client_calls_neither_loses_nor_duplicates_messages() {
+#[ignore = "depends on thread timing; run `cargo xtask soak`"]
+fn cancelling_calls_at_random_times_neither_loses_nor_duplicates_messages() {
     for_seeds(60, Duration::from_secs(12), |seed| run(seed, 4));
 }
 
 #[test]
-fn cancelling_client_calls_does_not_reorder_messages_from_one_producer() {
+#[ignore = "depends on thread timing; run `cargo xtask soak`"]
+fn cancelling_calls_at_random_times_does_not_reorder_messages_from_one_producer() {
     for_seeds(30, Duration::from_secs(8), |seed| run(seed, 1));
 }
 

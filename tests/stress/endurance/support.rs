@@ -4,7 +4,7 @@ use std::future::{Future, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
-use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, Instant};
 
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig};
@@ -55,10 +55,7 @@ pub(crate) async fn maybe_cancel<F: Future>(random: &mut Random, future: F) -> P
 /// Starts no new case after `time_limit`.
 pub(crate) fn for_seeds<F: Future<Output = ()>>(cases: u64, time_limit: Duration, case: impl Fn(u64) -> F) {
     let requested_cases = env_u64("CORRIERE_CASES");
-    let first = env_u64("CORRIERE_SEED").unwrap_or_else(|| {
-        let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-        now.as_secs() ^ u64::from(now.subsec_nanos()).rotate_left(32)
-    });
+    let first = env_u64("CORRIERE_SEED").unwrap_or(1);
     let start = Instant::now();
     for index in 0..requested_cases.unwrap_or(cases) {
         if index > 0 && requested_cases.is_none() && start.elapsed() > time_limit {

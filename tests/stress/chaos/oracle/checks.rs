@@ -1,5 +1,7 @@
 //! The oracle's final invariant checks, which run after the consumers have drained all queues.
 
+use std::sync::atomic::Ordering;
+
 use super::state::{Entry, QueueCopy, SendOutcome, State, Transaction};
 use super::{AckState, MessageKey, Oracle, TransactionStatus};
 
@@ -23,6 +25,8 @@ pub(crate) struct Summary {
     /// The number of redeliveries that occurred because an automatic ack was lost when the client or broker
     /// failed.
     pub(crate) acks_lost: u64,
+    /// The number of redeliveries on a lost connection whose handler was called after the next delivery.
+    pub(crate) overtaken: u64,
     pub(crate) subscriptions_removed: u64,
 }
 
@@ -65,7 +69,9 @@ impl Oracle {
                 SendOutcome::NotSent => &mut summary.not_sent,
             } += 1;
             summary.dead_letters += entry.dead_letters as u64;
-            for QueueCopy { queue, deliveries } in &entry.copies {
+            for copy @ QueueCopy { queue, deliveries } in &entry.copies {
+                summary.overtaken +=
+                    (0..deliveries.len()).map(|index| copy.overtaken_by(index) as u64).sum::<u64>();
                 let delivered = deliveries.len() as u64;
                 summary.delivered += delivered;
                 summary.durable_deliveries += if self.queues[*queue].topic.is_some() { delivered } else { 0 };
@@ -88,6 +94,10 @@ impl Oracle {
     }
 
     fn final_violation(&self, state: &State, entry: &Entry) -> Option<&'static str> {
+        let may_flag = self.may_flag.load(Ordering::SeqCst);
+        if entry.copies.iter().any(|enqueued| enqueued.has_inflated_count(may_flag)) {
+            return Some("has a delivery count that is too high");
+        }
         let was_delivered = entry.copies.iter().any(|enqueued| !enqueued.deliveries.is_empty());
         match state.send_outcome(entry) {
             SendOutcome::NotSent if was_delivered || entry.dead_letters > 0 => {

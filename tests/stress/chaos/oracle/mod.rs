@@ -262,13 +262,7 @@ impl Oracle {
             _ if is_stale => None,
             _ if state.is_removed(name, queue) => Some("survived the removal of its subscription"),
             Some(limit) if count > limit + 1 => Some("exceeded the redelivery limit"),
-            _ if count == 2
-                && copies[number].deliveries.is_empty()
-                && self.may_flag.load(Ordering::SeqCst) =>
-            {
-                None
-            }
-            _ => copies[number].check_delivery(link, count, &state.graceful_generations),
+            _ => copies[number].check_delivery(link, &state.graceful_generations),
         };
         let enqueued = &mut state.entry_mut(name).copies[number];
         let index = enqueued.deliveries.len();

@@ -190,21 +190,39 @@ impl QueueCopy {
         self.deliveries.iter().any(|delivery| !delivery.is_stale)
     }
 
-    /// Checks whether the broker was allowed to deliver this copy of the message over `link` with delivery
-    /// count `count`. `graceful_generations` identifies the broker instances that shut down gracefully.
+    /// Returns whether a delivery count includes an attempt that never reached an application. If `may_flag`
+    /// is set, the first delivery may have a count of 2.
+    ///
+    /// This can only be decided at the end of a run. A listener reports a redelivery to the broker, and waits
+    /// for the response before it calls the handler. If the connection is lost during that wait, the broker
+    /// counts the attempt and can deliver the message to another client before the handler is called.
+    pub(super) fn has_inflated_count(&self, may_flag: bool) -> bool {
+        self.deliveries.iter().enumerate().any(|(index, delivery)| {
+            if delivery.is_stale || (may_flag && index == 0 && delivery.count == 2) {
+                return false;
+            }
+            delivery.count as usize > 1 + index + self.overtaken_by(index)
+        })
+    }
+
+    /// Returns how many earlier redeliveries on lost connections reached their handlers after delivery `index`.
+    pub(super) fn overtaken_by(&self, index: usize) -> usize {
+        let earlier_counts = 2..self.deliveries[index].count;
+        let later = self.deliveries[index + 1..].iter();
+        later.filter(|later| later.is_stale && earlier_counts.contains(&later.count)).count()
+    }
+
+    /// Checks whether the broker was allowed to deliver this copy of the message over `link`.
+    /// `graceful_generations` identifies the broker instances that shut down gracefully.
     ///
     /// Returns a description of the violation, or `None` if the delivery is valid.
     pub(super) fn check_delivery(
         &self,
         link: &Arc<Link>,
-        count: u32,
         graceful_generations: &BTreeSet<u64>,
     ) -> Option<&'static str> {
         if self.deliveries.iter().any(|delivery| delivery.outcome.is_final()) {
             return Some("was redelivered after a confirmed settlement");
-        }
-        if count as usize > 1 + self.deliveries.len() {
-            return Some("has a delivery count that is too high");
         }
         let last = self.deliveries.iter().rfind(|delivery| !delivery.is_stale)?;
         let same_generation = last.link.generation == link.generation;

@@ -444,6 +444,25 @@ fn detects_inflated_delivery_count() {
 }
 
 #[test]
+fn attempt_on_a_lost_connection_counts_only_if_its_handler_is_called() {
+    for is_called in [true, false] {
+        let (fixture, lost, other) = (fixture(), client("lost"), client("other"));
+        let order = fixture.send(TO_ORDERS);
+        for count in [1, 2] {
+            fixture.release(fixture.receive(&lost, ORDERS, order, count, AckState::Unsettled));
+        }
+        lost.mark_lost();
+        fixture.receive(&other, ORDERS, order, 4, AckState::AutoAcked);
+        if is_called {
+            fixture.receive(&lost, ORDERS, order, 3, AckState::Unsettled);
+            fixture.assert_valid();
+        } else {
+            fixture.assert_violation("has a delivery count that is too high");
+        }
+    }
+}
+
+#[test]
 fn delivery_to_an_already_disconnected_client_is_ignored() {
     let (fixture, consumer) = (fixture(), client("consumer"));
     let order = fixture.send(TO_ORDERS);
