@@ -31,7 +31,7 @@ const SCHEDULE_COLUMNS = [
 ];
 
 function showMessage(source, name, { message, state, size, failed_deliveries }) {
-  const filter = { ids: [message.id] };
+  const filter = { ids: [message.send_id ?? message.id] };
   const { type, text, binary } = decodeBody(message.body);
   const cause = message.properties.dlqDeliveryFailureCause;
   const properties = Object.entries(message.properties).map(([key, value]) => {

@@ -22,7 +22,6 @@
 use std::sync::Arc;
 
 use crate::destination::{Destination, DestinationError, DestinationKind};
-use crate::id::MessageId;
 use crate::message::{Message, Properties, Value};
 
 /// The prefix of the name of every advisory topic.
@@ -148,14 +147,14 @@ pub enum Advisory {
         /// The destination that held the message.
         destination: Destination,
         /// The message id, or `None` if the broker discarded the message without loading it from disk.
-        message_id: Option<MessageId>,
+        message_id: Option<String>,
     },
     /// A message was moved to a dead-letter queue after failed deliveries.
     DeadLettered {
         /// The destination that held the message.
         destination: Destination,
         /// The message id.
-        message_id: Option<MessageId>,
+        message_id: Option<String>,
     },
     /// Messages are waiting for a consumer whose prefetch window is full.
     SlowConsumer(ConsumerDetails),
@@ -213,7 +212,7 @@ impl Advisory {
         let text = |name: &str| message.property::<Arc<str>>(name).ok().flatten();
         let flag = |name: &str| message.property::<bool>(name).ok().flatten().unwrap_or(false);
         let destination = || text(DESTINATION)?.parse::<Destination>().ok();
-        let message_id = || text(MESSAGE_ID)?.parse::<MessageId>().ok();
+        let message_id = || text(MESSAGE_ID).map(|id| id.to_string());
         let consumer = || {
             Some(ConsumerDetails {
                 id: text("consumerId")?,
@@ -287,7 +286,7 @@ impl Advisory {
             Self::ProducerClosed { id } => set("producerId", id.into()),
             Self::Expired { destination, message_id } | Self::DeadLettered { destination, message_id } => {
                 set(DESTINATION, destination.to_string().into());
-                set(MESSAGE_ID, message_id.as_ref().map(ToString::to_string).into());
+                set(MESSAGE_ID, message_id.clone().into());
             }
             Self::Full { destination, limit } => {
                 set(DESTINATION, destination.to_string().into());

@@ -77,7 +77,12 @@ connection_scoped_ids! {
     SubscriptionId;
 }
 
-/// A `JMSMessageID`, consisting of a producer id and a sequence number.
+/// The prefix that makes a `JMSMessageID` of an AMQP string id that does not start with `ID:` (AMQP JMS Mapping,
+/// section 3.2.1.1).
+pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
+
+/// The id of one send, consisting of a producer id and a sequence number. It is also the `JMSMessageID`, unless
+/// the message has a [preserved id](crate::Headers::preserved_id).
 ///
 /// The string form follows ActiveMQ: `ID:<process>-<start>-<connection>:<session>:<producer>:<sequence>`.
 /// Everything before the last colon identifies the producer.

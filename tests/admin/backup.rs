@@ -106,6 +106,29 @@ async fn imported_messages_and_subscriptions_match_the_export() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn preserved_ids_survive_import_and_export_and_select_messages() {
+    let (app, client) = start("").await;
+    let message = |sequence| json!({ "message": { "id": "ID:AMQP_ULONG:1", "send_id": format!("ID:p:1:1:{sequence}"), "amqp_sections": "AA==" } });
+    let header = json!({ "header": { "version": 1, "broker": "other", "time": 0 } });
+    let records = [
+        header,
+        json!({ "queue": { "name": "work" } }),
+        message(1),
+        message(2),
+        json!({ "end": { "messages": 2 } }),
+    ];
+    client.ok("POST import", &records.map(|record| record.to_string()).join("\n"));
+    assert_eq!(client.ok("POST queues/work/purge", r#"{"ids": ["ID:p:1:1:2"]}"#)["done"], 1);
+    let (_, export) = client.call("GET export", "");
+    assert!(
+        export.contains(r#""id":"ID:AMQP_ULONG:1","send_id":"ID:p:1:1:1""#) && export.contains("AA=="),
+        "{export}"
+    );
+    assert_eq!(client.ok("POST queues/work/purge", r#"{"ids": ["ID:AMQP_ULONG:1"]}"#)["done"], 1);
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn import_restores_purged_messages_in_order_without_rejecting_them_as_duplicates() {
     let (app, client) = start("").await;
     client.send("queues/work", 2);

@@ -20,7 +20,7 @@ const DIFFERENCES: &[(&str, &str, &str, &str)] = &[
     ("unlike types", "i <> s", "F", "T"),
     ("string ordering", "s >= s", "F", "T"),
     ("boolean ordering", "t >= t", "F", "T"),
-    ("IN on a non-string", "i NOT IN ('5')", "T", "U"),
+    ("NOT LIKE on a non-string", "i NOT LIKE '5'", "F", "T"),
     ("non-boolean condition", "NOT i", "U", "T"),
     ("NOT precedence", "NOT i = 6", "T", "F"),
     ("narrow right operand", "i = b", "T", "F"),
@@ -192,8 +192,8 @@ fn grammar(rule: &str) -> &'static str {
             "{flag}|NOT {flag}|{flag} {equal} {truth}|{name} IS {not}NULL|{name} = {right}|{name} = '{text}'|\
              {left} {equal} {right}|{left} {order} {bound}|any {order} {bound}|\
              {left} {not}BETWEEN {bound} AND {bound}|any {not}BETWEEN {bound} AND {bound}|\
-             {string} {equal} '{text}'|{string} {equal} s|{string} {not}IN ('{text}', '{text}', '{text}')|\
-             {name} {not}LIKE '{pattern}'|s {not}like '{pattern}'|{string} {not}LIKE '{pattern}' ESCAPE '!'|\
+             {string} {equal} '{text}'|{string} {equal} s|{name} {not}IN ('{text}', '{text}', '{text}')|\
+             {name} LIKE '{pattern}'|s {not}like '{pattern}'|{string} {not}LIKE '{pattern}' ESCAPE '!'|\
              JMSDeliveryMode {equal} 'PERSISTENT'|JMSDeliveryMode IN ('NON_PERSISTENT')"
         }
         // Adding 0 avoids "negative zero", and `f` stays out of sums because of "float arithmetic".

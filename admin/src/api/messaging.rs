@@ -74,6 +74,8 @@ async fn send_to(
 fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
     let assigned = [
         ("id", data.id.is_some()),
+        ("send_id", data.send_id.is_some()),
+        ("amqp_sections", data.amqp_sections.is_some()),
         ("destination", data.destination.is_some()),
         ("timestamp", data.timestamp.is_some()),
         ("expiration", data.expiration.is_some()),

@@ -7,7 +7,7 @@ use std::collections::HashSet;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_broker::{OperationCounts, QueueHandle};
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, Headers, Message};
 use corriere_net::security::Permission;
 
 use super::dead_letters::cause_group;
@@ -116,9 +116,13 @@ pub(super) fn compile_filter(filter: MessageFilter) -> ApiResult<impl Fn(&Messag
     let selector = parse_selector(filter.selector.as_deref())?;
     let ids: Option<HashSet<String>> = filter.ids.map(HashSet::from_iter);
     Ok(move |message: &Message| {
-        let id = message.headers().message_id.as_ref();
+        let Headers { message_id, preserved_id, .. } = message.headers();
+        let is_listed = |ids: &HashSet<String>| {
+            preserved_id.as_deref().is_some_and(|id| ids.contains(id))
+                || message_id.as_ref().is_some_and(|id| ids.contains(&id.to_string()))
+        };
         selector.as_ref().is_none_or(|selector| selector.matches(message))
-            && ids.as_ref().is_none_or(|ids| id.is_some_and(|id| ids.contains(&id.to_string())))
+            && ids.as_ref().is_none_or(is_listed)
             && filter.cause.as_ref().is_none_or(|cause| *cause == cause_group(message))
     })
 }

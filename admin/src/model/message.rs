@@ -18,6 +18,9 @@ pub struct MessageData {
     /// The message id (`JMSMessageID`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub id: Option<String>,
+    /// The unique id of the send. Set only if `id` was preserved from an AMQP client or another broker.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub send_id: Option<String>,
     /// The destination to which the message was sent (`JMSDestination`).
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination: Option<String>,
@@ -52,6 +55,9 @@ pub struct MessageData {
     /// The body. Default: no body.
     #[serde(default)]
     pub body: BodyData,
+    /// The original encoding of a message from an AMQP client, in Base64.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub amqp_sections: Option<String>,
 }
 
 /// A message body, such as `{"text": "hello"}`.
@@ -90,7 +96,12 @@ impl From<&Message> for MessageData {
         let headers = message.headers();
         let entry = |(name, value): (&str, &Value)| (name.to_owned(), TypedValue(value.clone()));
         Self {
-            id: headers.message_id.as_ref().map(ToString::to_string),
+            id: headers.jms_message_id(),
+            send_id: match (&headers.preserved_id, &headers.message_id) {
+                (Some(_), Some(id)) => Some(id.to_string()),
+                _ => None,
+            },
+            amqp_sections: message.amqp_sections().map(|sections| BASE64_STANDARD.encode(sections)),
             destination: headers.destination.as_ref().map(ToString::to_string),
             persistent: Some(headers.is_persistent()),
             priority: Some(headers.priority.level()),
@@ -118,8 +129,15 @@ impl TryFrom<MessageData> for Message {
 
     fn try_from(data: MessageData) -> Result<Self, InvalidMessage> {
         let mut message = Self::new(data.body.try_into()?);
+        let sections = data.amqp_sections.map(|text| BASE64_STANDARD.decode(text)).transpose();
+        message.set_amqp_sections(sections.map_err(invalid("amqp_sections"))?.map(Into::into));
+        let (message_id, preserved_id) = match data.send_id {
+            Some(send_id) => (Some(parse_id(&send_id, "send_id")?), data.id.map(Into::into)),
+            None => (data.id.map(|id| parse_id(&id, "id")).transpose()?, None),
+        };
         *message.headers_mut() = Headers {
-            message_id: data.id.as_deref().map(parse_id).transpose()?,
+            message_id,
+            preserved_id,
             destination: data.destination.map(|it| it.parse()).transpose().map_err(invalid("destination"))?,
             delivery_mode: match data.persistent {
                 Some(false) => DeliveryMode::NonPersistent,
@@ -145,9 +163,9 @@ impl TryFrom<MessageData> for Message {
 }
 
 /// Parses a message id. The `ID:` prefix is optional, because a Java client can configure another prefix.
-fn parse_id(text: &str) -> Result<MessageId, InvalidMessage> {
+fn parse_id(text: &str, field: &'static str) -> Result<MessageId, InvalidMessage> {
     let parts = text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
-    let (producer, sequence) = parts.ok_or("expected `<producer>:<sequence>`").map_err(invalid("id"))?;
+    let (producer, sequence) = parts.ok_or("expected `<producer>:<sequence>`").map_err(invalid(field))?;
     Ok(MessageId { producer: producer.into(), sequence })
 }
 

@@ -114,7 +114,8 @@ pub struct MessageFilter {
     /// A message selector.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub selector: Option<String>,
-    /// Selects only the messages with these ids.
+    /// Selects only the messages with these ids, and at most as many messages as there are ids. Use a message's
+    /// `send_id` if it has one, because AMQP clients can give several messages the same `id`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub ids: Option<Vec<String>>,
     /// Selects only dead letters with this failure cause. Use a `cause` value returned by

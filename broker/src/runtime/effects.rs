@@ -68,7 +68,7 @@ impl BrokerRuntime {
             }
             Work::LogDeadLetter(message) => tracing::warn!(
                 broker = self.name,
-                message_id = message.headers().message_id.as_ref().map(tracing::field::display),
+                message_id = message.headers().display_id().map(tracing::field::display),
                 queue = message.headers().destination.as_ref().map(corriere_core::Destination::name),
                 "moving failed message to its dead-letter queue"
             ),

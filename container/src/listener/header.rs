@@ -68,7 +68,7 @@ fn jms_header(headers: &Headers, name: &str) -> Option<Value> {
     Some(match name {
         "JMSCorrelationID" | "jms_correlationId" => headers.correlation_id.clone().into(),
         "JMSType" | "jms_type" => headers.message_type.clone().into(),
-        "JMSMessageID" | "jms_messageId" => headers.message_id.as_ref().map(ToString::to_string).into(),
+        "JMSMessageID" | "jms_messageId" => headers.jms_message_id().into(),
         "JMSDestination" | "jms_destination" => headers.destination.as_ref().map(ToString::to_string).into(),
         "JMSReplyTo" | "jms_replyTo" => headers.reply_to.as_ref().map(ToString::to_string).into(),
         "JMSPriority" | "jms_priority" => i32::from(headers.priority.level()).into(),

@@ -107,6 +107,7 @@ pub(super) async fn handle(
             let report = DeliveryReport {
                 listener: shared.listener.id,
                 message_id: delivery.headers().message_id.clone(),
+                preserved_id: delivery.headers().preserved_id.clone(),
                 delivery_count: delivery.delivery_count(),
                 outcome: settlement.outcome,
                 panicked: settlement.panicked,
@@ -313,7 +314,7 @@ async fn send_reply(
         }
         return Ok(());
     };
-    let request_id = || request.message_id.as_ref().map(|id| id.to_string().into());
+    let request_id = || request.jms_message_id().map(Into::into);
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);

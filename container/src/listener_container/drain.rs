@@ -129,14 +129,14 @@ async fn release_abandoned(
         Ok(Ok(())) => DeliveryOutcome::Redelivered,
         Ok(Err(_)) | Err(_) => DeliveryOutcome::Unsettled,
     };
-    let message_id = invocation.delivery.headers().message_id.clone();
-    let display_id =
-        message_id.as_ref().map_or_else(|| "a message without an id".to_owned(), ToString::to_string);
+    let headers = invocation.delivery.headers();
+    let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
     notify(
         shared,
         &DeliveryReport {
             listener: shared.listener.id,
-            message_id,
+            message_id: headers.message_id.clone(),
+            preserved_id: headers.preserved_id.clone(),
             delivery_count: invocation.delivery.delivery_count(),
             outcome,
             failure: Some(REASON.to_owned()),

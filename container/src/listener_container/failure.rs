@@ -89,7 +89,7 @@ pub(super) fn log(report: &DeliveryReport) {
     };
     tracing::warn!(
         listener = report.listener,
-        message_id = report.message_id.as_ref().map(tracing::field::display),
+        message_id = report.jms_message_id(),
         attempt = report.delivery_count,
         error = failure,
         outcome,

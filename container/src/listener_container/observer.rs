@@ -1,6 +1,7 @@
 //! Callbacks that report delivery outcomes and slow listeners.
 
 use std::fmt::Debug;
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::{Destination, MessageId};
@@ -34,8 +35,10 @@ pub struct SlowListener {
 pub struct DeliveryReport {
     /// The listener's id.
     pub listener: &'static str,
-    /// The message id.
+    /// The unique id of the message's send. See [`DeliveryReport::jms_message_id`] for the id that its sender knows.
     pub message_id: Option<MessageId>,
+    /// The message's [preserved id](corriere_core::Headers::preserved_id).
+    pub preserved_id: Option<Arc<str>>,
     /// The delivery count, starting at 1.
     pub delivery_count: u32,
     /// The outcome for the message after the handler ran.
@@ -46,6 +49,17 @@ pub struct DeliveryReport {
     pub panicked: bool,
     /// Time spent handling and settling the message.
     pub elapsed: Duration,
+}
+
+impl DeliveryReport {
+    /// Returns the message's `JMSMessageID`.
+    #[must_use]
+    pub fn jms_message_id(&self) -> Option<String> {
+        match &self.preserved_id {
+            Some(id) => Some(id.to_string()),
+            None => self.message_id.as_ref().map(ToString::to_string),
+        }
+    }
 }
 
 /// The outcome of a delivery.

@@ -75,7 +75,11 @@ where
         None if ack_on_success => delivery.acknowledge_pipelined().await,
         None => Ok(()),
         Some(failure) => {
-            tracing::error!(message_id = ?delivery.headers().message_id, failure, "message listener failed");
+            tracing::error!(
+                message_id = delivery.headers().jms_message_id(),
+                failure,
+                "message listener failed"
+            );
             if release_on_failure {
                 delivery.release(Release::Redeliver { delay: None, cause: Cause::failure(failure) }).await
             } else {
@@ -84,6 +88,6 @@ where
         }
     };
     if let Err(error) = settled {
-        tracing::warn!(message_id = ?delivery.headers().message_id, %error, "failed to settle message; it will be redelivered");
+        tracing::warn!(message_id = delivery.headers().jms_message_id(), %error, "failed to settle message; it will be redelivered");
     }
 }

@@ -206,9 +206,11 @@ pub fn set_send_headers(
     options: &SendOptions,
     now: Timestamp,
 ) {
+    message.set_amqp_sections(None);
     let headers = message.headers_mut();
     headers.destination = Some(destination.clone());
     headers.message_id = Some(id.clone());
+    headers.preserved_id = None;
     headers.timestamp = now;
     headers.delivery_mode = options.delivery_mode.unwrap_or_default();
     headers.priority = options.priority.unwrap_or_default();

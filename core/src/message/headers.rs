@@ -1,5 +1,6 @@
 //! The headers of a message (Jakarta Messaging 3.1, section 3.4).
 
+use std::fmt;
 use std::sync::Arc;
 
 use super::MessageError;
@@ -56,8 +57,13 @@ pub struct Headers {
     pub delivery_mode: DeliveryMode,
     /// `JMSPriority`: the message priority, from 0 (lowest) to 9 (highest).
     pub priority: Priority,
-    /// `JMSMessageID`: the unique id of the message.
+    /// The unique id of the send that brought the message to its broker. Brokers use it for duplicate detection
+    /// and acknowledgements. Applications read [`Headers::jms_message_id`] instead.
     pub message_id: Option<MessageId>,
+    /// The `JMSMessageID`, if it differs from `message_id` because the message came from an AMQP client or over a
+    /// bridge. It need not be unique, so it must never be used to detect duplicates. Sending the message through
+    /// a session clears it. The provider SPI passes it on.
+    pub preserved_id: Option<Arc<str>>,
     /// `JMSTimestamp`: the time the message was sent.
     pub timestamp: Timestamp,
     /// `JMSExpiration`, or `None` if the message never expires.
@@ -73,6 +79,28 @@ pub struct Headers {
 }
 
 impl Headers {
+    /// Returns `JMSMessageID`: the id that the sender knows the message by, or `None` for an unsent message.
+    ///
+    /// ```
+    /// # use corriere_core::Message;
+    /// # let (request, mut reply) = (Message::text("ping"), Message::text("pong"));
+    /// reply.headers_mut().correlation_id = request.headers().jms_message_id().map(Into::into);
+    /// ```
+    #[must_use]
+    pub fn jms_message_id(&self) -> Option<String> {
+        self.display_id().map(|id| id.to_string())
+    }
+
+    /// Returns [`JMSMessageID`](Self::jms_message_id) for formatting, without allocating.
+    #[must_use]
+    pub fn display_id(&self) -> Option<&(dyn fmt::Display + Sync)> {
+        match (&self.preserved_id, &self.message_id) {
+            (Some(id), _) => Some(id),
+            (None, Some(id)) => Some(id),
+            (None, None) => None,
+        }
+    }
+
     /// Returns `JMSRedelivered`: whether an application may already have seen this message.
     #[must_use]
     pub fn redelivered(&self) -> bool {

@@ -85,6 +85,8 @@ pub struct Message {
     headers: Headers,
     properties: Properties,
     body: Body,
+    /// A thin pointer, because most messages have no such sections.
+    amqp_sections: Option<Arc<Bytes>>,
     body_is_read_only: bool,
     properties_are_read_only: bool,
 }
@@ -97,6 +99,7 @@ impl Message {
             headers: Headers::default(),
             properties: Properties::default(),
             body,
+            amqp_sections: None,
             body_is_read_only: false,
             properties_are_read_only: false,
         }
@@ -203,15 +206,27 @@ impl Message {
             && self.headers().message_id.as_ref().is_some_and(|id| id.producer.contains(BRIDGE_MARKER))
     }
 
-    /// Returns the id assigned by the original producer, or `None` if the message has no id. Unlike
-    /// `JMSMessageID`, this id does not change when a bridge forwards the message, so you can use it to
-    /// detect duplicates across brokers.
+    /// Returns the id of the original send, or `None` if the message has no id. Use it to detect duplicates: it
+    /// does not change when a bridge forwards the message, and it is unique even if an AMQP client gives several
+    /// messages the same `JMSMessageID`.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
         match self.properties().get(BRIDGE_ORIGINAL_ID).and_then(Value::as_str) {
             Some(id) if self.is_bridged() => Some(id.to_owned()),
             _ => self.headers().message_id.as_ref().map(ToString::to_string),
         }
+    }
+
+    /// Returns the original encoding of a message from an AMQP 1.0 client, which AMQP consumers must receive
+    /// unchanged. Intended for providers and stores.
+    #[must_use]
+    pub fn amqp_sections(&self) -> Option<&Bytes> {
+        self.amqp_sections.as_deref()
+    }
+
+    /// Sets the [original AMQP encoding](Self::amqp_sections). Sending the message through a session clears it.
+    pub fn set_amqp_sections(&mut self, sections: Option<Bytes>) {
+        self.amqp_sections = sections.map(Arc::new);
     }
 
     /// Returns the body.
@@ -326,16 +341,21 @@ impl Message {
         const OVERHEAD_BYTES: usize = 256;
         let text = |text: &Option<Arc<str>>| text.as_deref().map_or(0, str::len);
         OVERHEAD_BYTES
+            + text(&self.headers.preserved_id)
             + text(&self.headers.correlation_id)
             + text(&self.headers.message_type)
             + self.properties.size()
             + self.body.size()
+            + self.amqp_sections().map_or(0, Bytes::len)
     }
 }
 
 impl PartialEq for Message {
     fn eq(&self, other: &Self) -> bool {
-        self.headers == other.headers && self.properties == other.properties && self.body == other.body
+        self.headers == other.headers
+            && self.properties == other.properties
+            && self.body == other.body
+            && self.amqp_sections == other.amqp_sections
     }
 }
 

@@ -193,3 +193,23 @@ fn object_constructor_sets_the_content_type_and_type_name_properties() {
     assert_eq!(message.properties().get(Properties::TYPE_NAME).and_then(Value::as_str), Some("Order"));
     assert_eq!(message.as_object().unwrap().as_bytes(), "{}");
 }
+
+#[test]
+fn sending_a_received_message_gives_it_a_new_identity() {
+    let mut message = Message::text("order");
+    message.headers_mut().preserved_id = Some("ID:AMQP_ULONG:1".into());
+    message.set_amqp_sections(Some("sections".into()));
+    assert_eq!(message.headers().jms_message_id().as_deref(), Some("ID:AMQP_ULONG:1"));
+    let (queue, id) = ("queue://next".parse().unwrap(), "ID:p:2".parse().unwrap());
+    crate::client::set_send_headers(
+        &mut message,
+        &queue,
+        &id,
+        &crate::SendOptions::default(),
+        crate::Timestamp(1),
+    );
+    assert_eq!(
+        (message.headers().jms_message_id().as_deref(), message.amqp_sections()),
+        (Some("ID:p:2"), None)
+    );
+}

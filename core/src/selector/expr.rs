@@ -7,6 +7,7 @@ use std::collections::BTreeSet;
 
 use super::like::Pattern;
 use super::number::{Number, Operator};
+use crate::id::AMQP_NO_PREFIX;
 use crate::message::DELIVERY_COUNT;
 use crate::{Message, Value};
 
@@ -34,7 +35,12 @@ pub(super) enum Expr {
         typing: Typing,
     },
     In(Field, BTreeSet<String>),
-    Like(Field, Pattern),
+    /// A `LIKE` or `NOT LIKE` test. Both operators evaluate to false for a value that is not a string.
+    Like {
+        field: Field,
+        pattern: Pattern,
+        negated: bool,
+    },
     IsNull(Field),
 }
 
@@ -43,6 +49,10 @@ impl Expr {
     /// boolean.
     pub(super) fn test(&self, message: &Message) -> Option<bool> {
         if let Scalar::Boolean(value) = self.evaluate(message)? { Some(value) } else { None }
+    }
+
+    fn is_id(&self) -> bool {
+        matches!(self, Self::Field(field) if field.is_id())
     }
 
     fn number(&self, message: &Message) -> Option<Number> {
@@ -66,7 +76,14 @@ impl Expr {
             Self::And(operands) => combine(false, operands.iter().map(|operand| operand.test(message)))?,
             Self::Or(operands) => combine(true, operands.iter().map(|operand| operand.test(message)))?,
             Self::Compare(comparison, operands, typing) => {
-                comparison.test(&operands[0].evaluate(message)?, &operands[1].evaluate(message)?, *typing)
+                let (left, right) = (operands[0].evaluate(message)?, operands[1].evaluate(message)?);
+                match (&left, &right) {
+                    (Scalar::String(a), Scalar::String(b)) if operands.iter().any(Self::is_id) => {
+                        let [a, b] = [a, b].map(|id| Scalar::String(comparable_id(id).into()));
+                        comparison.test(&a, &b, *typing)
+                    }
+                    _ => comparison.test(&left, &right, *typing),
+                }
             }
             Self::Between { operands, negated, typing } => {
                 let value = operands[0].evaluate(message)?;
@@ -81,12 +98,24 @@ impl Expr {
                     bounds.map(|(op, bound)| Some(op.test(&value, &bound.evaluate(message)?, *typing))),
                 )?
             }
-            Self::In(field, set) => matches!(field.read(message)?, Scalar::String(s) if set.contains(&*s)),
-            Self::Like(field, like) => matches!(field.read(message)?, Scalar::String(s) if like.matches(&s)),
+            Self::In(field, set) => {
+                // As in ActiveMQ, the result is unknown for other types, so `NOT IN` does not match them either.
+                let Scalar::String(text) = field.read(message)? else { return None };
+                set.contains(if field.is_id() { comparable_id(&text) } else { &text })
+            }
+            Self::Like { field, pattern, negated } => {
+                matches!(field.read(message)?, Scalar::String(text) if pattern.matches(&text) != *negated)
+            }
             Self::IsNull(field) => field.read(message).is_none(),
         };
         Some(Scalar::Boolean(truth))
     }
+}
+
+/// Returns the form in which message ids and correlation ids are compared. An AMQP client knows its string id
+/// without the prefix that JMS clients see, and either form can end up in a reply or in a selector.
+pub(super) fn comparable_id(id: &str) -> &str {
+    id.strip_prefix(AMQP_NO_PREFIX).unwrap_or(id)
 }
 
 /// Evaluates `OR` or `AND` in SQL three-valued logic. `decisive` is the operand value that short-circuits:
@@ -189,6 +218,10 @@ impl Field {
         })
     }
 
+    pub(super) fn is_id(&self) -> bool {
+        matches!(self, Self::MessageId | Self::CorrelationId)
+    }
+
     fn read<'a>(&self, message: &'a Message) -> Option<Scalar<'a>> {
         let headers = message.headers();
         let int = |value| Scalar::Number(Number::Int(value));
@@ -198,7 +231,7 @@ impl Field {
                 string(if headers.is_persistent() { "PERSISTENT" } else { "NON_PERSISTENT" })
             }
             Self::Priority => int(headers.priority.level().into()),
-            Self::MessageId => Scalar::String(headers.message_id.as_ref()?.to_string().into()),
+            Self::MessageId => Scalar::String(headers.jms_message_id()?.into()),
             Self::Timestamp => Scalar::Number(Number::Long(headers.timestamp.0.cast_signed())),
             Self::CorrelationId => string(headers.correlation_id.as_ref()?),
             Self::Type => string(headers.message_type.as_ref()?),

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use super::SelectorError;
-use super::expr::{Comparison, Expr, Field, Typing};
+use super::expr::{Comparison, Expr, Field, Typing, comparable_id};
 use super::lexer::{Kind, Token, tokenize};
 use super::like::Pattern;
 use super::number::{Number, Operator};
@@ -143,9 +143,13 @@ impl<'a> Parser<'a> {
             self.require("NULL")?;
             Expr::IsNull(field(left, "IS NULL")?)
         } else if self.eat("IN") {
-            Expr::In(field(left, "IN")?, self.list()?)
+            let (field, mut list) = (field(left, "IN")?, self.list()?);
+            if field.is_id() {
+                list = list.iter().map(|id| comparable_id(id).to_owned()).collect();
+            }
+            Expr::In(field, list)
         } else if self.eat("LIKE") {
-            Expr::Like(field(left, "LIKE")?, self.pattern()?)
+            return Ok(Expr::Like { field: field(left, "LIKE")?, pattern: self.pattern()?, negated });
         } else if self.eat("BETWEEN") {
             let (value, low) = (Type::Number.check(left, start)?, self.typed(Type::Number, Self::sum)?);
             self.require("AND")?;

@@ -78,7 +78,7 @@ fn comparison_of_incompatible_types_is_false() {
         &[
             "i = d; i = b; h = i; l = 9007199254740993; l = 9007199254740992.0; 16777217 = 16777216f",
             "r = 0.1f; r > 0.1; nan <> nan; 0.0 = -0.0; i BETWEEN 5 AND 5; i <= 5; i >= 5",
-            "NOT (i = s); t <> f; (i = 5) = TRUE; s IN ('6', '5'); i NOT IN ('5'); i NOT LIKE '5'",
+            "NOT (i = s); t <> f; (i = 5) = TRUE; s IN ('6', '5')",
         ],
     );
     check(
@@ -120,6 +120,31 @@ fn parser_applies_operator_precedence_and_accepts_java_literals() {
     for literal in "08 0x 0b2 1_ 1_.0 0x_1 1e 1.2.3 1.0L 1LL 1a 0x1.8 0x1p 1e309 1e39f 1e-400".split(' ') {
         let error = Selector::parse(&format!("i = {literal}")).unwrap_err();
         assert_eq!(error, SelectorError::new(5, format!("number `{literal}` is malformed or out of range")));
+    }
+}
+
+#[test]
+fn negated_string_predicates_do_not_match_other_types() {
+    check(None, &["i IN ('5'); i NOT IN ('foo'); NOT (i IN ('foo')); t NOT IN ('x'); raw NOT IN ('x')"]);
+    check(Some(false), &["i LIKE '5'; i NOT LIKE 'x'; t NOT LIKE 'x'; t NOT BETWEEN 1 AND 2"]);
+    check(Some(true), &["s NOT IN ('foo'); s NOT LIKE 'x'; NOT (i LIKE '5')"]);
+}
+
+#[test]
+fn preserved_id_is_the_message_id_with_or_without_its_amqp_prefix() {
+    let mut message = message();
+    message.headers_mut().preserved_id = Some("ID:AMQP_NO_PREFIX:order-1".into());
+    message.set_property("p", "order-1").unwrap();
+    for (source, expected) in [
+        ("JMSMessageID = 'ID:AMQP_NO_PREFIX:order-1' AND JMSMessageID LIKE 'ID:%'", true),
+        ("JMSMessageID = 'order-1' AND JMSMessageID IN ('order-1')", true),
+        (
+            "JMSCorrelationID IN ('ID:AMQP_NO_PREFIX:it''s') AND 'ID:AMQP_NO_PREFIX:it''s' = JMSCorrelationID",
+            true,
+        ),
+        ("JMSMessageID = 'ID:p:7' OR JMSMessageID <> 'order-1' OR p = 'ID:AMQP_NO_PREFIX:order-1'", false),
+    ] {
+        assert_eq!(Selector::parse(source).unwrap().matches(&message), expected, "{source}");
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use corriere_core::{Body, Destination, Message, MessageError, MessageId};
+use corriere_core::{Body, Destination, Message, MessageError};
 use thiserror::Error;
 
 /// An error from converting between a value and a message.
@@ -82,7 +82,7 @@ pub enum ConversionError {
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct MessageContext {
     /// The message's id.
-    pub id: Option<MessageId>,
+    pub id: Option<String>,
     /// The destination the message was sent to.
     pub destination: Option<Destination>,
 }
@@ -149,7 +149,7 @@ impl From<MessageError> for ConversionError {
 impl From<&Message> for MessageContext {
     fn from(message: &Message) -> Self {
         let headers = message.headers();
-        Self { id: headers.message_id.clone(), destination: headers.destination.clone() }
+        Self { id: headers.jms_message_id(), destination: headers.destination.clone() }
     }
 }
 

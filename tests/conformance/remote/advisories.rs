@@ -83,7 +83,8 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
     let (sender, destination, message) = (peer.session(Auto).await, peer.queue("orders"), Message::text("m"));
     let dead_letters = watch(peer, AdvisoryTopic::DeadLettered, &destination).await;
     let expired = watch(peer, AdvisoryTopic::Expired, &destination).await;
-    let message_id = sender.send(&destination, &message, &SendOptions::default()).await.ok();
+    let message_id =
+        sender.send(&destination, &message, &SendOptions::default()).await.ok().map(|id| id.to_string());
     let session = peer.session(Transacted).await;
     let consumer = session.create_consumer(&destination).await.unwrap();
     for _ in 0..3 {
@@ -96,7 +97,7 @@ async fn expired_and_dead_lettered_messages_are_reported(peer: &Peer) {
     );
     consumer.close().await.unwrap();
     let options = SendOptions { time_to_live: Some(Duration::from_millis(1)), ..SendOptions::default() };
-    let message_id = sender.send(&destination, &message, &options).await.ok();
+    let message_id = sender.send(&destination, &message, &options).await.ok().map(|id| id.to_string());
     // ActiveMQ notices the expiry when it tries to dispatch the message.
     tokio::time::sleep(Duration::from_millis(5)).await;
     let _consumer = session.create_consumer(&destination).await.unwrap();

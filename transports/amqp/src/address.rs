@@ -33,6 +33,12 @@ pub(crate) fn format(destination: &Destination) -> Cow<'_, str> {
     }
 }
 
+/// Formats the `to` field of a message, which JMS clients show as the name of the destination. Unlike `reply-to`,
+/// it is not needed to send anything, so a topic has no prefix.
+pub(crate) fn format_to(destination: &Destination) -> Cow<'_, str> {
+    if destination.is_temporary() { format(destination) } else { destination.name().into() }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

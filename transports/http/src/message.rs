@@ -133,7 +133,7 @@ pub(crate) fn encode(message: &Message, delivery_count: u32, text_type: &'static
     {
         set(&mut headers, name, Some(mapping::property_text(value)));
     }
-    set(&mut headers, "id", jms.message_id.as_ref());
+    set(&mut headers, "id", jms.display_id());
     set(&mut headers, "destination", jms.destination.as_ref());
     set(&mut headers, "correlation-id", jms.correlation_id.as_ref());
     set(&mut headers, "reply-to", jms.reply_to.as_ref());

@@ -73,7 +73,6 @@ pub(crate) fn encode(frame: FrameBuilder<'_>, message: &Message, delivery_count:
     // Text has no `content-length`, so a client that forwards the frame preserves the body type.
     let has_length = body_type != BodyType::Text || memchr::memchr(0, &body).is_some();
     let frame = frame
-        .optional("message-id", headers.message_id.as_ref())
         .header("timestamp", headers.timestamp.0)
         .header("expires", headers.expiration.map_or(0, |time| time.0))
         .header("priority", headers.priority.level())

@@ -72,6 +72,8 @@ pub(crate) fn put_payload(out: &mut Vec<u8>, message: &Message) -> Result<(), To
     put_option(out, headers.correlation_id.as_deref(), put_text)?;
     put_option(out, headers.reply_to.as_ref(), put_destination)?;
     put_option(out, headers.message_type.as_deref(), put_text)?;
+    put_option(out, headers.preserved_id.as_deref(), put_text)?;
+    put_option(out, message.amqp_sections(), |out, sections| put_bytes(out, sections))?;
     put_map(out, message.properties().len(), message.properties().iter())?;
     put_body(out, message.body())
 }
@@ -91,16 +93,19 @@ pub(crate) fn read_message(summary: Summary, payload: &Bytes) -> Result<Message,
         correlation_id: fields.option(FieldReader::shared_text)?,
         reply_to: fields.option(read_destination)?,
         message_type: fields.option(FieldReader::shared_text)?,
+        preserved_id: fields.option(FieldReader::shared_text)?,
         priority: summary.priority,
         expiration: summary.expiration,
         message_id: summary.message_id,
         delivery_count: 0,
     };
+    let amqp_sections = fields.option(|fields| fields.shared_bytes(payload))?;
     let mut properties = Vec::new();
     read_map(fields, payload, |name, value| properties.push((name, value)))?;
     let mut message = Message::new(read_body(fields, payload)?);
     fields.finish()?;
     *message.headers_mut() = headers;
+    message.set_amqp_sections(amqp_sections);
     for (name, value) in properties {
         message.properties_mut_unchecked().set_unchecked(name, value);
     }

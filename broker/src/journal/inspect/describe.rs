@@ -78,6 +78,7 @@ pub(super) fn add_message_json(line: &mut Map<String, Json>, message: &Message) 
     );
     put("priority", Some(json!(headers.priority.level())));
     put("message_id", headers.message_id.as_ref().map(|id| json!(id.to_string())));
+    put("preserved_id", headers.preserved_id.as_deref().map(|text| json!(text)));
     put("timestamp", Some(json!(headers.timestamp.0)));
     put("expiration", headers.expiration.map(|expiration| json!(expiration.0)));
     put("correlation_id", headers.correlation_id.as_deref().map(|text| json!(text)));

@@ -100,9 +100,11 @@ fn message() -> impl Strategy<Value = Message> {
         headers.expiration = expiration.map(Timestamp);
         headers.message_id = message_id;
         headers.destination = destination;
+        headers.preserved_id = correlation_id.as_ref().map(|id| format!("ID:{id}").into());
         headers.correlation_id = correlation_id.map(Arc::from);
         headers.reply_to = reply_to;
-        headers.message_type = message_type.map(Arc::from);
+        headers.message_type = message_type.clone().map(Arc::from);
+        message.set_amqp_sections(message_type.map(Bytes::from));
         message
     })
 }

@@ -74,7 +74,7 @@ impl Machine {
     pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
         self.advisories.publish(|| {
             let entry = self.destinations.entry(at)?;
-            let message_id = entry.body().and_then(|it| it.headers().message_id.clone());
+            let message_id = entry.body().and_then(|it| it.headers().jms_message_id());
             let subject =
                 &Some(self.destinations.queue(at.queue)?.source_of(entry)).filter(|it| !is_internal(it))?;
             let destination = subject.clone();

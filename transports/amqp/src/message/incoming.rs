@@ -1,22 +1,23 @@
 //! Converts an AMQP message to a JMS message.
 
-use std::sync::{Arc, LazyLock};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::message::{DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE};
-use corriere_core::{
-    Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, Value as JmsValue, schedule,
-};
+use corriere_core::{Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule};
 
-use super::sections::{DESTINATION_ANNOTATION, ORIGINAL_SECTIONS, REPLY_TO_ANNOTATION, Sections};
+use super::sections::{DESTINATION_ANNOTATION, REPLY_TO_ANNOTATION, Sections};
 use super::{body, identifier, value};
 use crate::address;
 use crate::codec::Value;
 use crate::error::{Condition, Result};
 
 /// The content type of a bytes message that holds AMQP body sections which JMS cannot represent.
-const AMQP_CONTENT_TYPE: &str = "application/x-amqp-body";
+pub(super) const AMQP_CONTENT_TYPE: &str = "application/x-amqp-body";
+
+/// The maximum length of a `message-id` in its JMS form. OpenWire and HTTP cannot carry much longer headers.
+const MAX_ID_BYTES: usize = 16 * 1024;
 
 /// The annotations that schedule a message, and the equivalent message properties.
 const SCHEDULING_ANNOTATIONS: [(&str, &str); 5] = [
@@ -40,8 +41,6 @@ pub(crate) fn check_user_id(bytes: &[u8], user: &str) -> Result<()> {
 
 /// Decodes a message that arrived on a link to `target`, or on an anonymous link if `target` is `None`.
 pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp) -> Result<Message> {
-    static PROPERTY_NAME: LazyLock<Arc<str>> = LazyLock::new(|| ORIGINAL_SECTIONS.into());
-
     let sections = Sections::parse(bytes)?;
     let (mut message, to) = convert(&sections)?;
     let headers = message.headers_mut();
@@ -66,8 +65,7 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
         headers.expiration.get_or_insert(now.saturating_add(Duration::from_millis(ttl)));
     }
 
-    let original = JmsValue::Bytes(sections.copy_without_content().into());
-    message.properties_mut_unchecked().set_unchecked(Arc::clone(&PROPERTY_NAME), original);
+    message.set_amqp_sections(Some(sections.copy_without_content().into()));
     Ok(message)
 }
 
@@ -75,7 +73,10 @@ pub(crate) fn decode(bytes: &[u8], target: Option<&Destination>, now: Timestamp)
 /// the `to` address.
 pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'a str>)> {
     let mut fields = sections.properties.clone();
-    let message_id = fields.field("message-id", Some)?;
+    let message_id = fields.field("message-id", Some)?.and_then(identifier::decode_message_id);
+    if message_id.as_ref().is_some_and(|id| id.len() > MAX_ID_BYTES) {
+        return Err(Condition::INVALID_FIELD.error(format_args!("`message-id` exceeds {MAX_ID_BYTES} bytes")));
+    }
     fields.field("user-id", Some)?;
     let to = fields.field("to", Value::text)?;
     let subject = fields.field("subject", Value::text)?;
@@ -97,8 +98,8 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
     // An address that is not a valid destination, such as a URL, is meaningful only to other AMQP clients.
     headers.reply_to = reply_to
         .and_then(|reply_to| address::parse(reply_to, sections.destination_kind(REPLY_TO_ANNOTATION)).ok());
-    // The broker assigns its own `JMSMessageID`, which the requester would not recognise in a reply.
-    headers.correlation_id = correlation_id.or_else(|| reply_to.and(message_id).and_then(identifier::decode));
+    headers.preserved_id = message_id;
+    headers.correlation_id = correlation_id;
     headers.expiration = expiration.filter(|time| *time > 0).map(Timestamp);
     headers.timestamp = creation_time.map(Timestamp).unwrap_or_default();
 
@@ -107,7 +108,7 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
         let Some(name) = name.value().text() else {
             return Err(Condition::DECODE_ERROR.error("the name of an application property is not a string"));
         };
-        if let Some(item) = value::decode(item.value()) {
+        if let Some(item) = value::decode_property(item.value()) {
             properties.set_unchecked(name, item);
         }
     }
@@ -125,7 +126,7 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
             let invalid = || {
                 Condition::INVALID_FIELD.error(format_args!("annotation `{annotation}` has an invalid type"))
             };
-            properties.set_unchecked(property, value::decode(item).ok_or_else(invalid)?);
+            properties.set_unchecked(property, value::decode_property(item).ok_or_else(invalid)?);
         }
     }
     Ok((message, to))

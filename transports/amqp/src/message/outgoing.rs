@@ -6,8 +6,8 @@ use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Body, Message, Properties, Timestamp, Value as JmsValue};
 
 use super::sections::{
-    ANNOTATIONS, APPLICATION_PROPERTIES, DESTINATION_ANNOTATION, HEADER, ORIGINAL_SECTIONS, PROPERTIES,
-    REPLY_TO_ANNOTATION, Sections, TYPE_ANNOTATION,
+    ANNOTATIONS, APPLICATION_PROPERTIES, DESTINATION_ANNOTATION, HEADER, PROPERTIES, REPLY_TO_ANNOTATION,
+    Sections, TYPE_ANNOTATION,
 };
 use super::{body, identifier, incoming, value};
 use crate::address::{self, KINDS};
@@ -39,16 +39,15 @@ pub(crate) fn encode(
         fields.uint(delivery_count.saturating_sub(1));
     });
     if restore_original(buffer, message, has_users).is_none() {
-        convert(&mut Writer::new(buffer), message);
+        convert(buffer, message);
     }
 }
 
 /// Appends the message's original AMQP sections, as its producer sent them, to `buffer`. Returns `None` and
-/// appends nothing if the message has no original sections, if they name an unverified sender, or if they are
-/// outdated because an application changed and forwarded the message.
+/// appends nothing if the message has no original sections, if they name an unverified sender, or if they
+/// contradict the message that selectors and other protocols see.
 fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) -> Option<()> {
-    let JmsValue::Bytes(bytes) = message.properties().get(ORIGINAL_SECTIONS)? else { return None };
-    let sections = Sections::parse(bytes).ok()?;
+    let sections = Sections::parse(message.amqp_sections()?).ok()?;
     let (original, _) = incoming::convert(&sections).ok()?;
     let (before, after) = (original.headers(), message.headers());
     // A client of another protocol can supply sections that the AMQP acceptor has never checked. An anonymous
@@ -60,6 +59,7 @@ fn restore_original(buffer: &mut Vec<u8>, message: &Message, has_users: bool) ->
             .clone()
             .entries()
             .all(|(name, _)| name.value().text() != Some(USER_ID))
+        && (before.preserved_id.is_none() || before.preserved_id == after.preserved_id)
         && before.correlation_id == after.correlation_id
         && before.reply_to == after.reply_to
         && before.message_type == after.message_type
@@ -97,12 +97,8 @@ fn has_same_application_properties(original: &Properties, current: &Properties) 
 /// changed, such as the dead-letter cause. The broker cannot send these as properties, because AMQP forbids
 /// changes to the bare message, which includes the properties.
 fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Properties, current: &Properties) {
-    let added: BTreeMap<_, _> = current
-        .iter()
-        .filter(|&(name, item)| {
-            name != ORIGINAL_SECTIONS && (name == USER_ID || original.get(name) != Some(item))
-        })
-        .collect();
+    let added: BTreeMap<_, _> =
+        current.iter().filter(|&(name, item)| name == USER_ID || original.get(name) != Some(item)).collect();
     if added.is_empty() && sections.encoded_annotations.is_empty() {
         return;
     }
@@ -122,12 +118,22 @@ fn annotate(writer: &mut Writer<'_>, sections: &Sections<'_>, original: &Propert
     });
 }
 
-fn convert(writer: &mut Writer<'_>, message: &Message) {
+fn convert(buffer: &mut Vec<u8>, message: &Message) {
+    let writer = &mut Writer::new(buffer);
     let (headers, properties) = (message.headers(), message.properties());
     let text = |name| properties.get(name).and_then(JmsValue::as_str);
+    // A body that JMS cannot represent regains its type after an application has forwarded it.
+    let (amqp_body, content_type) = match (message.body(), text(Properties::CONTENT_TYPE)) {
+        (Body::Bytes(body), Some(incoming::AMQP_CONTENT_TYPE)) if Sections::is_body(body.as_bytes()) => {
+            (Some(body.as_bytes()), None)
+        }
+        (_, content_type) => (None, content_type),
+    };
     writer.described(ANNOTATIONS).map(|map| {
-        map.symbol(TYPE_ANNOTATION);
-        map.byte(body::type_code(message.body()));
+        if amqp_body.is_none() {
+            map.symbol(TYPE_ANNOTATION);
+            map.byte(body::type_code(message.body()));
+        }
         for (name, destination) in
             [(DESTINATION_ANNOTATION, &headers.destination), (REPLY_TO_ANNOTATION, &headers.reply_to)]
         {
@@ -147,13 +153,13 @@ fn convert(writer: &mut Writer<'_>, message: &Message) {
     let default_type = matches!(message.body(), Body::Object(_)).then_some(body::JAVA_OBJECT_CONTENT_TYPE);
     let group_sequence = properties.read::<i32>(GROUP_SEQUENCE).ok().flatten();
     writer.described(PROPERTIES).list(|fields| {
-        fields.optional(headers.message_id.as_ref().map(ToString::to_string).as_deref(), Writer::string);
+        fields.optional(headers.jms_message_id().as_deref(), identifier::encode);
         fields.optional(text(USER_ID).map(str::as_bytes), Writer::binary);
-        fields.optional(headers.destination.as_ref().map(address::format).as_deref(), Writer::string);
+        fields.optional(headers.destination.as_ref().map(address::format_to).as_deref(), Writer::string);
         fields.optional(headers.message_type.as_deref(), Writer::string);
         fields.optional(headers.reply_to.as_ref().map(address::format).as_deref(), Writer::string);
         fields.optional(headers.correlation_id.as_deref(), identifier::encode);
-        fields.optional(text(Properties::CONTENT_TYPE).or(default_type), Writer::symbol);
+        fields.optional(content_type.or(default_type), Writer::symbol);
         fields.null(); // content-encoding
         fields
             .optional(headers.expiration.map(|time| time.0.min(i64::MAX.cast_unsigned())), Writer::timestamp);
@@ -162,10 +168,16 @@ fn convert(writer: &mut Writer<'_>, message: &Message) {
         fields.optional(group_sequence.map(i32::cast_unsigned), Writer::uint);
     });
 
-    let excluded = [ORIGINAL_SECTIONS, USER_ID, Properties::CONTENT_TYPE, GROUP_ID, GROUP_SEQUENCE];
-    let mut remaining = properties.iter().filter(|(name, _)| !excluded.contains(name)).peekable();
+    let excluded = [USER_ID, Properties::CONTENT_TYPE, GROUP_ID, GROUP_SEQUENCE];
+    // ActiveMQ's client can set nested maps and characters as properties, which JMS does not allow.
+    let is_legal = |item: &JmsValue| !matches!(item, JmsValue::Bytes(_) | JmsValue::Char(_));
+    let mut remaining =
+        properties.iter().filter(|(name, item)| !excluded.contains(name) && is_legal(item)).peekable();
     if remaining.peek().is_some() {
         value::encode_map(writer.described(APPLICATION_PROPERTIES), remaining);
     }
-    body::encode(writer, message.body());
+    match amqp_body {
+        Some(sections) => buffer.extend_from_slice(sections),
+        None => body::encode(writer, message.body()),
+    }
 }

@@ -6,10 +6,6 @@ use crate::address::KINDS;
 use crate::codec::{Descriptor, Encoded, Items, Value, write_with_content};
 use crate::error::{Condition, Result};
 
-/// The name of the message property that preserves the original AMQP sections. Content that is copied
-/// verbatim into the JMS body is omitted.
-pub(super) const ORIGINAL_SECTIONS: &str = "JMS_AMQP_SECTIONS";
-
 pub(super) const DESTINATION_ANNOTATION: &str = "x-opt-jms-dest";
 pub(super) const REPLY_TO_ANNOTATION: &str = "x-opt-jms-reply-to";
 pub(super) const TYPE_ANNOTATION: &str = "x-opt-jms-msg-type";
@@ -93,6 +89,11 @@ impl<'a> Sections<'a> {
     /// Returns the body if it is an `amqp-value` section.
     pub(crate) fn body_value(&self) -> Option<Encoded<'a>> {
         if let BodySections::Value(value) = self.body { Some(value) } else { None }
+    }
+
+    /// Returns `true` if `bytes` holds the body sections of a message and nothing else.
+    pub(super) fn is_body(bytes: &[u8]) -> bool {
+        Sections::parse(bytes).is_ok_and(|sections| !bytes.is_empty() && sections.encoded_body == bytes)
     }
 
     /// Returns whether the `user-id` field is unset or equal to `user`. Some clients send an empty value

@@ -1,5 +1,6 @@
+use corriere_core::client::set_send_headers;
 use corriere_core::message::{GROUP_ID, GROUP_SEQUENCE, MapBody, StreamBody};
-use corriere_core::{Body, Destination, Message, Priority, Timestamp, Value as JmsValue};
+use corriere_core::{Body, Destination, Message, Priority, SendOptions, Timestamp, Value as JmsValue};
 
 use super::sections::*;
 use super::{check_user_id, decode, encode};
@@ -153,7 +154,91 @@ fn jms_message_survives_conversion_in_both_directions() {
         message.set_property("content_type", "application/json").unwrap().set_property("vip", true).unwrap();
 
         let mut converted = decode(&deliver(&message), None, NOW).unwrap();
-        converted.properties_mut_unchecked().remove(ORIGINAL_SECTIONS);
+        converted.set_amqp_sections(None);
         assert_eq!(converted, message);
+    }
+}
+
+/// Returns `message` as a consumer gets it after an application has sent it on to `destination`.
+fn forward(mut message: Message, destination: &str) -> Vec<u8> {
+    let (destination, id) = (destination.parse().unwrap(), "ID:app:1:1:1".parse().unwrap());
+    set_send_headers(&mut message, &destination, &id, &SendOptions::default(), NOW);
+    deliver(&message)
+}
+
+#[test]
+fn message_id_of_every_type_is_preserved_and_returns_as_a_correlation_id() {
+    let ids: [(fn(&mut Writer<'_>), &str); 7] = [
+        (|id| id.string("ID:shop-1"), "ID:shop-1"),
+        (|id| id.string("order-1"), "ID:AMQP_NO_PREFIX:order-1"),
+        (|id| id.string("ID:AMQP_ULONG:1"), "ID:AMQP_STRING:ID:AMQP_ULONG:1"),
+        (|id| id.string("ID:AMQP_OTHER:1"), "ID:AMQP_OTHER:1"),
+        (|id| id.ulong(u64::MAX), "ID:AMQP_ULONG:18446744073709551615"),
+        (|id| id.uuid(10), "ID:AMQP_UUID:00000000-0000-0000-0000-00000000000a"),
+        (|id| id.binary(&[0, 0xab]), "ID:AMQP_BINARY:00AB"),
+    ];
+    for (write_id, expected) in ids {
+        let request = receive(&build(|writer| {
+            writer.described(PROPERTIES).list(|fields| {
+                write_id(fields);
+                (0..3).for_each(|_| fields.null());
+                fields.string("replies");
+            });
+        }));
+        assert_eq!(request.headers().jms_message_id().as_deref(), Some(expected));
+        assert_eq!(request.headers().correlation_id, None);
+
+        let mut reply = Message::text("");
+        reply.headers_mut().preserved_id = Some(expected.into());
+        reply.headers_mut().correlation_id = Some(expected.into());
+        let delivered = deliver(&reply);
+        let fields: Vec<_> = Sections::parse(&delivered).unwrap().properties.collect();
+        assert_eq!([fields[0].as_bytes(), fields[5].as_bytes()], [build(write_id), build(write_id)]);
+    }
+}
+
+#[test]
+fn oversized_message_id_is_rejected() {
+    let sent = build(|writer| writer.described(PROPERTIES).list(|fields| fields.string(&"x".repeat(70_000))));
+    let error = decode(&sent, Destination::queue("orders").ok().as_ref(), NOW).unwrap_err();
+    assert!(format!("{error:?}").contains("`message-id` exceeds"), "{error:?}");
+}
+
+#[test]
+fn application_can_copy_every_property_of_an_amqp_message() {
+    let message = receive(&build(|writer| {
+        writer.described(APPLICATION_PROPERTIES).map(|map| {
+            map.string("digest");
+            map.binary(&[1, 0xfe]);
+            map.string("grade");
+            map.char('é'.into());
+        });
+    }));
+    let mut copy = Message::text("");
+    for (name, value) in message.properties().iter() {
+        copy.set_property(name, value.clone()).unwrap();
+    }
+    let values: Vec<_> = copy.properties().iter().map(|(_, value)| value.as_str()).collect();
+    assert_eq!(values, [Some("01fe"), Some("é")]);
+}
+
+#[test]
+fn forwarded_message_has_its_new_id_and_destination_and_keeps_a_nested_body() {
+    let head = build(|writer| {
+        writer.described(PROPERTIES).list(|fields| {
+            fields.ulong(1);
+            fields.null();
+            fields.string("orders");
+        });
+    });
+    let nested_list = b"\0\x53\x77\xc0\x02\x01\x45";
+    for (destination, to) in
+        [("queue://b", "b"), ("topic://t", "t"), ("temp-queue://ID:a:1", "temp-queue://ID:a:1")]
+    {
+        let delivered = forward(receive(&[&head[..], nested_list].concat()), destination);
+        let sections = Sections::parse(&delivered).unwrap();
+        let fields: Vec<_> = sections.properties.map(|field| field.value().text()).collect();
+        assert_eq!((fields[0], fields[2]), (Some("ID:app:1:1:1"), Some(to)));
+        assert_eq!(sections.encoded_body, nested_list);
     }
 }

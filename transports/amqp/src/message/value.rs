@@ -3,7 +3,7 @@
 use bytes::Bytes;
 use corriere_core::Value as JmsValue;
 
-use super::identifier::format_uuid;
+use super::identifier::{format_hex, format_uuid};
 use crate::codec::{Value, Writer};
 
 /// Converts an AMQP value. Returns `None` if JMS has no type that can represent the value.
@@ -25,6 +25,15 @@ pub(super) fn decode(value: Value<'_>) -> Option<JmsValue> {
             return None;
         }
     })
+}
+
+/// Converts an application property. JMS allows `char` and `byte[]` only in bodies, so they become strings.
+pub(super) fn decode_property(value: Value<'_>) -> Option<JmsValue> {
+    match value {
+        Value::Char(code) => Some(char::from_u32(code)?.to_string().into()),
+        Value::Binary(bytes) => Some(format_hex(bytes).into()),
+        other => decode(other),
+    }
 }
 
 pub(super) fn encode(writer: &mut Writer<'_>, value: &JmsValue) {

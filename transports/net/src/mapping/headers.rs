@@ -13,7 +13,7 @@ pub const MAX_HEADERS: usize = 1_000;
 /// The maximum total size of the headers that a client may send with one message.
 pub const MAX_HEADER_BYTES: usize = 64 * 1024;
 
-/// The prefix of the properties in which the AMQP acceptor preserves the original encoding of a message.
+/// The prefix of the OpenWire properties that describe the original encoding of an AMQP message.
 const AMQP_PREFIX: &str = "JMS_AMQP_";
 
 /// Sets the JMS header that corresponds to the STOMP header `name`. Any other name becomes a string property.

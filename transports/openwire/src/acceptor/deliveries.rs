@@ -378,7 +378,7 @@ impl Delivery {
     pub(super) fn to_structure(&self, is_corriere: bool) -> Result<Structure, ConversionError> {
         let Dispatch { message, delivery_count, epoch, .. } = &self.dispatch;
         let redeliveries = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
-        let mut message = wire::Message::from_core(message)?;
+        let mut message = wire::Message::for_peer(message, is_corriere)?;
         message.redelivery_counter = redeliveries;
         message.original_destination = self.dispatch.message.original_destination().as_ref().map(Into::into);
         if let Some(id) = &mut message.message_id {

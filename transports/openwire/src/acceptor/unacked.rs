@@ -196,7 +196,8 @@ impl UnackedDeliveries {
     fn lookup(&self, id: &wire::MessageId) -> Option<&DeliveryNumbers> {
         let known = id.to_core().ok().and_then(|id| self.by_id.get(&id));
         known.or_else(|| {
-            // Version 9 has no `text_view`, so a non-ActiveMQ producer id arrives as the connection id.
+            // A non-ActiveMQ producer id arrives as the connection id if `text_view` holds a preserved id, and in
+            // version 9, which has no `text_view`.
             let producer = id.producer_id.as_ref()?;
             let sequence = u64::try_from(id.producer_sequence_id).ok()?;
             self.by_id.get(&MessageId { producer: producer.connection_id.clone(), sequence })

@@ -39,10 +39,11 @@ impl State {
         } else {
             (false, headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT))
         };
-        let mut wire_message = Message::from_core(&message).map_err(|error| ProviderError::Remote {
-            exception: ProviderError::CLIENT_SIDE.to_owned(),
-            reason: error.to_string(),
-        })?;
+        let mut wire_message =
+            Message::for_peer(&message, self.peer.is_corriere).map_err(|error| ProviderError::Remote {
+                exception: ProviderError::CLIENT_SIDE.to_owned(),
+                reason: error.to_string(),
+            })?;
         wire_message.producer_id = Some(producer_id);
         wire_message.transaction_id = transaction_id;
         wire_message.response_required = response_required;

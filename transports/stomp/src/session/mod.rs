@@ -125,6 +125,8 @@ impl Session {
         if let Some(transaction) = transaction {
             subscription.update_transacted(&self.upstream, |count| count + deliveries.len());
             transaction.settlements.push(Settlement { subscription: subscription.id, deliveries, nack });
+        } else {
+            subscription.forget(&deliveries);
         }
         Ok(outcome)
     }
@@ -152,7 +154,10 @@ impl Session {
             subscription.update_transacted(&self.upstream, |count| count - deliveries.len());
             if !is_commit {
                 subscription.restore(deliveries);
-            } else if let Some(kind) = nack {
+                continue;
+            }
+            subscription.forget(&deliveries);
+            if let Some(kind) = nack {
                 nacks.extend(subscription.settle(&deliveries, &kind, None));
             }
         }

@@ -1,6 +1,8 @@
 //! Encodes the deliveries of one subscription and tracks them until they are acknowledged.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashSet};
+use std::fmt::Display;
+use std::sync::Arc;
 
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
@@ -18,8 +20,15 @@ pub(super) enum Mode {
     Browse,
 }
 
-/// The sequence number and message id of an unacknowledged delivery.
-pub(super) type Delivery = (u64, Option<MessageId>);
+/// The sequence number and `message-id` header of an unacknowledged delivery.
+pub(super) type Delivery = (u64, Option<HeaderId>);
+
+/// The value of a delivery's `message-id` header.
+#[derive(Debug)]
+pub(super) enum HeaderId {
+    Send(MessageId),
+    Preserved(Arc<str>),
+}
 
 #[derive(Debug)]
 pub(super) struct Subscription {
@@ -31,7 +40,9 @@ pub(super) struct Subscription {
     pub(super) prefetch: u32,
     /// The number of times that the subscription has requested redelivery. See [`Dispatch::epoch`].
     pub(super) epoch: u32,
-    unacked: BTreeMap<u64, Option<MessageId>>,
+    unacked: BTreeMap<u64, Option<HeaderId>>,
+    /// The preserved ids that the client can still name in an `ACK` or `NACK`.
+    preserved_ids: HashSet<Arc<str>>,
     last_encoded: u64,
     last_reported: u64,
     /// The number of deliveries that were acknowledged in transactions that are still open.
@@ -55,6 +66,7 @@ impl Subscription {
             prefetch,
             epoch: 0,
             unacked,
+            preserved_ids: HashSet::new(),
             last_encoded: 0,
             last_reported: 0,
             transacted: 0,
@@ -62,11 +74,36 @@ impl Subscription {
     }
 
     /// Records that a message has been encoded into the connection's output buffer. In the client
-    /// acknowledgement modes, also tracks the message as unacknowledged.
-    pub(super) fn record(&mut self, dispatch: &Dispatch) {
+    /// acknowledgement modes, also tracks the message as unacknowledged. Returns its `message-id` header.
+    ///
+    /// Without an `ack` header, the client acknowledges by message id. If an unacknowledged message already has
+    /// the same preserved id, the header is therefore the id of the send.
+    pub(super) fn record<'a>(
+        &mut self,
+        dispatch: &'a Dispatch,
+        has_ack_header: bool,
+    ) -> Option<&'a (dyn Display + Sync)> {
         self.last_encoded = dispatch.number;
-        if matches!(self.mode, Mode::Client | Mode::ClientIndividual) {
-            self.unacked.insert(dispatch.number, dispatch.message.headers().message_id.clone());
+        let headers = dispatch.message.headers();
+        if matches!(self.mode, Mode::Auto | Mode::Browse) {
+            return headers.display_id();
+        }
+        if let Some(id) = &headers.preserved_id
+            && (has_ack_header || self.preserved_ids.insert(Arc::clone(id)))
+        {
+            self.unacked.insert(dispatch.number, Some(HeaderId::Preserved(Arc::clone(id))));
+            return Some(id);
+        }
+        self.unacked.insert(dispatch.number, headers.message_id.clone().map(HeaderId::Send));
+        Some(headers.message_id.as_ref()?)
+    }
+
+    /// Frees the message ids of deliveries that have been settled for good.
+    pub(super) fn forget(&mut self, deliveries: &[Delivery]) {
+        for (_, id) in deliveries {
+            if let Some(HeaderId::Preserved(id)) = id {
+                self.preserved_ids.remove(id);
+            }
         }
     }
 
@@ -95,9 +132,15 @@ impl Subscription {
         !self.unacked.is_empty() || self.transacted > 0
     }
 
-    /// Returns the delivery number of the unacknowledged message `id`.
-    pub(super) fn find(&self, id: &MessageId) -> Option<u64> {
-        self.unacked.iter().find_map(|(number, it)| (it.as_ref() == Some(id)).then_some(*number))
+    /// Returns the number of the oldest unacknowledged delivery whose `message-id` header is `text`.
+    pub(super) fn find(&self, text: &str) -> Option<u64> {
+        let parts =
+            text.rsplit_once(':').and_then(|(producer, number)| Some((producer, number.parse().ok()?)));
+        let is_match = |id: &HeaderId| match id {
+            HeaderId::Send(id) => parts == Some((&*id.producer, id.sequence)),
+            HeaderId::Preserved(id) => **id == *text,
+        };
+        self.unacked.iter().find(|(_, id)| id.as_ref().is_some_and(is_match)).map(|(number, _)| *number)
     }
 
     /// Removes the deliveries that an `ACK` or `NACK` for delivery `number` covers. Returns `None` if that

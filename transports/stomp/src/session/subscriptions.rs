@@ -105,16 +105,15 @@ impl Subscriptions {
     /// message id is looked up only in the subscription with that name.
     fn locate(&self, id: &str, name: Option<&str>) -> Option<(SubscriptionId, u64)> {
         if let Some((subscription, number)) = id.split_once('-')
-            && let Ok(subscription) = subscription.parse()
+            && let (Ok(subscription), Ok(number)) = (subscription.parse(), number.parse())
         {
-            return Some((SubscriptionId(subscription), number.parse().ok()?));
+            return Some((SubscriptionId(subscription), number));
         }
         let mut candidates = match name {
             Some(name) => self.by_name.get(name).map(|id| self.open.range(id..=id))?,
             None => self.open.range(..),
         };
-        let message = id.parse().ok();
-        let found = candidates.clone().find_map(|(id, it)| Some((*id, it.find(message.as_ref()?)?)));
+        let found = candidates.clone().find_map(|(subscription, it)| Some((*subscription, it.find(id)?)));
         found.or_else(|| candidates.find_map(|(id, it)| (it.mode == Mode::Browse).then_some((*id, 0))))
     }
 
@@ -165,7 +164,7 @@ impl Subscriptions {
                 upstream.submit_oneway(subscription.ack((number, number), AckKind::Expired, None));
                 continue;
             }
-            subscription.record(&dispatch);
+            let message_id = subscription.record(&dispatch, has_ack_header);
             if self.in_batch.last() != Some(&id) {
                 self.in_batch.push(id);
             }
@@ -180,7 +179,8 @@ impl Subscriptions {
                 )
                 .optional("ack", (has_ack_header && mode != Mode::Auto).then_some(ack))
                 .optional("reply-to", headers.reply_to.as_ref().map(|it| names.name(it)))
-                .optional("original-destination", original.as_ref().map(|it| names.name(it)));
+                .optional("original-destination", original.as_ref().map(|it| names.name(it)))
+                .optional("message-id", message_id);
             message::encode(frame, &dispatch.message, dispatch.delivery_count);
         }
     }

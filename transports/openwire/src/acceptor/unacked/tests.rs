@@ -259,3 +259,16 @@ fn lookup_of_a_non_activemq_message_id_works_without_the_text_view_field() {
     assert_eq!(unacked.number_of(&wire_id), Some(1));
     assert_eq!(unacked.number_of(&wire::MessageId { text_view: None, ..wire_id }), Some(1));
 }
+
+#[test]
+fn deliveries_with_the_same_preserved_id_are_acknowledged_separately() {
+    let mut unacked = UnackedDeliveries::default();
+    for (number, producer) in [(1, "ID:h:1:1"), (2, "ID:h:1:1"), (3, "ID:odd")] {
+        let mut message = Message::text("");
+        message.headers_mut().message_id = Some(MessageId { producer: producer.into(), sequence: number });
+        message.headers_mut().preserved_id = Some("ID:h:1:1:1".into());
+        let wire_id = wire::Message::from_core(&message).unwrap().message_id.unwrap();
+        unacked.record(&Dispatch { message: Arc::new(message), number, ..dispatch(1, 1, 0) }, 0);
+        assert_eq!(unacked.number_of(&wire_id), Some(number));
+    }
+}

@@ -13,7 +13,7 @@ pub(super) fn read(message: &wire::Message, properties: &Properties) -> Option<A
     let topic =
         &message.destination.as_ref().filter(|it| it.physical_name.starts_with(TOPIC_PREFIX))?.physical_name;
     let to_core = |destination: Option<&wire::Destination>| destination?.to_core().ok();
-    let id_of = |original: &wire::Message| original.message_id.as_ref()?.to_core().ok();
+    let id_of = |original: &wire::Message| original.message_id.as_ref().map(ToString::to_string);
     Some(match (AdvisoryTopic::parse(topic), &message.data_structure) {
         (Some((AdvisoryTopic::Full, destination)), _) => {
             Advisory::Full { destination, limit: properties.read("usageName").ok()?? }
@@ -112,7 +112,13 @@ pub(super) fn write(advisory: Advisory) -> Option<Structure> {
         Advisory::Expired { destination, message_id }
         | Advisory::DeadLettered { destination, message_id } => Structure::from(wire::Message {
             destination: Some((&destination).into()),
-            message_id: message_id.and_then(|id| wire::MessageId::from_core(&id).ok()),
+            message_id: message_id.map(|id| {
+                id.parse().unwrap_or_else(|_| wire::MessageId {
+                    text_view: Some(id.into()),
+                    producer_id: Some(wire::ProducerId::default()),
+                    ..Default::default()
+                })
+            }),
             ..Default::default()
         }),
         _ => return None,

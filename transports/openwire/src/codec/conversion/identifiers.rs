@@ -20,8 +20,8 @@ thread_local! {
 }
 
 impl MessageId {
-    /// Converts to a core message id. Uses `text_view` if that field holds a valid id. Otherwise builds the
-    /// id from the producer id and sequence number.
+    /// Returns the id of the send. `text_view` does not affect it, so that a preserved id cannot make two sends
+    /// look like duplicates.
     ///
     /// # Errors
     /// Fails if the sequence number is negative or the producer id is missing.
@@ -58,8 +58,24 @@ impl MessageId {
         Ok(Self { text_view, producer_id: Some(producer_id), producer_sequence_id, broker_sequence_id: 0 })
     }
 
-    pub(super) fn text_view_as_id(&self) -> Option<corriere_core::MessageId> {
-        self.text_view.as_ref().and_then(|_| self.to_string().parse().ok())
+    /// Returns the `JMSMessageID` if it differs from the id of the send.
+    pub(super) fn preserved_id(&self) -> Option<Arc<str>> {
+        (self.text_view.is_some() && self.text_view_as_id().is_none()).then(|| self.to_string().into())
+    }
+
+    /// Returns the id in `text_view` if the other fields do not identify the send: they are missing, or
+    /// [`MessageId::from_core`] has filled them with a producer that is not in ActiveMQ's format.
+    fn text_view_as_id(&self) -> Option<corriere_core::MessageId> {
+        let text = self.text_view.as_deref()?;
+        match &self.producer_id {
+            None => self.to_string().parse().ok(),
+            Some(ProducerId { connection_id, session_id: 0, value: 0 }) => {
+                let sequence = u64::try_from(self.producer_sequence_id).ok()?;
+                let id = corriere_core::MessageId { producer: Arc::clone(connection_id), sequence };
+                (id.to_string() == text).then_some(id)
+            }
+            Some(_) => None,
+        }
     }
 }
 

@@ -6,7 +6,7 @@ use corriere_core::message::{Headers, Priority};
 use corriere_core::schedule::JOB_ID;
 use corriere_core::{DeliveryMode, Properties, Timestamp, Value};
 
-use super::{ConversionError, ConversionLimits, USER_ID, advisory, body, value};
+use super::{AMQP_SECTIONS, ConversionError, ConversionLimits, USER_ID, advisory, body, value};
 use crate::codec::memo::Memo;
 use crate::codec::primitive::{PrimitiveLimits, PrimitiveMap};
 use crate::codec::structures::{Destination, Message, MessageDispatch, MessageId};
@@ -20,6 +20,9 @@ impl Message {
         let mut message = corriere_core::Message::new(body::read(self, limits)?);
         *message.headers_mut() = self.headers()?;
         self.add_properties(message.properties_mut_unchecked(), limits)?;
+        if let Some(Value::Bytes(sections)) = message.properties_mut_unchecked().remove(AMQP_SECTIONS) {
+            message.set_amqp_sections(Some(sections));
+        }
         if let Some(advisory) = advisory::read(self, message.properties()) {
             advisory.write_properties(message.properties_mut_unchecked());
         }
@@ -32,12 +35,10 @@ impl Message {
         let id = self.message_id.as_ref();
         let id_producer = id.and_then(|id| id.producer_id.as_ref());
         let another_producer = self.producer_id.is_some() && self.producer_id.as_ref() != id_producer;
-        let unread_text_view = id.is_some_and(|id| id.text_view.is_some() && id.text_view_as_id().is_none());
         let fields = [
             ("producer_id", another_producer),
             ("transaction_id", self.transaction_id.is_some()),
             ("original_destination", self.original_destination.is_some()),
-            ("message_id.text_view", unread_text_view),
             ("message_id.broker_sequence_id", id.is_some_and(|id| id.broker_sequence_id != 0)),
             ("original_transaction_id", self.original_transaction_id.is_some()),
             ("data_structure", self.data_structure.is_some()),
@@ -65,6 +66,7 @@ impl Message {
             },
             priority: Priority::new(level).unwrap_or_default(),
             message_id: self.message_id.as_ref().map(MessageId::to_core).transpose()?,
+            preserved_id: self.message_id.as_ref().and_then(MessageId::preserved_id),
             timestamp: to_timestamp(self.timestamp).unwrap_or_default(),
             expiration: to_timestamp(self.expiration),
             correlation_id: self.correlation_id.clone(),

@@ -4,6 +4,7 @@
 //! | --- | --- |
 //! | `destination`, `reply_to` | headers; an invalid name is an error |
 //! | `message_id`, `correlation_id`, `message_type` | headers |
+//! | `text_view` of `message_id` | the preserved id |
 //! | `persistent`, `priority`, `timestamp`, `expiration` | headers |
 //! | `group_id`, `group_sequence` | the properties `JMSXGroupID`, `JMSXGroupSeq` |
 //! | `user_id`, `jmsx_group_first_for_consumer` | the properties `JMSXUserID`, `JMSXGroupFirstForConsumer` |
@@ -15,8 +16,7 @@
 //! | other fields | not mapped, see [`Message::unmapped_fields`](crate::structures::Message::unmapped_fields) |
 //!
 //! As in Java, the priority is clamped to 0..=9 and a non-positive expiration means no expiry. A negative
-//! timestamp becomes 0. If `text_view` is not a valid message id, the producer id and sequence are used
-//! instead. Outgoing bodies are never compressed.
+//! timestamp becomes 0. Outgoing bodies are never compressed.
 //!
 //! ```
 //! use corriere_core::{Body, Destination};
@@ -67,6 +67,8 @@ impl Default for ConversionLimits {
 }
 
 const USER_ID: &str = "JMSXUserID";
+/// The wire property in which Corriere peers exchange the original encoding of an AMQP message.
+const AMQP_SECTIONS: &str = "JMS_AMQP_SECTIONS";
 
 /// Returns a copy of `bytes` if it is small, so that it does not keep the whole read buffer alive. A large
 /// slice is returned without copying.

@@ -6,7 +6,7 @@ use corriere_core::advisory::Advisory;
 use corriere_core::message::{GROUP_FIRST, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Properties, Timestamp, Value};
 
-use super::{ConversionError, USER_ID, advisory, body, value};
+use super::{AMQP_SECTIONS, ConversionError, USER_ID, advisory, body, value};
 use crate::codec::primitive::encode_map;
 use crate::codec::structures::{Destination, Message, MessageId};
 
@@ -17,9 +17,21 @@ impl Message {
     /// # Errors
     /// Fails if the id, properties or body are too large for OpenWire to encode.
     pub fn from_core(message: &corriere_core::Message) -> Result<Self, ConversionError> {
+        Self::for_peer(message, false)
+    }
+
+    /// Like [`Message::from_core`], but passes the original AMQP encoding on to a Corriere peer. Other clients
+    /// would show it as a property of a type that JMS does not allow.
+    pub(crate) fn for_peer(
+        message: &corriere_core::Message,
+        is_corriere: bool,
+    ) -> Result<Self, ConversionError> {
         let headers = message.headers();
         let (kind, content) = body::write(message.body()).map_err(ConversionError::WriteBody)?;
-        let message_id = headers.message_id.as_ref().map(MessageId::from_core).transpose()?;
+        let mut message_id = headers.message_id.as_ref().map(MessageId::from_core).transpose()?;
+        if let (Some(id), Some(preserved)) = (&mut message_id, &headers.preserved_id) {
+            id.text_view = Some(Arc::clone(preserved));
+        }
         let redeliveries = headers.delivery_count.saturating_sub(1);
         let mut converted = Self {
             kind,
@@ -39,11 +51,16 @@ impl Message {
             data_structure: Advisory::from_message(message).and_then(advisory::write),
             ..Self::default()
         };
-        converted.set_properties(message.properties())?;
+        let sections = if is_corriere { message.amqp_sections() } else { None };
+        converted.set_properties(message.properties(), sections.cloned().map(Value::Bytes).as_ref())?;
         Ok(converted)
     }
 
-    fn set_properties(&mut self, properties: &Properties) -> Result<(), ConversionError> {
+    fn set_properties(
+        &mut self,
+        properties: &Properties,
+        sections: Option<&Value>,
+    ) -> Result<(), ConversionError> {
         let mut others = Vec::new();
         for (name, property) in properties.iter() {
             match (name, property) {
@@ -55,6 +72,7 @@ impl Message {
                 _ => others.push((name, value::from_core(property))),
             }
         }
+        others.extend(sections.map(|sections| (AMQP_SECTIONS, value::from_core(sections))));
         if !others.is_empty() {
             let marshalled = encode_map(others.len(), others).map_err(ConversionError::WriteProperties)?;
             self.marshalled_properties = Some(marshalled);

@@ -345,3 +345,16 @@ fn message_and_transaction_ids_round_trip() {
     let too_large = corriere_core::TransactionId::Local(u64::MAX);
     assert!(TransactionId::from_core(&too_large, &connection).is_err());
 }
+
+#[test]
+fn preserved_id_travels_beside_the_id_of_the_send_and_only_corriere_gets_amqp_sections() {
+    let mut message = corriere_core::Message::text("order");
+    message.headers_mut().message_id = "ID:bridge:1:1:7".parse().ok();
+    message.headers_mut().preserved_id = Some("ID:shop:1:1:3".into());
+    message.set_amqp_sections(Some("sections".into()));
+    let for_java = Message::from_core(&message).unwrap();
+    let id = for_java.message_id.as_ref().unwrap();
+    assert_eq!((id.to_string().as_str(), id.producer_sequence_id), ("ID:shop:1:1:3", 7));
+    assert_eq!(for_java.marshalled_properties, None);
+    assert_eq!(Message::for_peer(&message, true).unwrap().to_core(ConversionLimits::default()), Ok(message));
+}
