@@ -52,7 +52,11 @@ fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
         (Stomp, send(&("a:b\n".repeat(2_000) + "\n\0")), "more than 1000 headers"),
         (Stomp, send(&format!("amq-msg-type:stream\n\n{nested}\0")), "recursion limit"),
         (Stomp, b"SEND\n\xff:\n\n\0".into(), "not valid UTF-8"),
-        (Stomp, format!("SUBSCRIBE\ndestination:q\nselector:{}\n\n\0", "(".repeat(9_000)).into(), "nesting"),
+        (
+            Stomp,
+            format!("SUBSCRIBE\nid:s\ndestination:q\nselector:{}\n\n\0", "(".repeat(9_000)).into(),
+            "nesting",
+        ),
         (WebSocket, [ENDLESS_FRAME, b"CONNECT\n\n", flood.as_bytes()].concat(), "limit of 65536 bytes"),
         (WebSocket, b"\x81\x01x".into(), "not masked"),
         (WebSocket, b"\x89\xfe\xff\xff\0\0\0\0".into(), "control frame"),

@@ -467,3 +467,32 @@ fn possibly_delivered_ack_marks_a_message_as_redelivered_without_counting_a_fail
     }
     assert_eq!(harness.pending(&queue("DLQ.orders")), [1]);
 }
+
+#[test]
+fn requeued_failure_is_not_overtaken_even_if_its_consumer_closes() {
+    for closes in [false, true] {
+        let mut harness = Harness::new();
+        let (connection, orders) = (harness.connect(), queue("orders"));
+        let mut consumer = harness.consumer(connection, &orders, window(10));
+        for sequence in 1..=3 {
+            harness.send(connection, message(&orders, sequence));
+        }
+        harness.received(consumer);
+        let subscription = consumer.subscription;
+        for (number, failure) in [(1, Some(Cause::failure("rolled back"))), (2, None), (3, None)] {
+            harness.submit(connection, Command::Requeue { subscription, number, failure });
+        }
+        assert!(harness.received(consumer).is_empty());
+        if closes {
+            harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+            consumer = harness.consumer(connection, &orders, window(10));
+        } else {
+            harness.advance(SECOND);
+        }
+        assert_eq!(
+            delivery_counts(&harness.received(consumer)),
+            [(1, 2), (2, 1), (3, 1)],
+            "closes: {closes}"
+        );
+    }
+}

@@ -88,8 +88,7 @@ pub enum Command {
     Send(SendMessage),
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
-    /// Returns one delivery to its queue, where any consumer may receive it. Completes when the provider has
-    /// requeued the message.
+    /// Returns one delivery to its queue. Completes when the provider has requeued the message.
     ///
     /// Unlike [`AckKind::Redelivered`](super::AckKind::Redelivered), this command leaves the subscription's
     /// other deliveries in flight. Only acceptors submit it, for protocols that cannot recall prefetched
@@ -99,8 +98,10 @@ pub enum Command {
         subscription: SubscriptionId,
         /// The delivery number of the message to requeue.
         number: u64,
-        /// The reason why processing failed. If set, the redelivery policy applies. If `None`, the message is
-        /// available immediately and its delivery count is unchanged.
+        /// The reason why processing failed. If set, the redelivery policy applies: with a blocking policy,
+        /// the message returns to this subscription ahead of all others, or to its queue at once if the
+        /// subscription closes first. If `None`, the message is available to any consumer immediately and its
+        /// delivery count is unchanged.
         failure: Option<Cause>,
     },
     /// Notifies the provider that a message has been passed to the application. The provider then extends the

@@ -77,6 +77,8 @@ impl Amqp {
     fn open_frame(&self, mut properties: Fields) -> Open {
         properties.insert("product".into(), Value::from("Corriere"));
         properties.insert("version".into(), Value::from(env!("CARGO_PKG_VERSION")));
+        // Qpid JMS then removes the prefix from a `reply-to` address, which other clients need.
+        properties.insert("topic-prefix".into(), Value::from("topic://"));
         Open {
             container_id: self.broker.name.to_string(),
             hostname: None,

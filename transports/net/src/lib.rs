@@ -46,5 +46,5 @@ pub use protocol::{ListenOptions, Protocol};
 pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
 pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
-pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel};
+pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
 pub use user_id::set_user_id;

@@ -167,6 +167,16 @@ impl Upstream {
     }
 }
 
+/// Closes a subscription whose client may have seen the deliveries in the inclusive range `seen`, but has not
+/// failed. The broker flags these messages as redelivered, and counts no attempt.
+pub fn release_subscription(
+    connection: &dyn ProviderConnection,
+    subscription: SubscriptionId,
+    seen: Option<(u64, u64)>,
+) -> Receipt {
+    abort_subscription(connection, subscription, seen, 0)
+}
+
 /// Closes a subscription whose client does not report which messages reached the application.
 ///
 /// `unacked` is the inclusive range of unacknowledged delivery numbers that were written to the client. The
@@ -177,7 +187,16 @@ pub fn abandon_subscription(
     subscription: SubscriptionId,
     unacked: Option<(u64, u64)>,
 ) -> Receipt {
-    if let Some((first, last)) = unacked {
+    abort_subscription(connection, subscription, unacked, unacked.map_or(0, |(first, _)| first))
+}
+
+fn abort_subscription(
+    connection: &dyn ProviderConnection,
+    subscription: SubscriptionId,
+    seen: Option<(u64, u64)>,
+    last_delivered: u64,
+) -> Receipt {
+    if let Some((first, last)) = seen {
         let kind = AckKind::PossiblyDelivered;
         connection.submit_oneway(Command::Acknowledge(Ack {
             subscription,
@@ -189,7 +208,7 @@ pub fn abandon_subscription(
     }
     connection.submit(Command::AbortSubscription {
         subscription,
-        last_delivered: unacked.map_or(0, |(first, _)| first),
+        last_delivered,
         cause: Cause::failure("the consumer was closed before it acknowledged the message"),
     })
 }

@@ -44,7 +44,7 @@ pub(crate) async fn serve(
     let (result, input) = match accepted {
         Ok(Some(upstream)) => {
             let mut connection = Connection {
-                session: Session::new(upstream),
+                session: Session::new(upstream, writer.encoder.version),
                 receipts: Receipts::default(),
                 writer: &mut writer,
                 clock: broker.provider.clock(),
@@ -92,6 +92,7 @@ impl Connection<'_> {
                 let frame = raw.parse(self.writer.encoder.version)?;
                 let receipt = frame.get("receipt");
                 if frame.command == "DISCONNECT" {
+                    self.session.record_disconnect();
                     return Ok(receipt.map(str::to_owned));
                 }
                 let outcome =

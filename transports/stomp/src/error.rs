@@ -14,11 +14,13 @@ pub(crate) struct Error {
     pub(crate) message: String,
     /// The `receipt` header of the frame that caused the error.
     pub(crate) receipt: Option<String>,
+    /// The STOMP versions that the broker supports, if the client offered none of them.
+    pub(crate) versions: Option<&'static str>,
 }
 
 impl Error {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), receipt: None }
+        Self { message: message.into(), receipt: None, versions: None }
     }
 
     pub(crate) fn with_receipt(self, receipt: Option<&str>) -> Self {

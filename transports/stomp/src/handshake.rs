@@ -36,7 +36,10 @@ pub(crate) async fn accept(
     let version = Version::ALL
         .into_iter()
         .find(|version| offered.split(',').any(|it| it.trim() == version.as_str()))
-        .ok_or_else(|| MappingError::value("accept-version", offered, "1.0, 1.1 or 1.2"))?;
+        .ok_or_else(|| Error {
+            versions: Some("1.0,1.1,1.2"),
+            ..MappingError::value("accept-version", offered, "1.0, 1.1 or 1.2").into()
+        })?;
     let heartbeat = frame.parsed("heart-beat", Heartbeat::FORMAT)?.unwrap_or(options.default_heartbeat);
 
     // Several client libraries send empty headers if the application specifies no credentials.
@@ -57,6 +60,7 @@ pub(crate) async fn accept(
         .header("version", version.as_str())
         .header("server", concat!("Corriere/", env!("CARGO_PKG_VERSION")))
         .header("session", upstream.id())
+        .optional("response-id", frame.get("request-id"))
         .header("heart-beat", format_args!("{},{}", milliseconds(to_client), milliseconds(from_client)))
         .finish(b"");
     writer.encoder.version = version;

@@ -54,6 +54,9 @@ pub(crate) struct Consumer {
     epoch: u32,
     /// Messages to redeliver to this consumer before any new message.
     reserved: BTreeSet<EntryKey>,
+    /// Whether the reserved messages become due when the consumer closes. An AMQP client reports its unfinished
+    /// messages as failed just before it closes, and later messages must not overtake them.
+    pub(crate) ends_delays_on_close: bool,
     /// Unsettled deliveries, keyed by delivery number.
     unacked: BTreeMap<u64, Unacked>,
     last_number: u64,
@@ -130,6 +133,7 @@ impl Consumer {
             is_reported_slow: false,
             epoch: 0,
             reserved: BTreeSet::new(),
+            ends_delays_on_close: false,
             unacked: BTreeMap::new(),
             last_number: 0,
             delivered_through: 0,

@@ -98,11 +98,14 @@ impl Machine {
         number: u64,
         failure: Option<&Cause>,
     ) -> Result<(), ProviderError> {
-        self.clients.try_consumer(key)?;
+        let consumer = self.clients.try_consumer(key)?;
+        consumer.ends_delays_on_close = true;
+        let is_open = !consumer.is_closed();
         self.settle_each(key, number..=number, |machine, at| match failure {
             Some(cause) => {
                 let policy = &machine.redelivery_policy(key, at);
-                machine.requeue_failed(at, &Failure { cause, policy, delay: None }, None);
+                let reserve_for = (is_open && !policy.non_blocking).then_some(key);
+                machine.requeue_failed(at, &Failure { cause, policy, delay: None }, reserve_for);
             }
             None => {
                 machine.clear_attempt(key, at);

@@ -47,11 +47,19 @@ impl Machine {
     fn stop_consumer(&mut self, key: ConsumerKey) {
         self.advisories.close(EndpointKey::Consumer(key));
         let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
+        let (ends_delays, now) = (consumer.ends_delays_on_close, self.context.now());
         for at in consumer.close() {
+            if ends_delays
+                && let Some(entry) = self.destinations.entry_mut(at)
+                && entry.end_delay(at, &mut self.timers, now)
+            {
+                self.store_delivery_state(at);
+            }
             if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
-                backlog.make_available(at.position, self.context.now());
+                backlog.make_available(at.position, now);
             }
         }
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return };
         self.destinations.unbind_consumer(key, consumer.destination());
         let mut discarded = None;
         for queue_key in consumer.queues() {

@@ -306,6 +306,16 @@ impl Entry {
         }
     }
 
+    /// Makes the message due now. Returns `true` if it was waiting for its redelivery time.
+    pub(crate) fn end_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) -> bool {
+        if self.is_due(now) {
+            return false;
+        }
+        timers.remove(self.not_before, Timer::Redelivery(at));
+        self.not_before = now;
+        true
+    }
+
     pub(crate) fn cancel_timers(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {
         if let Some(expiration) = self.message.expiration() {
             timers.remove(expiration, Timer::Expiry(at));

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
+use corriere_core::{Message, MessageId};
 use corriere_net::Network;
 use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
@@ -42,6 +43,44 @@ async fn message_that_crashes_its_consumer_is_dead_lettered_but_the_next_message
     }
     wait_until("the dead letter", || server.stats("DLQ.q").pending == 1).await;
     assert_eq!(server.stats("q").pending, 1);
+}
+
+#[tokio::test]
+async fn unsubscribing_or_disconnecting_does_not_count_as_a_failed_attempt() {
+    let server = Server::start("stomp", "").await;
+    Peer::stomp(server.url()).await.send("/queue/q", &["unread"]).await;
+    for (attempt, end) in ["UNSUBSCRIBE\nid:s", "DISCONNECT"].repeat(8).into_iter().enumerate() {
+        let mut peer = Peer::stomp(server.url()).await;
+        peer.subscribe("/queue/q\nack:client").await;
+        assert_eq!(peer.message("unread").await.get("JMSXDeliveryCount"), (attempt > 0).then_some("2"));
+        peer.request(end).await;
+    }
+}
+
+#[tokio::test]
+async fn ack_by_message_id_selects_one_of_two_messages_with_the_same_preserved_id() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    peer.send("/queue/q", &["0"]).await;
+    let messages = [1, 2].map(|sequence| {
+        let mut message = Message::text(sequence.to_string());
+        let headers = message.headers_mut();
+        headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
+        headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
+        message
+    });
+    server.broker.queue("q").unwrap().import(messages.into()).await.unwrap();
+
+    let mut old = Peer::stomp_with(server.url(), "accept-version:1.0").await;
+    old.subscribe("/queue/q\nack:client-individual").await;
+    let [_, first, second] = [old.message("0").await, old.message("1").await, old.message("2").await];
+    assert_eq!(first.header("message-id"), "ID:AMQP_ULONG:1");
+    old.request(&format!("ACK\nmessage-id:{}", second.header("message-id"))).await;
+    old.request("DISCONNECT").await;
+    peer.subscribe("/queue/q\nack:client").await;
+    peer.message("0").await;
+    peer.message("1").await;
+    assert_eq!(server.stats("q").pending, 2);
 }
 
 #[tokio::test]

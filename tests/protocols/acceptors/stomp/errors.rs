@@ -21,11 +21,12 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         ("SEND\ndestination:q\ntransaction:t", "transaction `t` not found"),
         ("BEGIN\ntransaction:open", "already begun"),
         ("SUBSCRIBE\ndestination:q\nid:s", "already exists"),
-        ("SUBSCRIBE\ndestination:q\nack:manual", "`client-individual`"),
-        ("SUBSCRIBE\ndestination:q\nselector:a ==", "invalid selector at column 3"),
-        ("SUBSCRIBE\ndestination:q\nactivemq.prefetchSize:0", "1 to 32767"),
-        ("SUBSCRIBE\ndestination:q\nactivemq.prefetchsize:1", "did you mean `activemq.prefetchSize`"),
-        ("SUBSCRIBE\ndestination:/topic/t\nactivemq.subscriptionName:d", "`client-id` header"),
+        ("SUBSCRIBE\nid:t\ndestination:q\nack:manual", "`client-individual`"),
+        ("SUBSCRIBE\nid:t\ndestination:q\nselector:a ==", "invalid selector at column 3"),
+        ("SUBSCRIBE\nid:t\ndestination:q\nactivemq.prefetchSize:0", "1 to 32767"),
+        ("SUBSCRIBE\nid:t\ndestination:q\nactivemq.prefetchsize:1", "did you mean `activemq.prefetchSize`"),
+        ("SUBSCRIBE\nid:t\ndestination:/topic/t\nactivemq.subscriptionName:d", "`client-id` header"),
+        ("SUBSCRIBE\ndestination:q", "requires the `id` header"),
         ("UNSUBSCRIBE\nid:other", "`other` not found"),
         ("ACK\nid:1-1", "`1-1` is not awaiting"),
     ] {
@@ -37,7 +38,7 @@ async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
         .await;
         assert_eq!(peer.read().await.header("receipt-id"), "1");
         peer.read().await.expect("ERROR", expected);
-        assert_eq!(peer.rest().await, "");
+        assert_eq!(peer.rest().await, "\n");
     }
 }
 
@@ -62,4 +63,15 @@ async fn broker_sends_an_error_frame_with_the_reason_before_closing_a_connection
     let mut peer = Peer::stomp_with(server.url(), "heart-beat:0,0").await;
     drop(server.listener);
     peer.read().await.expect("ERROR", "the broker is stopping");
+}
+
+#[tokio::test]
+async fn handshake_answers_the_request_id_and_lists_the_supported_versions() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::open(server.url()).await;
+    assert_eq!(peer.exchange("CONNECT\nrequest-id:7", "").await.header("response-id"), "7");
+    peer.write("DISCONNECT\nreceipt:r\n\n\0").await;
+    assert_eq!(peer.rest().await, "\nRECEIPT\nreceipt-id:r\n\n\0\n", "a line feed follows each frame");
+    let error = Peer::open(server.url()).await.exchange("CONNECT\naccept-version:9.0", "").await;
+    assert_eq!(error.expect("ERROR", "accept-version").header("version"), "1.0,1.1,1.2");
 }

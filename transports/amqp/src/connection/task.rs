@@ -10,6 +10,7 @@ use fe2o3_amqp_types::performatives::{Close, Performative};
 use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::handlers::Ending;
 use super::state::Connection;
 use crate::codec::{FrameKind, Output};
 use crate::error::{Condition, Error};
@@ -37,10 +38,14 @@ impl Connection {
         let result = self.run(&mut socket, client).await;
         socket.reader.release_budget();
         let is_forced = matches!(&result, Err(Disconnect::Amqp(error)) if error.condition == Condition::CONNECTION_FORCED);
-        self.close_all_links(result.is_err() && !is_forced);
+        self.close_all_links(match &result {
+            Ok(ending) => *ending,
+            Err(_) if is_forced => Ending::Error,
+            Err(_) => Ending::Lost,
+        });
         let output = std::mem::replace(&mut self.output, Output::new());
         match result {
-            Ok(()) => {
+            Ok(_) => {
                 // The response tells the client that its earlier frames have taken effect.
                 let error = self.disconnect(client, network).await.err();
                 close(socket, output, error).await;
@@ -63,10 +68,13 @@ impl Connection {
         &mut self,
         Socket { reader, writer }: &mut Socket,
         client: &Client,
-    ) -> Result<(), Disconnect> {
+    ) -> Result<Ending, Disconnect> {
         let mut interruption = pin!(interruption(client));
         let mut stall_deadline = None;
-        while self.handle_frames(reader).await?.is_continue() {
+        loop {
+            if let ControlFlow::Break(ending) = self.handle_frames(reader).await? {
+                return Ok(ending);
+            }
             while let Some(Some((operation, result))) = self.receipts.next().now_or_never() {
                 self.complete(operation, result)?;
             }
@@ -104,12 +112,11 @@ impl Connection {
                 reader.release_budget();
             }
         }
-        Ok(())
     }
 
     /// Handles the frames that have been read. Returns `ControlFlow::Break` if the client closes the
     /// connection.
-    async fn handle_frames(&mut self, reader: &mut SocketReader) -> Result<ControlFlow<()>, Error> {
+    async fn handle_frames(&mut self, reader: &mut SocketReader) -> Result<ControlFlow<Ending>, Error> {
         while let Some(frame) = reader.buffered_frame(FrameKind::Amqp)? {
             let (channel, incomplete_bytes) = (frame.channel, self.incomplete_bytes);
             let (performative, payload) = frame.performative()?;
@@ -122,8 +129,10 @@ impl Connection {
                 Performative::Begin(begin) => {
                     self.output.performative(channel, &self.sessions.begin(channel, &begin)?)?;
                 }
-                Performative::End(_) => self.on_end(channel)?,
-                Performative::Close(_) => return Ok(ControlFlow::Break(())),
+                Performative::End(end) => self.on_end(channel, &end)?,
+                Performative::Close(close) => {
+                    return Ok(ControlFlow::Break(Ending::of(close.error.as_ref())));
+                }
                 Performative::Open(_) => {
                     return Err(Condition::ILLEGAL_STATE.error("the connection is already open"));
                 }

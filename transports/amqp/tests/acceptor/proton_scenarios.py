@@ -124,7 +124,7 @@ class Scenarios(unittest.TestCase):
         settle(undeliverable, Delivery.MODIFIED)
         settle(rejected, Delivery.REJECTED)
         dead_letters = self.receiver("DLQ." + self.queue)
-        self.assertEqual([(m.body, m.delivery_count) for m, _ in drain(receiver)], [("released", 0), ("failed", 1)])
+        self.assertEqual([(m.body, m.delivery_count) for m, _ in drain(receiver)], [("failed", 1), ("released", 0)])
         self.assertEqual(dead_letters.receive().body, "undeliverable")
         self.assertIn("unknown customer", dead_letters.receive().annotations["x-opt-dlqDeliveryFailureCause"])
         receiver.close()

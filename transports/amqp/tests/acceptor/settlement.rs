@@ -1,8 +1,14 @@
 //! Tests of AMQP dispositions, consumer failures and failed transactions.
 
-use fe2o3_amqp_types::definitions::{Fields, Handle, Role};
-use fe2o3_amqp_types::messaging::{Accepted, AmqpValue, DeliveryState, Modified, Outcome, TargetArchetype};
+use fe2o3_amqp_types::definitions::{self, AmqpError, Fields, Handle, Role};
+use fe2o3_amqp_types::messaging::{
+    Accepted, AmqpValue, DeliveryState, Header, Modified, Outcome, TargetArchetype,
+};
 use fe2o3_amqp_types::transaction::{Coordinator, Declare, Discharge, TransactionalState};
+use serde::Deserialize;
+use serde_amqp::de::Deserializer;
+use serde_amqp::read::IoReader;
+use tokio::io::AsyncWriteExt;
 
 use crate::support::*;
 
@@ -63,6 +69,36 @@ async fn consumer_crash_counts_as_a_failed_delivery_only_for_the_oldest_unacked_
     server
         .wait_for("orders", |stats| (stats.dead_lettered, stats.pending, stats.in_flight) == (1, 2, 0))
         .await;
+}
+
+#[tokio::test]
+async fn unsettled_messages_are_flagged_as_redelivered_unless_the_client_closes_cleanly() {
+    /// Receives two messages, and returns the `delivery-count` of the second.
+    async fn failures(server: &Server) -> (Peer, u32) {
+        let mut peer = Peer::open(server).await;
+        peer.attach(receiver(0, "orders")).await;
+        peer.send(credit(0, 2), &[]).await;
+        peer.receive().await;
+        let (_, message) = peer.receive().await;
+        let header = Header::deserialize(&mut Deserializer::new(IoReader::new(&message[..]))).unwrap();
+        (peer, header.delivery_count)
+    }
+
+    for ending in ["detach", "end", "close", "error", "lost"] {
+        let server = Server::start("").await;
+        server.fill("orders", 2, &data(1)).await;
+        let (mut peer, _) = failures(&server).await;
+        let error = Some(definitions::Error::new(AmqpError::InternalError, None, None));
+        match ending {
+            "detach" => peer.send(Detach { handle: Handle(0), closed: true, error: None }, &[]).await,
+            "end" => peer.send(End { error: None }, &[]).await,
+            "close" => peer.send(Close { error: None }, &[]).await,
+            "error" => peer.send(Close { error }, &[]).await,
+            _ => peer.0.shutdown().await.unwrap(),
+        }
+        server.wait_for("orders", |stats| stats.in_flight == 0).await;
+        assert_eq!(failures(&server).await.1, u32::from(matches!(ending, "error" | "lost")), "{ending}");
+    }
 }
 
 #[tokio::test]

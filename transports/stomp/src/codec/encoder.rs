@@ -42,6 +42,7 @@ impl Encoder {
 
     pub(crate) fn error(&mut self, error: &Error) {
         self.frame("ERROR")
+            .optional("version", error.versions)
             .header("message", &error.message)
             .optional("receipt-id", error.receipt.as_ref())
             .header("content-type", "text/plain")
@@ -98,10 +99,14 @@ impl FrameBuilder<'_> {
 
     pub(crate) fn finish(self, body: &[u8]) {
         let buffer = &mut self.encoder.buffer;
-        buffer.reserve(body.len() + 2 + websocket::MAX_HEADER_BYTES);
+        buffer.reserve(body.len() + 3 + websocket::MAX_HEADER_BYTES);
         buffer.push(b'\n');
         buffer.extend_from_slice(body);
         buffer.push(0);
+        // STOMP allows line feeds between frames, and clients that were written for ActiveMQ wait for one.
+        if self.encoder.framing == Framing::Plain {
+            buffer.push(b'\n');
+        }
         self.encoder.end_message(self.start);
     }
 }

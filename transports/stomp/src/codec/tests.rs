@@ -31,7 +31,7 @@ fn header_cannot_inject_lines_or_frames_in_any_version() {
         let mut encoder = Encoder::new(Framing::Plain);
         encoder.version = version;
         encoder.frame("MESSAGE").header("a:b", ":\\\n\r\0").finish(b"");
-        assert_eq!(String::from_utf8(encoder.buffer).unwrap(), format!("MESSAGE\n{expected}\n\n\0"));
+        assert_eq!(String::from_utf8(encoder.buffer).unwrap(), format!("MESSAGE\n{expected}\n\n\0\n"));
     }
 }
 

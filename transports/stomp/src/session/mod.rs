@@ -16,13 +16,16 @@ use corriere_net::{Inbound, Upstream};
 use self::destinations::Destinations;
 use self::subscription::{Delivery, Mode};
 use self::subscriptions::Subscriptions;
-use crate::codec::{Encoder, Frame};
+use crate::codec::{Encoder, Frame, Version};
 use crate::error::{Error, Result};
 use crate::message;
 
 #[derive(Debug)]
 pub(crate) struct Session {
     upstream: Upstream,
+    version: Version,
+    /// Whether the client has sent `DISCONNECT`.
+    has_disconnected: bool,
     destinations: Destinations,
     subscriptions: Subscriptions,
     transactions: HashMap<String, Transaction>,
@@ -46,9 +49,11 @@ struct Settlement {
 }
 
 impl Session {
-    pub(crate) fn new(upstream: Upstream) -> Self {
+    pub(crate) fn new(upstream: Upstream, version: Version) -> Self {
         Self {
             upstream,
+            version,
+            has_disconnected: false,
             destinations: Destinations::default(),
             subscriptions: Subscriptions::default(),
             transactions: HashMap::new(),
@@ -73,6 +78,9 @@ impl Session {
                 self.acknowledge(frame, Some(kind))
             }
             "SUBSCRIBE" => {
+                if self.version != Version::V1_0 {
+                    frame.require("id")?;
+                }
                 let destination =
                     self.destinations.resolve(frame.require("destination")?, &self.upstream).await?;
                 self.subscriptions.subscribe(frame, destination, &self.upstream).await.map(|()| None)
@@ -195,8 +203,12 @@ impl Session {
         }
     }
 
+    pub(crate) fn record_disconnect(&mut self) {
+        self.has_disconnected = true;
+    }
+
     pub(crate) fn close_subscriptions(&mut self) {
-        self.subscriptions.close_all(&self.upstream);
+        self.subscriptions.close_all(&self.upstream, self.has_disconnected);
     }
 
     /// Closes the provider connection, which rolls back the open transactions.

@@ -6,7 +6,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
-use corriere_net::{Upstream, abandon_subscription};
+use corriere_net::{Upstream, abandon_subscription, release_subscription};
 
 /// A subscription's acknowledgement mode.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -196,8 +196,10 @@ impl Subscription {
         Command::Acknowledge(Ack { subscription: self.id, first, last, kind, transaction })
     }
 
-    /// Closes the subscription and requeues its unacknowledged messages.
-    pub(super) fn close(self, upstream: &Upstream) -> Receipt {
+    /// Closes the subscription and requeues its unacknowledged messages. They are flagged as redelivered, because
+    /// STOMP does not tell which of them the application saw. Unless the client requested the close, the oldest
+    /// one also counts as a failed attempt.
+    pub(super) fn close(self, upstream: &Upstream, is_requested: bool) -> Receipt {
         let unacked = match self.mode {
             Mode::Browse => {
                 return upstream
@@ -208,6 +210,10 @@ impl Subscription {
                 self.unacked.keys().next().map(|first| (*first, self.last_encoded))
             }
         };
-        abandon_subscription(upstream.connection(), self.id, unacked)
+        if is_requested {
+            release_subscription(upstream.connection(), self.id, unacked)
+        } else {
+            abandon_subscription(upstream.connection(), self.id, unacked)
+        }
     }
 }

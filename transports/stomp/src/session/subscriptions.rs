@@ -62,7 +62,7 @@ impl Subscriptions {
             self.waiting.retain(|(it, _)| *it != id);
             // Encoded messages still reach the client, so they must not be requeued in `auto` mode.
             subscription.report_written(upstream);
-            Some(subscription.close(upstream))
+            Some(subscription.close(upstream, true))
         });
         match (subscribe::durable_name(frame), closed) {
             (Some(name), _) => Ok(upstream.submit(Command::Unsubscribe { name: name.into() })),
@@ -73,9 +73,9 @@ impl Subscriptions {
         }
     }
 
-    pub(super) fn close_all(&mut self, upstream: &Upstream) {
+    pub(super) fn close_all(&mut self, upstream: &Upstream, is_requested: bool) {
         for subscription in std::mem::take(self).open.into_values() {
-            drop(subscription.close(upstream));
+            drop(subscription.close(upstream, is_requested));
         }
     }
 

@@ -1,9 +1,9 @@
 //! Detaches links and ends sessions.
 
-use corriere_core::provider::{Ack, AckKind, Command, ProviderError};
+use corriere_core::provider::{Command, ProviderError};
 use corriere_core::{ProducerId, SubscriptionId};
-use corriere_net::abandon_subscription;
-use fe2o3_amqp_types::definitions::Handle;
+use corriere_net::{abandon_subscription, release_subscription};
+use fe2o3_amqp_types::definitions::{self, Handle};
 use fe2o3_amqp_types::performatives::{Detach, End};
 
 use crate::connection::session::{Link, LinkKey, LinkRole};
@@ -11,11 +11,32 @@ use crate::connection::state::Connection;
 use crate::connection::terminus;
 use crate::error::{Condition, Error, Result};
 
+/// The way in which a link ends, which decides what happens to its unsettled messages.
+#[derive(Clone, Copy)]
+pub(in crate::connection) enum Ending {
+    /// The client has closed the link, and could have reported the messages that its application saw. The others
+    /// are requeued unchanged. The default outcome does not apply, because Qpid JMS sets it to `modified` but
+    /// leaves its prefetched messages unsettled.
+    Clean,
+    /// Either side has closed the link with an error. The messages are flagged as redelivered.
+    Error,
+    /// The client has vanished. The oldest message also counts as a failed attempt, because it may have crashed
+    /// the client.
+    Lost,
+}
+
+impl Ending {
+    /// Classifies a `detach`, `end` or `close` frame by its `error` field.
+    pub(in crate::connection) fn of(error: Option<&definitions::Error>) -> Self {
+        if error.is_some() { Self::Error } else { Self::Clean }
+    }
+}
+
 impl Connection {
     pub(in crate::connection) async fn on_detach(&mut self, channel: u16, detach: Detach) -> Result<()> {
         let link = self.sessions.remove_link(LinkKey { channel, handle: detach.handle.0 })?;
         let role = link.role;
-        let unsubscribe = self.close_link(link);
+        let unsubscribe = self.close_link(link, Ending::of(detach.error.as_ref()));
         if matches!(role, LinkRole::Detached) {
             return Ok(());
         }
@@ -42,9 +63,9 @@ impl Connection {
         Ok(())
     }
 
-    pub(in crate::connection) fn on_end(&mut self, channel: u16) -> Result<()> {
+    pub(in crate::connection) fn on_end(&mut self, channel: u16, end: &End) -> Result<()> {
         for link in self.sessions.remove_links(channel) {
-            self.close_link(link);
+            self.close_link(link, Ending::of(end.error.as_ref()));
         }
         self.sessions.end(channel)?;
         self.output.performative(channel, &End { error: None })
@@ -55,16 +76,16 @@ impl Connection {
         tracing::debug!(connection = %self.upstream.id(), "detaching AMQP link: {error}");
         let link =
             std::mem::replace(self.sessions.link(key)?, Link { role: LinkRole::Detached, on_close: None });
-        self.close_link(link);
+        self.close_link(link, Ending::Error);
         self.output.performative(
             key.channel,
             &Detach { handle: Handle(key.handle), closed: true, error: Some(error.into()) },
         )
     }
 
-    pub(in crate::connection) fn close_all_links(&mut self, has_client_failed: bool) {
+    pub(in crate::connection) fn close_all_links(&mut self, ending: Ending) {
         while let Some(&id) = self.consumers.keys().next() {
-            self.close_consumer(id, has_client_failed);
+            self.close_consumer(id, ending);
         }
         while let Some(&id) = self.producers.keys().next() {
             self.close_producer(id);
@@ -75,10 +96,10 @@ impl Connection {
     ///
     /// A durable subscription is not deleted. If the link has one, this method returns an unsubscribe
     /// command, which the caller can submit to delete it.
-    fn close_link(&mut self, link: Link) -> Option<Command> {
+    fn close_link(&mut self, link: Link, ending: Ending) -> Option<Command> {
         match link.role {
             LinkRole::Producer(id) => self.close_producer(id),
-            LinkRole::Consumer(id) => self.close_consumer(id, false),
+            LinkRole::Consumer(id) => self.close_consumer(id, ending),
             LinkRole::Unsubscriber | LinkRole::Detached => {}
         }
         let Some(command @ Command::DeleteTemporary { .. }) = link.on_close else { return link.on_close };
@@ -100,23 +121,23 @@ impl Connection {
         self.upstream.submit_oneway(Command::CloseProducer { producer: id });
     }
 
-    /// Closes a consumer and requeues its unsettled messages, flagged as redelivered. If `has_client_failed`
-    /// is set, the oldest message also counts as a failed attempt, because it may have crashed the client.
-    fn close_consumer(&mut self, subscription: SubscriptionId, has_client_failed: bool) {
+    /// Closes a consumer and requeues its unsettled messages.
+    fn close_consumer(&mut self, subscription: SubscriptionId, ending: Ending) {
         let Some(consumer) = self.consumers.remove(&subscription) else { return };
         self.waiting_for_memory.retain(|id| *id != subscription);
         self.acks.flush(&self.upstream);
         let session = self.sessions.get(consumer.link.channel).ok();
-        let mut unsettled = session.and_then(|session| session.remove_consumer(subscription));
+        let unsettled = session.and_then(|session| session.remove_consumer(subscription));
         if consumer.is_browser {
             return self
                 .upstream
                 .submit_oneway(Command::CloseSubscription { subscription, last_delivered: 0 });
         }
-        if let Some((first, last)) = unsettled.take_if(|_| !has_client_failed) {
-            let ack = Ack { subscription, first, last, kind: AckKind::PossiblyDelivered, transaction: None };
-            self.upstream.submit_oneway(Command::Acknowledge(ack));
-        }
-        drop(abandon_subscription(self.upstream.connection(), subscription, unsettled));
+        let provider = self.upstream.connection();
+        drop(match ending {
+            Ending::Clean => release_subscription(provider, subscription, None),
+            Ending::Error => release_subscription(provider, subscription, unsettled),
+            Ending::Lost => abandon_subscription(provider, subscription, unsettled),
+        });
     }
 }

@@ -10,3 +10,5 @@ mod deliver;
 mod detach;
 mod send;
 mod settle;
+
+pub(super) use detach::Ending;
