@@ -16,6 +16,10 @@ pub(crate) fn is_internal(destination: &Destination) -> bool {
     destination.name().contains('$') && destination.name().contains(PREFIX)
 }
 
+pub(crate) fn is_job_queue(destination: &Destination) -> bool {
+    destination.name().starts_with(JOB_QUEUE_PREFIX)
+}
+
 /// Rejects a destination name that is reserved for the broker.
 pub(crate) fn check(destination: &Destination) -> Result<(), ProviderError> {
     if is_internal(destination) {

@@ -116,6 +116,13 @@ impl Destination {
         Self::new(DestinationKind::Topic, name)
     }
 
+    /// Returns the name without copying it, for use as a map key.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn shared_name(&self) -> Arc<str> {
+        Arc::clone(&self.name)
+    }
+
     /// Creates a temporary destination with the given name. Intended for providers: applications use
     /// [`Session::create_temporary_queue`](crate::Session::create_temporary_queue).
     ///

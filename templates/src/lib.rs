@@ -3,6 +3,8 @@
 
 pub mod converter;
 #[doc(hidden)]
+pub mod outboxes;
+#[doc(hidden)]
 pub mod telemetry;
 mod template;
 

@@ -42,7 +42,11 @@ pub(super) async fn purge_scheduled(
     Path(destination): Path<String>,
     Json(filter): Json<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
-    purge(&caller, scheduled(&caller, &destination, Permission::Admin)?, filter).await
+    let mut jobs = scheduled(&caller, &destination, Permission::Admin)?;
+    if let Some(ids) = &filter.ids {
+        jobs = jobs.with_ids(ids.iter().cloned());
+    }
+    purge(&caller, jobs, filter).await
 }
 
 fn scheduled(caller: &Caller, destination: &str, permission: Permission) -> ApiResult<QueueHandle> {

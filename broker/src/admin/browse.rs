@@ -1,12 +1,12 @@
 //! Browsing the pending messages of a queue.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
 use corriere_core::Message;
 use tokio::sync::oneshot;
 
-use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, Location, job_listing};
+use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, job};
 use crate::runtime::BrokerRuntime;
 use crate::status::MessageState;
 use crate::store::{Recipient, StoreError, StoredId};
@@ -27,6 +27,8 @@ pub struct QueueCursor {
     runtime: Arc<BrokerRuntime>,
     source: Recipient,
     cursor: Option<BrowseCursor>,
+    /// The hashes of the job ids that remain to be looked up, for a cursor that searches scheduled messages.
+    job_keys: BTreeSet<u32>,
     entries: VecDeque<BrowsedMessage>,
     loaded: VecDeque<Result<PendingMessage, StoreError>>,
 }
@@ -46,7 +48,7 @@ pub struct PendingMessage {
 impl PendingMessage {
     fn new(entry: &BrowsedMessage, message: Arc<Message>) -> Self {
         if let Some((target, due)) = &entry.job {
-            let message = Arc::new(job_listing(&message, target, *due, entry.failed_deliveries));
+            let message = Arc::new(job::listing(&message, target, *due, entry.failed_deliveries));
             return Self {
                 message,
                 state: MessageState::Delayed,
@@ -70,7 +72,19 @@ impl QueueCursor {
     }
 
     pub(super) fn at(runtime: Arc<BrokerRuntime>, source: Recipient, cursor: Option<BrowseCursor>) -> Self {
-        Self { runtime, source, cursor, entries: VecDeque::new(), loaded: VecDeque::new() }
+        Self {
+            runtime,
+            source,
+            cursor,
+            job_keys: BTreeSet::new(),
+            entries: VecDeque::new(),
+            loaded: VecDeque::new(),
+        }
+    }
+
+    /// Creates a cursor over the scheduled messages that have one of the job `ids`, and possibly a few others.
+    pub(super) fn over_jobs(runtime: Arc<BrokerRuntime>, source: Recipient, ids: &HashSet<String>) -> Self {
+        Self { job_keys: ids.iter().map(|id| job::key(id)).collect(), ..Self::at(runtime, source, None) }
     }
 
     /// Returns a pagination token for the position after `message`. Pass the token to
@@ -115,9 +129,41 @@ impl QueueCursor {
                     return Some(found);
                 }
                 Some(_) => self.load_bodies().await,
-                None => self.fetch_page().await?,
+                None => match self.job_keys.first() {
+                    Some(&key) => self.fetch_jobs(key).await,
+                    None => self.fetch_page().await?,
+                },
             }
         }
+    }
+
+    /// Fetches the entries of the scheduled messages whose job ids have the hash `key`. If the ids have not been
+    /// indexed since the restart, advances the indexing instead.
+    async fn fetch_jobs(&mut self, key: u32) {
+        tokio::task::coop::consume_budget().await;
+        let Some(candidates) = self.runtime.query(|machine| machine.find_jobs(&self.source, key)) else {
+            if self.runtime.run_admin_request(AdminRequest::IndexJobs(self.source.clone())).await.is_err() {
+                self.job_keys.clear();
+                self.loaded.push_back(Err(StoreError::Closed));
+            }
+            return;
+        };
+        let mut entries = VecDeque::new();
+        for candidate in candidates {
+            match candidate {
+                JobCandidate::Resident(entry) => entries.push_back(entry),
+                JobCandidate::Unloaded(range, job) => {
+                    let (sender, receiver) = oneshot::channel();
+                    self.runtime.scan(range, Box::new(move |result| drop(sender.send(result))));
+                    match receiver.await.unwrap_or(Err(StoreError::Closed)) {
+                        Ok(listed) => entries.extend(listed.iter().map(|metadata| job.browsed(metadata))),
+                        Err(error) => self.loaded.push_back(Err(error)),
+                    }
+                }
+            }
+        }
+        self.entries = entries;
+        self.job_keys.remove(&key);
     }
 
     /// Fetches the next page of entries into `self.entries`. Returns `None` at the end of the queue.

@@ -1,5 +1,6 @@
 //! Admin operations on a queue of the embedded broker.
 
+use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -8,7 +9,7 @@ use corriere_core::{Destination, Message};
 
 use super::browse::{PendingMessage, QueueCursor};
 use crate::internal;
-use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation};
+use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
 use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
 use crate::stats::DestinationStats;
@@ -44,6 +45,7 @@ pub struct QueueHandle {
     source: Recipient,
     destination: Destination,
     limit: u64,
+    ids: Option<HashSet<String>>,
 }
 
 /// A filter that matches every message: `queue.purge(all)`.
@@ -54,7 +56,7 @@ pub fn all(_: &Message) -> bool {
 
 impl QueueHandle {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
-        Self { runtime, source, destination, limit: u64::MAX }
+        Self { runtime, source, destination, limit: u64::MAX, ids: None }
     }
 
     pub(crate) fn scheduled(runtime: Arc<BrokerRuntime>, target: Destination) -> Result<Self, ProviderError> {
@@ -65,6 +67,15 @@ impl QueueHandle {
     #[must_use]
     pub fn with_limit(self, limit: u64) -> Self {
         Self { limit, ..self }
+    }
+
+    /// Returns a handle whose operations apply only to the messages with one of these ids.
+    ///
+    /// The broker has an index of the ids of [scheduled](crate::Broker::scheduled) messages. In any other queue, an
+    /// operation reads the messages in order, so use [`QueueHandle::with_limit`] to stop it at the last match.
+    #[must_use]
+    pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
+        Self { ids: Some(ids.into_iter().collect()), ..self }
     }
 
     /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
@@ -205,7 +216,21 @@ impl QueueHandle {
         action: AdminAction,
         filter: impl Fn(&Message) -> bool,
     ) -> Result<OperationCounts, QueueError> {
-        self.apply_from(self.browse(), action, filter).await
+        self.apply_from(self.candidates(), action, filter).await
+    }
+
+    /// Returns a cursor that includes all messages to which an operation can apply.
+    pub(super) fn candidates(&self) -> QueueCursor {
+        match (&self.ids, &self.source) {
+            (Some(ids), Recipient::Queue(queue)) if internal::is_job_queue(queue) => {
+                QueueCursor::over_jobs(Arc::clone(&self.runtime), self.source.clone(), ids)
+            }
+            _ => self.browse(),
+        }
+    }
+
+    fn has_selected_id(&self, message: &Message) -> bool {
+        self.ids.as_ref().is_none_or(|ids| job::id(message).is_some_and(|id| ids.contains(&id)))
     }
 
     pub(super) async fn apply_from(
@@ -221,7 +246,7 @@ impl QueueHandle {
             while !exhausted && messages.len() < MAX_BATCH_MESSAGES && bytes < MAX_BATCH_BYTES {
                 match cursor.next_with_state().await {
                     Some(Ok(PendingMessage { location, message, .. })) => {
-                        if filter(&message) {
+                        if self.has_selected_id(&message) && filter(&message) {
                             bytes += message.size();
                             messages.push((location, message));
                             exhausted = outcome.matched + messages.len() as u64 == self.limit;

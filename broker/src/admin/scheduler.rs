@@ -10,7 +10,8 @@ use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 use super::{QueueCursor, QueueError, QueueHandle};
 use crate::internal;
-use crate::machine::{AdminAction, Machine};
+use crate::machine::{AdminAction, Machine, job};
+use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
 
 /// Starts executing `request`, which was parsed from `message`. The receipt resolves when the request is
@@ -20,20 +21,27 @@ pub(crate) fn submit_scheduler_request(
     request: SchedulerRequest,
     message: &Message,
 ) -> Result<Receipt, ProviderError> {
-    let targets = match &request.destination {
-        Some(destination) => vec![destination.clone()],
-        None => runtime.query(Machine::schedules).into_iter().map(|(target, _)| target).collect(),
+    let job_id = if let SchedulerAction::Remove(id) = &request.action { Some(id) } else { None };
+    let targets = match (&request.destination, job_id) {
+        (Some(destination), _) => vec![destination.clone()],
+        (None, Some(id)) => runtime.query(|machine| machine.job_targets(job::key(id))),
+        (None, None) => runtime.query(Machine::schedules).into_iter().map(|(target, _)| target).collect(),
     };
     // The cursors are created now, so that the request does not affect the client's later sends.
-    let open = |target| QueueHandle::scheduled(Arc::clone(runtime), target).map(|jobs| (jobs.browse(), jobs));
-    let queues = targets.into_iter().map(open).collect::<Result<Vec<_>, _>>()?;
+    let open = |target| {
+        let mut jobs = QueueHandle::scheduled(Arc::clone(runtime), target)?;
+        if let Some(id) = job_id {
+            jobs = jobs.with_ids([id.clone()]);
+        }
+        Ok((jobs.candidates(), jobs))
+    };
+    let queues = targets.into_iter().map(open).collect::<Result<Vec<_>, ProviderError>>()?;
     let id = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
     let (broker, (confirmer, receipt)) = (Arc::clone(runtime), Receipt::pending());
     runtime.spawn(async move {
         let result = match &request.action {
             SchedulerAction::Browse(reply_to) => browse(broker, queues, &request, reply_to, id.into()).await,
-            SchedulerAction::Remove(_) => remove(queues, &request, 1).await,
-            SchedulerAction::RemoveAll => remove(queues, &request, u64::MAX).await,
+            SchedulerAction::Remove(_) | SchedulerAction::RemoveAll => remove(queues, &request).await,
         };
         confirmer.confirm(result.map(|()| Confirmation::Done).map_err(|error| match error {
             QueueError::Broker(error) => error,
@@ -46,19 +54,21 @@ pub(crate) fn submit_scheduler_request(
 async fn remove(
     queues: Vec<(QueueCursor, QueueHandle)>,
     request: &SchedulerRequest,
-    mut limit: u64,
 ) -> Result<(), QueueError> {
-    let mut unreadable = 0;
+    let mut counts = OperationCounts::default();
     for (cursor, jobs) in queues {
-        let counts =
-            jobs.with_limit(limit).apply_from(cursor, AdminAction::Purge, |it| request.selects(it)).await?;
-        limit -= counts.matched;
-        unreadable += counts.unreadable;
+        counts.add(&jobs.apply_from(cursor, AdminAction::Purge, |it| request.selects(it)).await?);
     }
-    if limit > 0 && unreadable > 0 {
-        return Err(
-            ProviderError::Store { reason: format!("cannot read {unreadable} scheduled messages") }.into()
-        );
+    let is_by_id = matches!(request.action, SchedulerAction::Remove(_));
+    if is_by_id && counts.done > 0 {
+        return Ok(());
+    }
+    if counts.unreadable > 0 {
+        let reason = format!("cannot read {} scheduled messages", counts.unreadable);
+        return Err(ProviderError::Store { reason }.into());
+    }
+    if is_by_id && request.must_exist {
+        return Err(ProviderError::NotScheduled.into());
     }
     Ok(())
 }

@@ -10,6 +10,7 @@ use hashlink::DefaultHashBuilder;
 
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
+use super::scheduler::job;
 use super::usage::UsageToken;
 use crate::store::{RecoveredMessage, StoredId};
 
@@ -50,6 +51,8 @@ pub(crate) struct MessageRef {
     priority: Priority,
     is_persistent: bool,
     spill: SpillState,
+    /// The hash of a scheduled message's job id. It has no meaning for other messages.
+    job_key: u32,
 }
 
 /// A message held in memory. Its size is added to the broker's memory usage only once, no matter how many
@@ -101,7 +104,12 @@ impl MessageRef {
             priority: recovered.priority,
             is_persistent: true,
             spill: SpillState::Absent,
+            job_key: recovered.group.unwrap_or(0),
         })
+    }
+
+    pub(crate) fn job_key(&self) -> u32 {
+        self.job_key
     }
 
     pub(crate) fn id(&self) -> StoredId {
@@ -265,6 +273,7 @@ impl MessageCache {
             priority: headers.priority,
             is_persistent: headers.is_persistent(),
             spill: SpillState::Absent,
+            job_key: job::key_of(&message).unwrap_or(0),
             body: Some(self.allocate(message, target, size)),
         })
     }

@@ -18,6 +18,10 @@ pub(crate) struct StepContext {
     /// The consumers and browsers that are scheduled for dispatch. A consumer is scheduled when one of its
     /// redeliveries may be due. A browser is scheduled when it can continue scanning its queue.
     due_consumers: VecDeque<ConsumerKey>,
+    /// The consumers of several queues that have demand again, and whose waiting queues must get their turns.
+    due_turns: VecDeque<ConsumerKey>,
+    /// The number of times that a queue has been scheduled for dispatch.
+    dispatch_passes: u64,
 }
 
 impl StepContext {
@@ -39,13 +43,28 @@ impl StepContext {
     pub(crate) fn schedule_queue(&mut self, queue: &mut Queue) {
         if queue.dispatcher_mut().mark_scheduled() {
             self.due_queues.push_back(queue.key());
+            self.dispatch_passes += 1;
         }
+    }
+
+    pub(crate) fn dispatch_passes(&self) -> u64 {
+        self.dispatch_passes
     }
 
     pub(crate) fn schedule_consumer(&mut self, key: ConsumerKey) {
         if self.due_consumers.back() != Some(&key) {
             self.due_consumers.push_back(key);
         }
+    }
+
+    pub(crate) fn schedule_turn(&mut self, key: ConsumerKey) {
+        if self.due_turns.back() != Some(&key) {
+            self.due_turns.push_back(key);
+        }
+    }
+
+    pub(crate) fn pop_due_turn(&mut self) -> Option<ConsumerKey> {
+        self.due_turns.pop_front()
     }
 
     pub(crate) fn pop_due_queue(&mut self) -> Option<QueueKey> {
@@ -57,7 +76,7 @@ impl StepContext {
     }
 
     pub(crate) fn has_due_work(&self) -> bool {
-        self.has_due_consumers() || !self.due_queues.is_empty()
+        self.has_due_consumers() || !self.due_queues.is_empty() || !self.due_turns.is_empty()
     }
 
     pub(crate) fn has_due_consumers(&self) -> bool {

@@ -212,6 +212,8 @@ pub enum AdminRequest {
     Apply(MessageOperation),
     /// Loads the index page that follows the cursor, so that browsing can continue.
     LoadPage(Recipient, BrowseCursor),
+    /// Reads one more index page of a queue of scheduled messages, unless all of their ids are indexed.
+    IndexJobs(Recipient),
     /// Appends imported messages to a queue or durable subscription, without modifying them or checking for
     /// duplicates. The import stops at the first message that does not fit in memory or in the store.
     Import(Recipient, Vec<Arc<Message>>),

@@ -36,6 +36,5 @@ pub use io::{
     QuarantinedMessage, SlotUpdate,
 };
 pub use queue::BrowseCursor;
-pub(crate) use scheduler::job::listing as job_listing;
-pub(crate) use scheduler::time_zone;
+pub(crate) use scheduler::{JobCandidate, job, time_zone};
 pub use state::Machine;

@@ -79,6 +79,8 @@ pub(crate) struct Pager {
 pub(crate) enum ScanWaiter {
     Browser(ConsumerKey),
     Admin(RequestId),
+    /// An admin request that needs only the ids of the page's scheduled messages, and not their queue entries.
+    JobIds(RequestId),
 }
 
 /// An in-progress read of one message from the store. If a queue and its browsers need the same message, they

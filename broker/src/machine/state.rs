@@ -12,7 +12,6 @@ use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
-use super::ids::Location;
 use super::io::BrowsedMessage;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, Queue};
@@ -131,6 +130,12 @@ impl Machine {
         self.writes.in_flight()
     }
 
+    /// Returns how many times a queue has been scheduled for dispatch. Tests use this as a measure of work.
+    #[must_use]
+    pub fn dispatch_passes(&self) -> u64 {
+        self.context.dispatch_passes()
+    }
+
     /// Returns all destinations, sorted by kind and name.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
@@ -214,19 +219,7 @@ impl Machine {
         queue.backlog().advance(&mut { cursor })?;
         let messages = std::iter::from_fn(|| queue.backlog().advance(&mut cursor))
             .take(count)
-            .map_while(|(position, entry)| Some((queue.key().at(position), entry?)))
-            .map(|(at, entry)| BrowsedMessage {
-                location: Location {
-                    at,
-                    stored: entry.message().id(),
-                    store_sequence: entry.store_sequence(),
-                },
-                body: entry.body().cloned(),
-                size: entry.message().size(),
-                state: entry.public_state(),
-                failed_deliveries: entry.failed_deliveries(),
-                job: queue.policy().job_target.clone().map(|target| (target, entry.job_time())),
-            })
+            .map_while(|(position, entry)| Some(queue.browsed(position, entry?)))
             .collect();
         Some((messages, cursor))
     }

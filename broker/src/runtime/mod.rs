@@ -31,7 +31,8 @@ use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, Reque
 use crate::operation_counts::OperationCounts;
 use crate::spill::SpillStore;
 use crate::store::{
-    CompletionHint, LoadCallback, MessageStore, OpenedStore, StoreError, StoreEvent, StoredId,
+    CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
+    StoredId,
 };
 use state::{State, StoreState, Work};
 
@@ -393,6 +394,11 @@ impl BrokerRuntime {
             Some(spill) => spill.load(ids, &self.store, completion),
             None => self.store.load(ids, completion),
         }
+    }
+
+    /// Lists the metadata of stored messages.
+    pub(crate) fn scan(&self, range: ScanRange, completion: ScanCallback) {
+        self.store.scan(range, completion);
     }
 
     fn stopped_error(&self, reason: String) -> ProviderError {

@@ -154,8 +154,14 @@ pub type ScanCallback = Box<dyn FnOnce(Result<Vec<RecoveredMessage>, StoreError>
 
 /// Returns a stable hash of a message's `JMSXGroupID`, or `None` if the message has no group. Hashes of
 /// different groups may collide.
+///
+/// A scheduled message belongs to no group until it is delivered. Its key is the hash of its job id instead, so
+/// that the broker can index the ids after a restart without loading the messages.
 #[must_use]
 pub fn group_key(message: &Message) -> Option<u32> {
+    if let Some(key) = crate::machine::job::key_of(message) {
+        return Some(key);
+    }
     let Value::String(group) = message.properties().get("JMSXGroupID")? else { return None };
     Some(crc32c::crc32c(group.as_bytes()))
 }

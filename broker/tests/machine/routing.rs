@@ -38,6 +38,57 @@ fn wildcard_consumer_receives_from_its_queues_in_round_robin_order() {
 }
 
 #[test]
+fn work_per_message_of_a_wildcard_consumer_does_not_grow_with_its_queues() {
+    const MESSAGES: u64 = 600;
+    let passes = |queues: u64, credit: Credit| {
+        let mut harness = Harness::new();
+        let connection = harness.connect();
+        for sequence in 0..MESSAGES {
+            harness.send(connection, message(&queue(&format!("tenant.{}", sequence % queues)), sequence));
+        }
+        let before = harness.machine.dispatch_passes();
+        let consumer = harness.consumer(connection, &queue("tenant.>"), credit);
+        for number in 1..=MESSAGES {
+            if credit == Credit::Explicit {
+                harness.grant(consumer, 1);
+            }
+            harness.mark_delivered(consumer, number);
+            harness.ack(consumer, number, number, AckKind::Standard);
+        }
+        assert_eq!(harness.stats(&queue("tenant.>")).acknowledged, MESSAGES);
+        harness.machine.dispatch_passes() - before
+    };
+    for credit in
+        [window(1), window(50), Credit::Window { prefetch: 1, extension: Some(1) }, Credit::Explicit]
+    {
+        let (few, many) = (passes(10, credit), passes(100, credit));
+        assert!(many <= 2 * few, "{credit:?}: {few} passes over 10 queues, {many} over 100");
+    }
+}
+
+#[test]
+fn wildcard_consumer_receives_a_message_that_was_paged_out_while_it_had_no_credit() {
+    let limits = DestinationLimits { memory_limit: Some(2), ..DestinationLimits::default() };
+    let mut harness = Harness::with_paging(limited(&queue("q.cold"), limits));
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &queue("q.*"), window(1));
+    for (number, name) in (1..).zip(["q.cold", "q.hot"]) {
+        harness.send(connection, message(&queue(name), number));
+        harness.complete_loads();
+        if number == 1 {
+            harness.ack(consumer, 1, 1, AckKind::Standard);
+        }
+    }
+    harness.begin(connection, 1);
+    harness.send_in(connection, 1, message(&queue("q.cold"), 3));
+    harness.commit(connection, 1);
+    harness.complete_loads();
+    harness.ack(consumer, 2, 2, AckKind::Standard);
+    harness.complete_loads();
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2, 3]);
+}
+
+#[test]
 fn wildcard_consumer_does_not_starve_a_paged_out_queue() {
     let limits = DestinationLimits { memory_limit: Some(600), ..DestinationLimits::default() };
     let mut harness = Harness::with_paging(limited(&queue("q.cold"), limits));

@@ -29,6 +29,29 @@ fn slow_events(harness: &mut Harness, consumer: Consumer) -> Vec<u64> {
 }
 
 #[test]
+fn stalled_wildcard_consumer_is_reported_when_any_of_its_queues_has_a_message() {
+    for is_sent_before_the_stall in [true, false] {
+        let mut harness = Harness::new();
+        let (connection, orders) = (harness.connect(), queue("orders"));
+        let consumer = harness.consumer(connection, &queue("orders,other.*"), bounded(1, 1));
+        for sequence in 1..=2 {
+            harness.send(connection, message(&queue("other.a"), sequence));
+        }
+        harness.mark_delivered(consumer, 1);
+        if is_sent_before_the_stall {
+            harness.send(connection, message(&orders, 3));
+        }
+        assert!(slow_events(&mut harness, consumer).is_empty(), "the second message is still prefetched");
+        harness.mark_delivered(consumer, 2);
+        if !is_sent_before_the_stall {
+            assert!(slow_events(&mut harness, consumer).is_empty(), "no message is waiting");
+            harness.send(connection, message(&orders, 3));
+        }
+        assert_eq!(slow_events(&mut harness, consumer), [2]);
+    }
+}
+
+#[test]
 fn slow_consumer_is_reported_once_per_stall() {
     let mut harness = Harness::new();
     let (connection, orders) = (harness.connect(), queue("orders"));

@@ -108,6 +108,10 @@ pub enum ProviderError {
         /// The reason the destination was rejected.
         reason: String,
     },
+    /// A request to cancel a scheduled message found nothing to cancel. The broker reports this only if the
+    /// request has set [`must_exist`](crate::schedule::SchedulerRequest::must_exist).
+    #[error("no scheduled message has this job id")]
+    NotScheduled,
     /// Another connection is using the client id.
     #[error("client id `{}` is in use by {holder}", sanitize(client_id))]
     ClientIdInUse {

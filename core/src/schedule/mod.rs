@@ -23,6 +23,9 @@ pub const REPEAT: &str = "AMQ_SCHEDULED_REPEAT";
 pub const CRON: &str = "AMQ_SCHEDULED_CRON";
 /// Name of the property that holds the job id, which is the id of the message that was originally scheduled.
 pub const JOB_ID: &str = "scheduledJobId";
+/// Name of the property with which a relay, such as the outbox, keeps the job id of a message that it sends under
+/// a new message id. The value is the message id that the application knows. Deliveries do not have this property.
+pub const ORIGINAL_JOB_ID: &str = "corriereOriginalJobId";
 /// Name of the property that holds the next delivery time of a browsed job, in milliseconds since 1970.
 pub const NEXT_TIME: &str = "scheduledNextTime";
 /// Name of the property that holds how many times a browsed job has already been delivered.

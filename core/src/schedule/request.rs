@@ -14,6 +14,7 @@ const ACTION: &str = "AMQ_SCHEDULER_ACTION";
 const START_TIME: &str = "ACTION_START_TIME";
 const END_TIME: &str = "ACTION_END_TIME";
 const DESTINATION: &str = "AMQ_SCHEDULER_DESTINATION";
+const MUST_EXIST: &str = "corriereJobMustExist";
 const ALL_TIMES: RangeInclusive<Timestamp> = Timestamp(0)..=Timestamp(u64::MAX);
 
 /// A request to list or cancel scheduled messages. A send of this request completes once the broker has
@@ -27,6 +28,10 @@ pub struct SchedulerRequest {
     pub destination: Option<Destination>,
     /// Selects only the messages whose next delivery time is in this range.
     pub due: RangeInclusive<Timestamp>,
+    /// Whether a `Remove` request that cancels nothing fails with
+    /// [`ProviderError::NotScheduled`](crate::provider::ProviderError::NotScheduled). Default: `false`.
+    /// ActiveMQ ignores this field.
+    pub must_exist: bool,
 }
 
 /// The action of a [`SchedulerRequest`].
@@ -45,7 +50,7 @@ impl SchedulerRequest {
     /// due. `None` selects the messages for all destinations.
     #[must_use]
     pub fn new(action: SchedulerAction, destination: Option<Destination>) -> Self {
-        Self { action, destination, due: ALL_TIMES }
+        Self { action, destination, due: ALL_TIMES, must_exist: false }
     }
 
     /// Decodes a request. Returns `None` if `message` is not addressed to the [`MANAGEMENT_TOPIC`].
@@ -77,6 +82,7 @@ impl SchedulerRequest {
                 .transpose()
                 .map_err(|error| MessageError::property_value(DESTINATION, error))?,
             due: Timestamp(start.unwrap_or(0))..=Timestamp(end.unwrap_or(u64::MAX)),
+            must_exist: message.property(MUST_EXIST)?.unwrap_or(false),
         })
     }
 
@@ -99,6 +105,9 @@ impl SchedulerRequest {
         properties.set_unchecked(ACTION, action.into());
         if let Some(destination) = &self.destination {
             properties.set_unchecked(DESTINATION, Value::String(destination.to_string().into()));
+        }
+        if self.must_exist {
+            properties.set_unchecked(MUST_EXIST, Value::Boolean(true));
         }
         if self.due != ALL_TIMES {
             properties.set_unchecked(START_TIME, long(self.due.start().0));

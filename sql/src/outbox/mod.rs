@@ -8,12 +8,14 @@ mod publish;
 mod relay;
 mod send;
 mod tables;
+mod withdraw;
 
 use std::sync::Arc;
 use std::sync::atomic::AtomicUsize;
 
 use corriere_core::ConnectionFactory;
 use corriere_core::id::ConnectionId;
+use corriere_templates::outboxes;
 use parking_lot::Mutex;
 use sqlx::pool::PoolOptions;
 use tokio::sync::Notify;
@@ -74,6 +76,7 @@ impl Outbox {
             stop: CancellationToken::new(),
             last_status: Mutex::default(),
         });
+        outboxes::register(Arc::<Relay>::downgrade(&relay));
         let task = AbortOnDropHandle::new(tokio::spawn(Arc::clone(&relay).run()));
         Ok(Self { relay, task: Mutex::new(Some(task)) })
     }

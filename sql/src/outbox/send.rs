@@ -1,6 +1,7 @@
 //! Writes messages to the outbox in the caller's transaction.
 
 use corriere_broker::journal::encode_message;
+use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Message, MessageId, Schedule};
 use corriere_templates::{Carries, SendBuilder, TemplateError};
 use serde::Serialize;
@@ -13,7 +14,8 @@ use super::keys::{self, MESSAGE_KEY};
 ///
 /// The methods insert a row into the outbox and do not contact the broker. If the transaction commits, the
 /// [`Outbox`](crate::Outbox) of that database publishes the row through its own connection factory. The
-/// returned id is the row's [key](MESSAGE_KEY), not its eventual `JMSMessageID`.
+/// returned id is the row's [key](MESSAGE_KEY), not its eventual `JMSMessageID`. After the commit,
+/// [`cancel_scheduled`](corriere_templates::JmsTemplate::cancel_scheduled) accepts this id for a scheduled message.
 ///
 /// If a call fails or is cancelled, roll the transaction back.
 ///
@@ -97,6 +99,12 @@ pub(super) async fn insert<DB: Driver>(
     }
     let schedule = Schedule::of(&message).map_err(|error| sqlx::Error::Encode(error.into()))?;
     let key = message.headers().message_id.as_ref().map(ToString::to_string).unwrap_or_default();
+    if schedule.is_some() && !key.is_empty() {
+        // The relay sends the message under a new id, but the application cancels it with this one.
+        message
+            .set_property(ORIGINAL_JOB_ID, key.as_str())
+            .map_err(|error| sqlx::Error::Encode(error.into()))?;
+    }
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
     message.set_property(MESSAGE_KEY, stable_key).map_err(|error| sqlx::Error::Encode(error.into()))?;

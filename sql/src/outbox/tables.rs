@@ -19,6 +19,7 @@ pub(super) const SCHEMA: Schema = Schema {
          attempts BIGINT NOT NULL DEFAULT 0, retry_at BIGINT NOT NULL DEFAULT 0, last_error TEXT, \
          message {blob} NOT NULL)",
         "CREATE INDEX corriere_outbox_group ON corriere_outbox (message_group, retry_at)",
+        "CREATE INDEX corriere_outbox_key ON corriere_outbox (message_key)",
         "CREATE TABLE IF NOT EXISTS corriere_outbox_lease (id BIGINT PRIMARY KEY, holder {key} NOT NULL, \
          expires_at BIGINT NOT NULL)",
         "DELETE FROM corriere_outbox_lease",
@@ -142,6 +143,25 @@ impl Tables {
         }
         let release = self.dialect.sql("UPDATE corriere_outbox_lease SET expires_at = 0 WHERE holder = ?");
         sqlx::query(release).bind(&self.holder).execute(&mut *connection).await.map(drop)
+    }
+
+    /// Returns the id and the encoded message of each row that has the given key and destination.
+    pub(super) async fn find(&self, key: &str, destination: &str) -> sqlx::Result<Vec<(i64, Vec<u8>)>> {
+        let select = "SELECT id, message FROM corriere_outbox WHERE message_key = ? AND destination = ?";
+        sqlx::query_as(self.dialect.sql(select)).bind(key).bind(destination).fetch_all(&self.pool).await
+    }
+
+    /// Deletes a row. Returns `false` if the row no longer exists.
+    pub(super) async fn delete(&self, id: i64) -> sqlx::Result<bool> {
+        let delete = sqlx::query(self.dialect.sql("DELETE FROM corriere_outbox WHERE id = ?")).bind(id);
+        Ok(delete.execute(&self.pool).await?.rows_affected() > 0)
+    }
+
+    /// Returns the expiry time of the relay lease, or `None` if no relay is publishing. The time changes with each
+    /// batch.
+    pub(super) async fn current_lease(&self) -> sqlx::Result<Option<i64>> {
+        let select = "SELECT expires_at FROM corriere_outbox_lease WHERE expires_at >= {now}";
+        sqlx::query_scalar(self.dialect.sql(select)).fetch_optional(&self.pool).await
     }
 
     fn delete_statement(&self, ids: &[i64]) -> String {

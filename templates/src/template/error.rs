@@ -62,7 +62,7 @@ pub enum TemplateError {
         /// The first failure.
         source: Box<Error>,
     },
-    /// The database rejected the outbox row of a transactional send.
+    /// The database rejected the outbox row of a transactional send, or the cancellation of such a send.
     #[error("cannot write to the outbox: {0}")]
     Outbox(#[source] Box<dyn StdError + Send + Sync>),
     /// The client or the broker reported an error.

@@ -2,12 +2,14 @@
 
 use std::fmt::Display;
 
+use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{JOB_ID, MANAGEMENT_TOPIC, NEXT_TIME, SchedulerAction, SchedulerRequest};
 use corriere_core::{
     Body, DeliveryMode, Destination, Error, Message, Priority, Schedule, SendOptions, Session, Timestamp,
 };
 
 use super::{DestinationRef, JmsTemplate, TemplateError};
+use crate::outboxes;
 
 /// A message that the broker will deliver in the future.
 #[derive(Clone, Debug)]
@@ -63,30 +65,45 @@ impl JmsTemplate {
     }
 
     /// Cancels the future deliveries of a message that is scheduled for `destination`. `id` is the message id
-    /// that the send returned, which deliveries carry in the property `scheduledJobId`. An unknown id is not an
-    /// error, because the message may have just been delivered.
+    /// that the send returned, which deliveries carry in the property `scheduledJobId`. The message may
+    /// have been sent through an outbox, and may still be waiting in an outbox of this process.
     ///
-    /// ActiveMQ generates its own job ids. With that broker, take `id` from [`JmsTemplate::scheduled`] or from a
-    /// delivery, never from the send.
+    /// Returns `false` if there was nothing to cancel: the message has been delivered or cancelled, its
+    /// transaction has not committed, or the id is unknown.
+    ///
+    /// ActiveMQ does not report whether it found the message, so the result is always `true`. It also generates
+    /// its own job ids. With that broker, take `id` from [`JmsTemplate::scheduled`] or from a delivery, never from
+    /// the send.
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
     ///
     /// # Errors
-    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, or the user
-    /// may not write to the destination.
+    /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, the user may
+    /// not write to the destination, or the database of an outbox is unavailable.
     pub async fn cancel_scheduled(
         &self,
         destination: impl Into<DestinationRef>,
         id: impl Display,
-    ) -> Result<(), TemplateError> {
-        let (destination, action) =
-            (self.settings.resolve(&destination.into())?, SchedulerAction::Remove(id.to_string()));
-        Ok(submit(&self.sessions.dedicated_session().await?, action, &destination).await?)
+    ) -> Result<bool, TemplateError> {
+        let (destination, id) = (self.settings.resolve(&destination.into())?, id.to_string());
+        let mut was_in_outbox = false;
+        for outbox in outboxes::publishing_to(self.connection_factory()) {
+            was_in_outbox |= outbox.withdraw(&destination, &id).await.map_err(TemplateError::Outbox)?;
+        }
+        // A relay publishes a row before deleting it, so the message can be in both places.
+        let session = self.sessions.dedicated_session().await?;
+        match submit(&session, SchedulerAction::Remove(id), &destination).await {
+            Ok(()) => Ok(true),
+            Err(Error::Provider(ProviderError::NotScheduled)) => Ok(was_in_outbox),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 
 async fn submit(session: &Session, action: SchedulerAction, destination: &Destination) -> Result<(), Error> {
-    let request = SchedulerRequest::new(action, Some(destination.clone())).to_message();
+    let mut request = SchedulerRequest::new(action, Some(destination.clone()));
+    request.must_exist = true;
+    let request = request.to_message();
     session.send(&Destination::topic(MANAGEMENT_TOPIC)?, &request, &request_options()).await.map(drop)
 }
 

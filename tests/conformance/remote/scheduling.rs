@@ -33,8 +33,10 @@ async fn template_schedules_lists_and_cancels_messages(peer: &Peer) {
     assert_eq!(ids.len(), 2);
     // ActiveMQ generates its own job ids.
     assert!(ids == sent || !peer.is_corriere(), "{ids:?} differ from {sent:?}");
-    for _ in 0..2 {
-        or_timeout(template.cancel_scheduled(&q, &ids[1])).await.unwrap();
+    for is_scheduled in [true, false] {
+        let is_found = or_timeout(template.cancel_scheduled(&q, &ids[1])).await.unwrap();
+        // ActiveMQ does not report the result.
+        assert_eq!(is_found, is_scheduled || !peer.is_corriere());
         assert_eq!(listed(&q).await, ids[..1]);
     }
     template.to(&q).delay(Duration::ZERO).convert_and_send("now").await.unwrap();

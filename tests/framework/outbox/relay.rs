@@ -47,6 +47,48 @@ pub(crate) async fn transaction_can_read_and_then_write_while_the_relay_runs(url
     fixture.app.stop().await;
 }
 
+pub(crate) async fn scheduled_message_is_cancelled_in_the_outbox_and_in_the_broker(url: &str) {
+    let fixture = Fixture::start(url).await;
+    let send = async |delay: Option<u64>, is_held_back: bool| {
+        let mut transaction = fixture.pool.begin().await.unwrap();
+        let mut send = fixture.template.to("timeouts");
+        if let Some(delay) = delay {
+            send = send.delay(secs(delay));
+        }
+        let id = send.convert_and_send_in(&mut transaction, &1).await.unwrap();
+        if is_held_back {
+            transaction.execute("UPDATE corriere_outbox SET retry_at = 9000000000000000").await.unwrap();
+        }
+        transaction.commit().await.unwrap();
+        id
+    };
+    let cancel = async |destination, id| fixture.template.cancel_scheduled(destination, id).await.unwrap();
+
+    let relayed = send(Some(3600), false).await;
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.template.scheduled("timeouts").await.unwrap()[0].id, relayed.to_string());
+    let waiting = send(Some(3600), true).await;
+    for id in [relayed, waiting] {
+        assert!(!cancel("other", id.clone()).await);
+        assert!(cancel("timeouts", id.clone()).await);
+        assert!(!cancel("timeouts", id).await);
+    }
+    // These cancellations race with the relay.
+    let outbox: Bean<Outbox> = fixture.app.bean("db").unwrap();
+    for _ in 0..10 {
+        let id = send(Some(3600), false).await;
+        outbox.wake();
+        assert!(cancel("timeouts", id).await);
+    }
+    fixture.wait_for_count("corriere_outbox_lease WHERE expires_at = 0", 1).await;
+    fixture.wait_for_count("corriere_outbox", 0).await;
+    assert_eq!(fixture.broker.schedules(), []);
+
+    assert!(!cancel("timeouts", send(None, true).await).await, "the message has no schedule");
+    fixture.wait_for_count("corriere_outbox", 1).await;
+    fixture.app.stop().await;
+}
+
 pub(crate) async fn several_instances_publish_each_group_once_and_in_order(url: &str) {
     let broker = broker();
     let instance = || {

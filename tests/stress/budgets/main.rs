@@ -7,6 +7,7 @@
 
 #![allow(clippy::unwrap_used, reason = "test helpers fail by panicking")]
 
+mod destinations;
 mod frame_counter;
 
 use std::alloc::System;
@@ -24,12 +25,14 @@ use corriere_templates::{JmsTemplate, JsonConverter};
 use corriere_tests::broker_helpers::{start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use stats_alloc::{INSTRUMENTED_SYSTEM, Region, StatsAlloc};
-use tokio::sync::Semaphore;
+use tokio::sync::{Mutex, Semaphore};
 
 use self::frame_counter::FrameCounter;
 
 #[global_allocator]
 static ALLOCATOR: &StatsAlloc<System> = &INSTRUMENTED_SYSTEM;
+/// Each test holds this lock, because the allocation counters are process-wide.
+static MEASURING: Mutex<()> = Mutex::const_new(());
 static HANDLED: Semaphore = Semaphore::const_new(0);
 
 const MESSAGES: u32 = 3_000;
@@ -92,10 +95,9 @@ async fn measure(transport: Transport, mode: DeliveryMode) -> [f64; 4] {
         .map(|total| total as f64 / f64::from(MESSAGES))
 }
 
-/// This must be the only test in the binary, because the allocation counters are process-wide and would
-/// include allocations by other tests.
 #[tokio::test]
 async fn cost_per_message_stays_within_its_budget() {
+    let _alone = MEASURING.lock().await;
     let mut exceeded = Vec::new();
     for (transport, mode, budgets) in BUDGETS {
         let costs = or_timeout(measure(transport, mode)).await;

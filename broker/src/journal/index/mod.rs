@@ -403,6 +403,10 @@ impl Index {
             }
             queue.changed = true;
             queue.messages.remove(&reference.sequence);
+            // An emptied map keeps its last node, which would add up over many idle queues.
+            if queue.messages.is_empty() {
+                queue.messages.clear();
+            }
         }
     }
 

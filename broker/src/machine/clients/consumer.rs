@@ -3,7 +3,10 @@
 //! A dispatched message starts out *prefetched*. It becomes *delivered* when the client reports that the
 //! application has received it. Only delivered messages can have their delivery count incremented.
 //!
-//! A wildcard or composite queue consumer receives from several queues, which share its credit.
+//! A wildcard or composite queue consumer receives from several queues, which share its credit. Telling
+//! all of them whenever the credit runs out or returns would make each message cost as much as the number of queues.
+//! Instead, each queue assumes that the consumer has demand until it tries to dispatch to it. If the consumer has
+//! none, the queue starts *waiting*. When the demand returns, the waiting queues get their turns one at a time.
 //!
 //! A consumer is *stalled* when it has no credit left because the application has received all dispatched
 //! messages but has not acknowledged them. If a message is waiting and no other consumer can take it, the
@@ -35,11 +38,13 @@ pub(crate) struct Consumer {
     sources: BTreeMap<QueueKey, Source>,
     /// The queue of the latest delivery. Round-robin over the consumer's queues resumes after it.
     last_queue: QueueKey,
+    /// The queues that are waiting for this consumer's demand to return. `None` for a consumer of a single queue,
+    /// which always keeps that queue's dispatcher up to date.
+    waiting: Option<BTreeSet<QueueKey>>,
     flow: Flow,
     /// Whether the prefetch comes from the destination policy rather than from the client.
     uses_default_prefetch: bool,
-    /// Whether this consumer is currently registered with the queue's dispatcher as able to accept new
-    /// messages.
+    /// Whether the consumer could accept new messages at the last call of `sync_dispatchers`.
     has_demand: bool,
     /// Whether the consumer was stalled at the last check, in which case a dispatcher may still list it as
     /// stalled. A stalled consumer has no credit, and the application has received all of its unacknowledged
@@ -116,12 +121,14 @@ impl Flow {
 impl Consumer {
     /// Creates a consumer that is not attached to a queue yet.
     pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe) -> Self {
+        let spans_queues = !subscribe.destination.is_physical() && !subscribe.destination.is_topic();
         Self {
             key,
             session: subscribe.session,
             subscribe: Box::new(subscribe.clone()),
             sources: BTreeMap::new(),
             last_queue: QueueKey(0),
+            waiting: spans_queues.then(BTreeSet::new),
             flow: match subscribe.credit {
                 Credit::Window { prefetch, extension } => Flow::window(prefetch, extension),
                 Credit::Explicit => Flow::Explicit(ExplicitCredit::default()),
@@ -163,11 +170,46 @@ impl Consumer {
         let policy = overrides.map_or_else(|| Arc::clone(policy), |it| Arc::new(it.apply_to(policy)));
         self.sources.insert(queue.key(), Source { policy, _usage: queue.usage().add_consumer() });
         queue.add_consumer(self.key, &self.subscribe);
-        queue.dispatcher_mut().set_demand(self.key, self.has_demand);
+        if self.has_demand {
+            queue.dispatcher_mut().set_demand(self.key, true);
+        } else {
+            self.keep_waiting(queue);
+        }
+        self.has_demand || self.was_stalled
+    }
+
+    pub(crate) fn has_demand(&self) -> bool {
         self.has_demand
     }
 
-    pub(crate) fn queues(&self) -> impl ExactSizeIterator<Item = QueueKey> {
+    /// Tells `queue` that the consumer has no demand, and gives the queue a turn when the demand returns.
+    pub(crate) fn keep_waiting(&mut self, queue: &mut Queue) {
+        queue.dispatcher_mut().set_demand(self.key, false);
+        queue.dispatcher_mut().set_stalled(self.key, self.was_stalled);
+        if let Some(waiting) = &mut self.waiting {
+            waiting.insert(queue.key());
+        }
+    }
+
+    /// Returns whether the consumer has demand that a waiting queue does not know about.
+    pub(crate) fn can_serve_waiting(&self) -> bool {
+        self.has_demand && self.waiting.as_ref().is_some_and(|waiting| !waiting.is_empty())
+    }
+
+    /// Tells the next waiting queue, in round-robin order, that the consumer has demand. Returns that queue.
+    pub(crate) fn serve_waiting<'a>(&mut self, destinations: &'a mut Destinations) -> Option<&'a mut Queue> {
+        if !self.has_demand {
+            return None;
+        }
+        let waiting = self.waiting.as_mut()?;
+        let key = *waiting.range(QueueKey(self.last_queue.0 + 1)..).next().or(waiting.first())?;
+        waiting.remove(&key);
+        let queue = destinations.queue_mut(key)?;
+        queue.dispatcher_mut().set_demand(self.key, true);
+        Some(queue)
+    }
+
+    pub(crate) fn queues(&self) -> impl Iterator<Item = QueueKey> {
         self.sources.keys().copied()
     }
 
@@ -259,9 +301,8 @@ impl Consumer {
         Some(Event::PrefetchChanged { subscription: self.key.1, prefetch: default })
     }
 
-    /// Tells the dispatcher of each of the consumer's queues whether the consumer can take new messages and
-    /// whether it is stalled. Calls `schedule`, in round-robin order, for each queue that now needs a
-    /// dispatch pass.
+    /// Determines whether the consumer can take new messages and whether it is stalled, and tells the dispatchers
+    /// that must know. Calls `schedule` for each queue that now needs a dispatch pass.
     pub(crate) fn sync_dispatchers(
         &mut self,
         destinations: &mut Destinations,
@@ -275,8 +316,13 @@ impl Consumer {
         if has_demand == had_demand && !is_stalled && !was_stalled {
             return;
         }
-        let next = QueueKey(self.last_queue.0 + 1);
-        for (key, _) in self.sources.range(next..).chain(self.sources.range(..next)) {
+        if self.waiting.is_some() {
+            if is_stalled {
+                self.announce_stall(destinations, schedule);
+            }
+            return;
+        }
+        for key in self.sources.keys() {
             let Some(queue) = destinations.queue_mut(*key) else { continue };
             if has_demand != had_demand {
                 queue.dispatcher_mut().set_demand(self.key, has_demand);
@@ -286,6 +332,22 @@ impl Consumer {
                 || (is_stalled && (has_changed || !self.reserved.is_empty()))
             {
                 schedule(queue);
+            }
+        }
+    }
+
+    /// Schedules a slow-consumer check in the queues that may have a message for this consumer of several queues.
+    /// One queue that has such a message is enough, because a stall is reported only once.
+    fn announce_stall(&self, destinations: &mut Destinations, mut schedule: impl FnMut(&mut Queue)) {
+        if let Some(queue) = self.first_reserved().and_then(|at| destinations.queue_mut(at.queue)) {
+            queue.dispatcher_mut().set_stalled(self.key, true);
+            return schedule(queue);
+        }
+        for key in self.waiting.iter().flatten() {
+            let Some(queue) = destinations.queue_mut(*key) else { continue };
+            queue.dispatcher_mut().set_stalled(self.key, true);
+            if queue.dispatcher().lacks_credit(self.key, queue.backlog()) {
+                return schedule(queue);
             }
         }
     }
@@ -323,7 +385,6 @@ impl Consumer {
     /// that its subscribe request does not time out on a large backlog.
     pub(super) fn is_waiting_for_load(&self, queue: &Queue, now: Timestamp) -> bool {
         let max_skipped = match self.flow {
-            _ if !self.can_receive() => return false,
             Flow::Explicit(credit) if credit.is_drained() => return false,
             Flow::Explicit(_) => usize::MAX,
             Flow::Window { .. } => SCAN_BUDGET,

@@ -220,15 +220,6 @@ impl Clients {
         self.consumer_mut(key).ok_or_else(|| not_found("subscription", key.1))
     }
 
-    /// Returns all consumers of `queue`, including closed consumers. Takes time linear in the total number of
-    /// consumers in the broker.
-    pub(crate) fn consumers_of(&self, queue: QueueKey) -> Vec<ConsumerKey> {
-        let mut keys: Vec<_> =
-            self.consumers.values().filter(|it| it.receives_from(queue)).map(Consumer::key).collect();
-        keys.sort_unstable();
-        keys
-    }
-
     pub(crate) fn open_consumers(&self, key: ConnectionKey) -> impl Iterator<Item = &Consumer> {
         let sessions = self.sessions.range((key, SessionId(0))..=(key, SessionId(u64::MAX)));
         let ids = sessions.flat_map(|(_, session)| &session.consumers);
@@ -313,7 +304,8 @@ impl Clients {
         }
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
             Some(consumer) => {
-                consumer.queues().filter_map(&queue).any(|it| consumer.is_waiting_for_load(it, now))
+                consumer.can_receive()
+                    && consumer.queues().filter_map(&queue).any(|it| consumer.is_waiting_for_load(it, now))
             }
             None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
         };

@@ -1,7 +1,7 @@
 //! The registry that owns all queues and topics and resolves their names.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
-use std::sync::Arc;
+use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
 use corriere_core::{Destination, Message, Selector, Timestamp};
@@ -29,7 +29,12 @@ use crate::store::{EnqueueReason, StoreOperation, StoreTransaction};
 pub(crate) struct Destinations {
     config: BrokerConfig,
     queues: LinkedHashMap<QueueKey, Queue>,
-    topics: BTreeMap<TopicKey, Topic>,
+    /// The topics are boxed because the nodes of a map with ascending keys are half empty.
+    topics: BTreeMap<TopicKey, Box<Topic>>,
+    /// The queues that hold scheduled messages.
+    job_queues: BTreeSet<QueueKey>,
+    /// The distinct policies, which the destinations share. The configuration limits their number.
+    policies: Vec<Weak<Policy>>,
     queue_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
@@ -56,8 +61,8 @@ impl Destinations {
         self.queues.get_mut(&key)
     }
 
-    pub(crate) fn all_queues(&self) -> impl Iterator<Item = &Queue> {
-        self.queues.values()
+    pub(crate) fn job_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.job_queues.iter().filter_map(|key| self.queue(*key).expected())
     }
 
     /// Returns the highest key assigned so far. Any queue that is created later gets a greater key.
@@ -120,10 +125,10 @@ impl Destinations {
             return existing;
         }
         let (name, is_topic) = (destination.name(), destination.is_topic());
-        let target =
-            self.add(if is_topic { Destination::topic(name) } else { Destination::queue(name) }.ok()?);
+        let plain = if is_topic { Destination::topic(name) } else { Destination::queue(name) }.ok()?;
+        let (name, target) = (plain.shared_name(), self.add(plain));
         let names = if is_topic { &mut self.topic_names } else { &mut self.queue_names };
-        names.insert(name.into(), target);
+        names.insert(name, target);
         if let Some(source) = forwarded_from(destination) {
             let binding = Binding::Forward(self.name(target)?.clone());
             self.bindings.insert(&source, &binding);
@@ -162,16 +167,35 @@ impl Destinations {
             return Target::Queue(self.add_queue(destination, QueueKind::PointToPoint));
         }
         self.last_key += 1;
-        let limits = self.limits(&destination, None);
-        self.topics.insert(TopicKey(self.last_key), Topic::new(destination, limits));
+        let policy = self.policy(&destination);
+        self.topics.insert(TopicKey(self.last_key), Box::new(Topic::new(destination, policy)));
         Target::Topic(TopicKey(self.last_key))
     }
 
     fn add_queue(&mut self, destination: Destination, kind: QueueKind) -> QueueKey {
         self.last_key += 1;
         let key = QueueKey(self.last_key);
-        self.queues.insert(key, Queue::new(key, destination, kind, &self.config));
+        let policy = self.policy(&destination);
+        if policy.job_target.is_some() {
+            self.job_queues.insert(key);
+        }
+        self.queues.insert(key, Queue::new(key, destination, kind, policy, &self.config));
         key
+    }
+
+    fn policy(&mut self, destination: &Destination) -> Arc<Policy> {
+        let policy = Policy::resolve(&self.config, destination);
+        if let Some(shared) = self.policies.iter().filter_map(Weak::upgrade).find(|shared| **shared == policy)
+        {
+            return shared;
+        }
+        let policy = Arc::new(policy);
+        // The policy of a job queue names its destination, so no other queue could share it.
+        if policy.job_target.is_none() {
+            self.policies.retain(|shared| shared.strong_count() > 0);
+            self.policies.push(Arc::downgrade(&policy));
+        }
+        policy
     }
 
     /// Deletes a queue and returns its backlog. If the queue backs a topic subscription, the topic's
@@ -180,8 +204,7 @@ impl Destinations {
         let mut stats = self.queue(key)?.stats();
         stats.discard_all();
         if let Some(topic) = self.topic_of(key) {
-            topic.durable.remove(&key);
-            topic.non_durable.remove(&key);
+            topic.unsubscribe(key);
             topic.stats.add(&stats);
             if !topic.destination.is_physical() && topic.queues().next().is_none() {
                 let pattern = topic.destination.clone();
@@ -189,6 +212,7 @@ impl Destinations {
             }
         }
         let queue = self.queues.remove(&key)?;
+        self.job_queues.remove(&key);
         if let QueueKind::NonDurable(_, Some(name)) = queue.kind() {
             self.shared.remove(name);
         }
@@ -197,7 +221,7 @@ impl Destinations {
 
     fn topic_of(&mut self, queue: QueueKey) -> Option<&mut Topic> {
         let Target::Topic(topic) = self.queue(queue)?.target() else { return None };
-        self.topics.get_mut(&topic)
+        self.topics.get_mut(&topic).map(Box::as_mut)
     }
 
     pub(crate) fn create_temporary(&mut self, destination: &Destination, owner: ConnectionKey) {
@@ -210,7 +234,9 @@ impl Destinations {
         self.changes.push_back((destination.clone(), false));
         match self.temporaries.remove(destination).expected() {
             Some(Target::Queue(queue)) => vec![queue],
-            Some(Target::Topic(topic)) => self.topics.remove(&topic).iter().flat_map(Topic::queues).collect(),
+            Some(Target::Topic(topic)) => {
+                self.topics.remove(&topic).iter().flat_map(|topic| topic.queues()).collect()
+            }
             None => Vec::new(),
         }
     }
@@ -404,7 +430,7 @@ impl Destinations {
     pub(crate) fn limits(&self, destination: &Destination, target: Option<Target>) -> DestinationLimits {
         let resolved = target.and_then(|target| match target {
             Target::Queue(queue) => self.queue(queue).map(|queue| queue.policy().limits),
-            Target::Topic(topic) => self.topics.get(&topic).map(|topic| topic.limits),
+            Target::Topic(topic) => self.topics.get(&topic).map(|topic| topic.policy.limits),
         });
         resolved.unwrap_or_else(|| Policy::resolve(&self.config, destination).limits)
     }
@@ -452,7 +478,11 @@ impl Destinations {
             Target::Queue(queue) => (Some(queue), None),
             Target::Topic(topic) => (None, self.topics.get(&topic)),
         };
-        topic.into_iter().flat_map(Topic::queues).chain(queue).filter_map(|key| self.queue(key).expected())
+        topic
+            .into_iter()
+            .flat_map(|topic| topic.queues())
+            .chain(queue)
+            .filter_map(|key| self.queue(key).expected())
     }
 
     pub(crate) fn stats(&self, target: Target) -> DestinationStats {

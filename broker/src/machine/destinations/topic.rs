@@ -6,14 +6,14 @@ use std::sync::Arc;
 use corriere_core::{Destination, Message, Selector};
 
 use crate::machine::ids::{ConnectionKey, QueueKey};
+use crate::machine::queue::Policy;
 use crate::machine::usage::Usage;
-use crate::policy::DestinationLimits;
 use crate::stats::DestinationStats;
 
 #[derive(Debug)]
 pub(super) struct Topic {
     pub(super) destination: Destination,
-    pub(super) limits: DestinationLimits,
+    pub(super) policy: Arc<Policy>,
     pub(super) usage: Usage,
     pub(super) non_durable: BTreeMap<QueueKey, Filter<ConnectionKey>>,
     pub(super) durable: BTreeMap<QueueKey, Filter<Arc<str>>>,
@@ -46,14 +46,24 @@ impl<P: PartialEq> Filter<P> {
 }
 
 impl Topic {
-    pub(super) fn new(destination: Destination, limits: DestinationLimits) -> Self {
+    pub(super) fn new(destination: Destination, policy: Arc<Policy>) -> Self {
         Self {
             destination,
-            limits,
+            policy,
             usage: Usage::default(),
             non_durable: BTreeMap::new(),
             durable: BTreeMap::new(),
             stats: DestinationStats::default(),
+        }
+    }
+
+    pub(super) fn unsubscribe(&mut self, queue: QueueKey) {
+        self.durable.remove(&queue);
+        self.non_durable.remove(&queue);
+        // An emptied map keeps its last node, which is larger than the topic.
+        if self.queues().next().is_none() {
+            self.durable.clear();
+            self.non_durable.clear();
         }
     }
 

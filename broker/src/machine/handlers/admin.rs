@@ -20,7 +20,7 @@ use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{ConnectionKey, EntryKey, Location, NO_CONNECTION, RequestId, Target};
 use crate::machine::io::{AdminAction, AdminRequest, MessageOperation};
 use crate::machine::paging::ScanWaiter;
-use crate::machine::queue::{Entry, EntryState, Queue};
+use crate::machine::queue::{Entry, EntryState, JobIds, Queue};
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -39,6 +39,14 @@ impl Machine {
                     && let Some((position, None)) = queue.backlog().advance(&mut cursor)
                 {
                     return self.scan_page(queue.key().at(position), Some(ScanWaiter::Admin(id)));
+                }
+                Ok(())
+            }
+            AdminRequest::IndexJobs(source) => {
+                if let Some(queue) = self.queue_of(&source)
+                    && let Some(page) = queue.job_ids().and_then(JobIds::unread_page)
+                {
+                    return self.scan_page(queue.key().at(page), Some(ScanWaiter::JobIds(id)));
                 }
                 Ok(())
             }
@@ -171,11 +179,18 @@ impl Machine {
     /// Restores a message's queue entry if the entry has been evicted from memory. An admin request selects
     /// its messages by browsing the queue first, and an entry may be evicted before the request is executed.
     fn restore_browsed(&mut self, Location { at, stored, store_sequence }: Location, message: &Message) {
-        if self.destinations.backlog(at.queue).is_some_and(|backlog| backlog.pages().contains(at.position)) {
+        if let Some(queue) = self.destinations.queue(at.queue)
+            && queue.backlog().pages().contains(at.position)
+        {
+            // A job is browsed in the form in which it was sent, so `group_key` would not recognize it.
+            let group = match queue.job_ids() {
+                Some(_) => job::id(message).map(|id| job::key(&id)),
+                None => group_key(message),
+            };
             let metadata = RecoveredMessage {
                 stored,
                 sequence: store_sequence,
-                group: group_key(message),
+                group,
                 priority: message.headers().priority,
                 expiration: message.headers().expiration,
                 size: message.size() as u64,

@@ -100,6 +100,7 @@ impl Machine {
             if queue.dispatcher_mut().remove(key) {
                 self.context.schedule_queue(queue);
             }
+            queue.shrink_if_empty();
             // The count still includes `consumer`.
             if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
                 self.delete_queue(queue_key);

@@ -36,6 +36,8 @@ impl Machine {
             if let Some(key) = self.context.pop_due_queue() {
                 self.dispatch_ready(key);
                 self.trim(key);
+            } else if let Some(key) = self.context.pop_due_turn() {
+                self.give_turn(key);
             } else if !self.page_out_excess() && !self.apply_full_policies() && !self.flush_advisories() {
                 return;
             }
@@ -59,16 +61,23 @@ impl Machine {
     /// Returns whether the consumer has a pending redelivery, or `None` if it no longer exists.
     fn sync_dispatcher(&mut self, key: ConsumerKey) -> Option<bool> {
         let consumer = self.clients.consumer_mut(key)?;
-        let (has_several_queues, mut paged_out) = (consumer.queues().len() > 1, Vec::new());
-        consumer.sync_dispatchers(&mut self.destinations, |queue| {
-            paged_out.extend((has_several_queues && queue.backlog().needs_read_ahead()).then(|| queue.key()));
+        consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
+        if consumer.can_serve_waiting() {
+            self.context.schedule_turn(key);
+        }
+        Some(consumer.first_reserved().is_some())
+    }
+
+    /// Schedules the next of the queues that wait for the consumer `key`. The following queue gets its turn only if
+    /// this queue leaves some of the consumer's credit unused.
+    fn give_turn(&mut self, key: ConsumerKey) {
+        let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        if let Some(queue) = consumer.serve_waiting(&mut self.destinations) {
             self.context.schedule_queue(queue);
-        });
-        let has_redelivery = consumer.first_reserved().is_some();
-        // A queue reads ahead only for consumers with credit. If it waited for its turn, a queue whose messages
-        // are in memory could use up the credit every time.
-        paged_out.into_iter().for_each(|queue| self.read_ahead(queue));
-        Some(has_redelivery)
+        }
+        if consumer.can_serve_waiting() {
+            self.context.schedule_turn(key);
+        }
     }
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
@@ -87,6 +96,10 @@ impl Machine {
             && let Some(consumer) = self.clients.consumer_mut(key).expected()
             && let Some(entry) = queue.backlog().get(position).expected()
         {
+            if !consumer.has_demand() {
+                consumer.keep_waiting(queue);
+                continue;
+            }
             if consumer.policy(queue_key).is_some_and(|policy| entry.was_recovered_exhausted(policy)) {
                 let cause = Cause::failure("the consumer's process terminated while handling the message");
                 self.dead_letter(queue_key.at(position), &cause);

@@ -25,7 +25,7 @@ impl Machine {
         }
         let Some(backlog) = self.destinations.backlog(key) else { return true };
         if unknown.is_empty() {
-            let Some(page) = backlog.pages().first() else { return true };
+            let Some(page) = backlog.pages().keys().next() else { return true };
             self.scan_page(key.at(page), None);
         } else {
             self.load_bodies(key, unknown);

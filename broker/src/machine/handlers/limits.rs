@@ -272,7 +272,8 @@ impl Machine {
     pub(super) fn close_slow_subscriber(&mut self, queue: QueueKey, topic: &Destination, reason: &str) {
         let text = format!("slow subscriber closed: {reason}");
         self.warn(topic.clone(), Some(Target::Queue(queue)), text.clone());
-        for key in self.clients.consumers_of(queue) {
+        let Some(queue) = self.destinations.queue(queue) else { return };
+        for key in queue.dispatcher().consumers().collect::<Vec<_>>() {
             let event =
                 Event::SubscriptionEnded { subscription: key.1, error: invalid_destination(topic, &text) };
             self.context.effects().notifications.push((key.0, event));
@@ -350,7 +351,7 @@ impl Machine {
 
     fn describe_slowest_consumer(&self, queue: &Queue) -> String {
         let unacked = |key: &_| self.clients.consumer(*key).map(|it| it.unacked_positions().count());
-        let slowest = self.clients.consumers_of(queue.key()).into_iter().max_by_key(unacked);
+        let slowest = queue.dispatcher().consumers().max_by_key(unacked);
         let consumer = match (queue.durable_name(), slowest) {
             (Some(name), _) => format!("durable subscription `{}` of client `{}`", name.name, name.client_id),
             (None, Some((connection, id))) => {

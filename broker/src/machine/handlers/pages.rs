@@ -76,11 +76,10 @@ impl Machine {
         let EntryKey { queue, position: start } = page.0;
         let mut messages = self.end_scan(page.0, result);
         let waiters = self.pager.complete_scan(page, messages.len());
-        // Browsers and admin requests need every entry, but the scheduler needs only the jobs that are due soon.
-        let distant = match self.job_horizon(queue).filter(|_| waiters.is_empty()) {
-            Some(horizon) => messages.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect(),
-            None => Vec::new(),
-        };
+        self.index_scanned_jobs(page.0, &messages);
+        // Browsers and admin requests need every entry, but the scheduler needs only the jobs that are due next.
+        let needs_all = waiters.iter().any(|waiter| !matches!(waiter, ScanWaiter::JobIds(_)));
+        let distant = if needs_all { Vec::new() } else { self.split_off_distant_jobs(queue, &mut messages) };
         for (sequence, message) in messages {
             self.restore_unloaded(queue.at(start.with_sequence(sequence)), &message);
         }
@@ -91,7 +90,9 @@ impl Machine {
         for waiter in waiters {
             match waiter {
                 ScanWaiter::Browser(key) => self.context.schedule_consumer(key),
-                ScanWaiter::Admin(request) => self.confirm(request, Ok(Confirmation::Done)),
+                ScanWaiter::Admin(request) | ScanWaiter::JobIds(request) => {
+                    self.confirm(request, Ok(Confirmation::Done))
+                }
             }
         }
     }

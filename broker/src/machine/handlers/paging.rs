@@ -14,7 +14,6 @@ use std::sync::Arc;
 use corriere_core::Message;
 
 use crate::machine::cache::SpillState;
-use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::io::QuarantinedMessage;
@@ -111,8 +110,23 @@ impl Machine {
         if !queue.backlog().needs_read_ahead() || self.destinations.is_being_replaced(key) {
             return;
         }
-        let credit = |key| self.clients.consumer(key).expected().map_or(0, Consumer::credit);
+        let mut without_demand = Vec::new();
+        let credit = |key| match self.clients.consumer(key).expected() {
+            Some(consumer) if consumer.has_demand() => consumer.credit(),
+            _ => {
+                without_demand.push(key);
+                0
+            }
+        };
         let candidates = queue.dispatcher().read_ahead(queue.backlog(), credit);
+        // Nothing is loaded for these consumers of several queues, so the queue needs another turn later.
+        for consumer in without_demand {
+            if let Some(consumer) = self.clients.consumer_mut(consumer)
+                && let Some(queue) = self.destinations.queue_mut(key)
+            {
+                consumer.keep_waiting(queue);
+            }
+        }
         self.scan_ahead(key, &candidates);
         self.load_bodies(key, candidates);
     }

@@ -12,6 +12,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
+use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, Message, Schedule, Timestamp};
 
 use crate::internal;
@@ -19,11 +20,13 @@ use crate::machine::admission::{Demand, Limit};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey};
-use crate::machine::queue::{EntryState, MAX_PAGE_SPAN, Queue};
-use crate::machine::scheduler::{Firing, job};
+use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
+use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
-use crate::store::{DeliveryState, EnqueueReason, RemoveReason, StoreOperation};
+use crate::store::{
+    DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
+};
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
 const MAX_FIRINGS: usize = 256;
@@ -34,6 +37,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Scheduled messages (jobs) that are due within this time keep their queue entries in memory. Otherwise,
 /// each job could need a separate store read if the jobs were not sent in order of delivery time.
 const LOOKAHEAD: Duration = Duration::from_secs(60);
+/// The minimum number of overdue jobs that one read of an index page puts into memory.
+const MIN_JOBS_PER_SCAN: usize = 16;
 /// While the store is full, a scheduled message with several recipients is delivered only if each recipient's
 /// estimated backlog is below this size. Without this allowance, a store full of such messages could never
 /// drain.
@@ -45,9 +50,77 @@ impl Machine {
     pub fn schedules(&self) -> Vec<(Destination, u64)> {
         let count = |queue: &Queue| Some((queue.policy().job_target.clone()?, queue.backlog().len()));
         let mut all: Vec<_> =
-            self.destinations.all_queues().filter_map(count).filter(|(_, count)| *count > 0).collect();
+            self.destinations.job_queues().filter_map(count).filter(|(_, count)| *count > 0).collect();
         all.sort();
         all
+    }
+
+    /// Returns the destinations that may have a scheduled message whose job id has the hash `key`.
+    pub(crate) fn job_targets(&self, key: u32) -> Vec<Destination> {
+        let may_hold = |queue: &&Queue| {
+            queue.backlog().pages().quarantined() > 0
+                || queue
+                    .job_ids()
+                    .is_some_and(|ids| ids.unread_page().is_some() || ids.candidates(key).next().is_some())
+        };
+        let queues = self.destinations.job_queues().filter(may_hold);
+        queues.filter_map(|queue| queue.policy().job_target.clone()).collect()
+    }
+
+    /// Returns the jobs in `source` whose ids have the hash `key`. Returns `None` if the ids have not been indexed
+    /// since the restart. The caller must then submit `AdminRequest::IndexJobs`, and try again.
+    pub(crate) fn find_jobs(&self, source: &Recipient, key: u32) -> Option<Vec<JobCandidate>> {
+        let Some(queue) = self.queue_of(source) else { return Some(Vec::new()) };
+        let (Some(ids), Some(target)) = (queue.job_ids(), &queue.policy().job_target) else {
+            return Some(Vec::new());
+        };
+        if ids.unread_page().is_some() {
+            return None;
+        }
+        let describe = |position| {
+            if let Some(entry) = queue.backlog().get(position) {
+                return Some(JobCandidate::Resident(queue.browsed(position, entry)));
+            }
+            let sequence = queue.backlog().pages().store_sequence(position)?;
+            let range =
+                ScanRange { recipient: source.clone(), priority: None, sequences: sequence..=sequence };
+            let job = UnloadedJob { at: queue.key().at(position), target: target.clone() };
+            Some(JobCandidate::Unloaded(range, job))
+        };
+        Some(ids.candidates(key).filter_map(describe).collect())
+    }
+
+    /// Indexes the ids of the `jobs` in a page, if this is the first read of the page since the restart.
+    pub(super) fn index_scanned_jobs(&mut self, page: EntryKey, jobs: &[(u64, RecoveredMessage)]) {
+        if let Some(ids) = self.destinations.queue_mut(page.queue).and_then(Queue::job_ids_mut)
+            && ids.mark_read(page.position)
+        {
+            for (sequence, job) in jobs {
+                ids.insert(job.group.unwrap_or(0), page.position.with_sequence(*sequence));
+            }
+        }
+    }
+
+    /// Removes the jobs that should stay unloaded from `jobs`, the contents of a page, and returns them.
+    ///
+    /// If many jobs are overdue, each page contributes only its earliest jobs, and is read again when they have
+    /// been delivered. This merges any number of pages in order of delivery time, in bounded memory.
+    pub(super) fn split_off_distant_jobs(
+        &self,
+        key: QueueKey,
+        jobs: &mut Vec<(u64, RecoveredMessage)>,
+    ) -> Vec<(u64, RecoveredMessage)> {
+        let (Some(horizon), Some(backlog)) = (self.job_horizon(key), self.destinations.backlog(key)) else {
+            return Vec::new();
+        };
+        let mut distant: Vec<_> = jobs.extract_if(.., |(_, job)| job.expiration > Some(horizon)).collect();
+        let limit = self.resident_job_limit() as usize;
+        let share = (limit / backlog.pages().keys().len().max(1)).max(MIN_JOBS_PER_SCAN);
+        if backlog.due_jobs().len() > limit / 8 && jobs.len() > share {
+            jobs.select_nth_unstable_by_key(share, |(sequence, job)| (job.expiration, *sequence));
+            distant.extend(jobs.drain(share..));
+        }
+        distant
     }
 
     /// Returns whether a scheduled delivery to `target` is waiting for a store read or write.
@@ -60,13 +133,17 @@ impl Machine {
     /// scheduler job.
     pub(super) fn divert_if_scheduled(&self, message: &mut Arc<Message>) -> Result<(), ProviderError> {
         let now = self.context.now();
-        if let Some(schedule) = Schedule::of(message)?.filter(|schedule| !schedule.has_elapsed(now))
-            && let Some(target) = &message.headers().destination
-        {
+        let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination) else {
+            return Ok(());
+        };
+        if !schedule.has_elapsed(now) {
             let (queue, due) =
                 (internal::job_queue(target)?, self.scheduler.calendar().first(&schedule, now)?);
             let newest = schedule.is_delivery_time().then(|| self.destinations.last_key());
             job::wrap(Arc::make_mut(message), queue, due, newest);
+        } else if job::original_id(message).is_some() {
+            // A consumer that schedules the message again must get a job id of its own.
+            Arc::make_mut(message).properties_mut_unchecked().remove(ORIGINAL_JOB_ID);
         }
         Ok(())
     }
@@ -87,7 +164,7 @@ impl Machine {
 
     /// Returns the time up to which scheduled messages count as due soon: the current time plus `LOOKAHEAD`.
     /// Returns `None` unless the queue is an internal queue of scheduled messages.
-    pub(super) fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
+    fn job_horizon(&self, key: QueueKey) -> Option<Timestamp> {
         let is_job_queue = self.destinations.queue(key)?.policy().job_target.is_some();
         is_job_queue.then(|| self.context.now().saturating_add(LOOKAHEAD))
     }
@@ -116,15 +193,19 @@ impl Machine {
         {
             let backlog = queue.backlog();
             let first = backlog.due_jobs().first().copied();
-            // Sorting an unlimited number of overdue jobs would load the whole queue, so the order has a limit.
             if let Some(page @ (time, position)) = backlog.pages().next_expiry()
                 && time <= now
                 && first.is_none_or(|first| page <= first)
-                && (backlog.due_jobs().len() as u64) < self.resident_job_limit()
             {
                 return self.scan_page(key.at(position), None);
             }
-            let Some((_, position)) = first else { return };
+            let Some((_, position)) = first else {
+                // Nothing is due, so use the time to index the ids of the recovered jobs.
+                if let Some(page) = queue.job_ids().and_then(JobIds::unread_page) {
+                    self.scan_page(key.at(page), None);
+                }
+                return;
+            };
             let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
                 return self.load_due_jobs(key);
             };

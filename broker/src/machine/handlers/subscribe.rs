@@ -96,7 +96,9 @@ impl Machine {
         let Some(Target::Queue(key)) = self.destinations.find(destination) else { return };
         let Some(queue) = self.destinations.queue_mut(key).expected() else { return };
         queue.set_default_prefetch(prefetch);
-        self.clients.consumers_of(key).into_iter().for_each(|consumer| self.apply_default_prefetch(consumer));
+        for consumer in queue.dispatcher().consumers().collect::<Vec<_>>() {
+            self.apply_default_prefetch(consumer);
+        }
     }
 
     /// Applies the queue's default prefetch to a consumer, notifies its client and schedules dispatch.
@@ -225,8 +227,8 @@ impl Machine {
     fn check_settled(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
         let queue = self.durables.get(name).and_then(|it| self.destinations.queue(it.queue).expected());
         let Some(queue) = queue.filter(|queue| queue.stats().in_flight > 0) else { return Ok(()) };
-        let holder = match self.clients.consumers_of(queue.key()).first() {
-            Some((connection, _)) => self.clients.describe(*connection),
+        let holder = match queue.dispatcher().consumers().next() {
+            Some((connection, _)) => self.clients.describe(connection),
             None => "a prepared transaction".to_owned(),
         };
         Err(in_use(

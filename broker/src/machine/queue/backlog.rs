@@ -331,6 +331,26 @@ impl Backlog {
         Some(entry)
     }
 
+    /// Frees the collections of a backlog that has no messages.
+    pub(super) fn shrink(&mut self) {
+        self.entries.clear();
+        self.ready.clear();
+        self.reserved.clear();
+        self.scheduled.clear();
+        self.due_jobs.clear();
+        self.dead_letter_causes.clear();
+        self.dead_letter_loads = VecDeque::new();
+        self.requeued = Vec::new();
+        if let Some(evictable) = &mut self.evictable {
+            evictable.clear();
+        }
+        if let Some(index) = &mut self.last_values {
+            index.clear();
+        }
+        self.groups.shrink();
+        self.pages.shrink();
+    }
+
     /// Inserts `entry` at `position` and marks it as ready for dispatch.
     pub(super) fn restore(&mut self, position: Position, mut entry: Entry) {
         entry.state = EntryState::Ready;

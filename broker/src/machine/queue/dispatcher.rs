@@ -90,8 +90,9 @@ enum Action {
 
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
-    members: BTreeMap<ConsumerKey, Member>,
-    lanes: BTreeMap<LaneId, Lane>,
+    // The values are boxed because a map allocates room for eleven of them, and most queues have one consumer.
+    members: BTreeMap<ConsumerKey, Box<Member>>,
+    lanes: BTreeMap<LaneId, Box<Lane>>,
     last_lane: LaneId,
     /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least recently used
     /// first.
@@ -131,7 +132,7 @@ impl Dispatcher {
         self.lanes.entry(id).and_modify(|lane| lane.members += 1);
         self.unused_lanes.retain(|unused| *unused != id);
         let rank = Rank { priority: Reverse(priority), last_dispatch: 0, key };
-        self.members.insert(key, Member { rank, shared_lane: id, lane: id, has_demand: false });
+        self.members.insert(key, Box::new(Member { rank, shared_lane: id, lane: id, has_demand: false }));
         if is_exclusive {
             self.exclusive.push(rank);
             self.exclusive[1..].sort_by_key(|rank| rank.priority);
@@ -141,15 +142,16 @@ impl Dispatcher {
 
     fn add_lane(&mut self, lane: Lane) -> LaneId {
         self.last_lane += 1;
-        self.lanes.insert(self.last_lane, lane);
+        self.lanes.insert(self.last_lane, Box::new(lane));
         self.last_lane
     }
 
     /// Removes a closed consumer that has settled its messages. Returns `true` if it was the active exclusive
     /// consumer.
     pub(crate) fn remove(&mut self, key: ConsumerKey) -> bool {
+        self.set_demand(key, false);
+        self.stalled.remove(&key);
         let Some(member) = self.members.remove(&key).expected() else { return false };
-        debug_assert!(!member.has_demand, "a closed consumer has no demand");
         if member.lane != member.shared_lane {
             self.lanes.remove(&member.lane);
         }
@@ -168,6 +170,19 @@ impl Dispatcher {
             self.refresh_eligibility();
         }
         was_active
+    }
+
+    /// Frees the unused lanes if there is no consumer. Call this only if the queue is empty, because the lanes'
+    /// cursors are lost.
+    pub(super) fn shrink(&mut self) {
+        if self.members.is_empty() {
+            *self = Self { is_scheduled: self.is_scheduled, ..Self::default() };
+        }
+    }
+
+    /// Returns the queue's consumers, including closed consumers that have unsettled messages.
+    pub(crate) fn consumers(&self) -> impl Iterator<Item = ConsumerKey> {
+        self.members.keys().copied()
     }
 
     pub(super) fn exclusive_consumer(&self) -> Option<ConsumerKey> {
@@ -223,7 +238,7 @@ impl Dispatcher {
         loop {
             if backlog.needs_rescan() {
                 let (rewinds, requeued) = backlog.take_rescan();
-                for Lane { cursor, mask, .. } in self.lanes.values_mut() {
+                for Lane { cursor, mask, .. } in self.lanes.values_mut().map(Box::as_mut) {
                     rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
                     requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
                 }
@@ -345,7 +360,11 @@ impl Dispatcher {
     ///
     /// Each `Lane` (the consumers that share a selector) reads ahead one message per unit of consumer credit.
     /// A lane that keeps skipping messages reads further ahead, so that it finds a matching message sooner.
-    pub(crate) fn read_ahead(&self, backlog: &Backlog, credit: impl Fn(ConsumerKey) -> u64) -> Vec<Position> {
+    pub(crate) fn read_ahead(
+        &self,
+        backlog: &Backlog,
+        mut credit: impl FnMut(ConsumerKey) -> u64,
+    ) -> Vec<Position> {
         let mut wanted = Vec::new();
         for (id, lane) in self.lanes.iter().filter(|(_, lane)| !lane.eligible.is_empty()) {
             let credit = lane.eligible.iter().flat_map(|rank| 0..credit(rank.key)).take(MAX_LOADS).count();
@@ -363,7 +382,7 @@ impl Dispatcher {
     /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has ready messages
     /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
-        let lane = self.lanes.get(&self.members.get(&key)?.lane)?;
+        let lane: &Lane = self.lanes.get(&self.members.get(&key)?.lane)?;
         (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some()).then_some(lane)
     }
 

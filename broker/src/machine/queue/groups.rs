@@ -138,6 +138,13 @@ impl Groups {
         }
     }
 
+    /// Frees the group table if no group has an owner.
+    pub(super) fn shrink(&mut self) {
+        if self.groups.is_empty() {
+            self.groups.clear();
+        }
+    }
+
     fn evict(&mut self) {
         let idle = self.groups.iter().filter(|(_, group)| group.is_idle());
         let mut idle: Vec<_> = idle.map(|(key, group)| (group.last_used, *key)).collect();

@@ -65,6 +65,10 @@ impl LastValues {
         }
     }
 
+    pub(super) fn clear(&mut self) {
+        *self = Self::new(std::mem::take(&mut self.property));
+    }
+
     pub(crate) fn is_superseded(&self, position: Position) -> bool {
         self.keys.get(&position).is_some_and(|key| self.newest.get(key) != Some(&position))
     }

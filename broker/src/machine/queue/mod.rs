@@ -8,6 +8,7 @@ mod cursor;
 mod dispatcher;
 mod entry;
 mod groups;
+mod job_ids;
 mod last_values;
 mod pages;
 mod policy;
@@ -21,12 +22,14 @@ pub use backlog::BrowseCursor;
 pub(crate) use backlog::{Backlog, MAX_LOADS};
 pub(crate) use dispatcher::{Dispatcher, SCAN_BUDGET};
 pub(crate) use entry::{Entry, EntryState, Failure};
+pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
 use super::cache::MessageRef;
 use super::errors::Expected;
-use super::ids::{ConsumerKey, Position, QueueKey, Target, TopicKey};
+use super::ids::{ConsumerKey, Location, Position, QueueKey, Target, TopicKey};
+use super::io::BrowsedMessage;
 use super::usage::Usage;
 use crate::config::BrokerConfig;
 use crate::policy::FullPolicy;
@@ -70,7 +73,9 @@ pub(crate) struct Queue {
     /// The destination that this queue belongs to. For a subscription queue, this is the subscribed topic.
     destination: Destination,
     kind: QueueKind,
-    policy: Policy,
+    policy: Arc<Policy>,
+    /// `None` unless the queue holds scheduled messages.
+    job_ids: Option<Box<JobIds>>,
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
@@ -90,15 +95,17 @@ impl Queue {
         key: QueueKey,
         destination: Destination,
         kind: QueueKind,
+        policy: Arc<Policy>,
         config: &BrokerConfig,
     ) -> Self {
-        let policy = Policy::resolve(config, &destination);
-        let has_groups = kind.is_shared();
+        let holds_jobs = policy.job_target.is_some();
+        let has_groups = kind.is_shared() && !holds_jobs;
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
         let last_value_key = policy.last_value_key.clone();
         Self {
             key,
             policy,
+            job_ids: holds_jobs.then(Box::default),
             destination,
             backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest)
                 .with_last_value_key(last_value_key),
@@ -148,12 +155,44 @@ impl Queue {
         topic.or_else(substitute).unwrap_or_else(|| self.destination.clone())
     }
 
+    /// Describes the entry at `position` for a browse query.
+    pub(crate) fn browsed(&self, position: Position, entry: &Entry) -> BrowsedMessage {
+        BrowsedMessage {
+            location: Location {
+                at: self.key.at(position),
+                stored: entry.message().id(),
+                store_sequence: entry.store_sequence(),
+            },
+            body: entry.body().cloned(),
+            size: entry.message().size(),
+            state: entry.public_state(),
+            failed_deliveries: entry.failed_deliveries(),
+            job: self.policy.job_target.clone().map(|target| (target, entry.job_time())),
+        }
+    }
+
     pub(crate) fn durable_name(&self) -> Option<&SubscriptionName> {
         if let QueueKind::Durable(_, name) = &self.kind { Some(name) } else { None }
     }
 
     pub(crate) fn policy(&self) -> &Policy {
         &self.policy
+    }
+
+    pub(crate) fn job_ids(&self) -> Option<&JobIds> {
+        self.job_ids.as_deref()
+    }
+
+    pub(crate) fn job_ids_mut(&mut self) -> Option<&mut JobIds> {
+        self.job_ids.as_deref_mut()
+    }
+
+    fn index_job(&mut self, position: Position) {
+        if let Some(ids) = &mut self.job_ids
+            && let Some(entry) = self.backlog.get(position).expected()
+        {
+            ids.insert(entry.message().job_key(), position);
+        }
     }
 
     pub(crate) fn usage(&self) -> &Usage {
@@ -180,7 +219,7 @@ impl Queue {
     }
 
     pub(crate) fn set_default_prefetch(&mut self, prefetch: u32) {
-        self.policy.prefetch = Some(prefetch);
+        Arc::make_mut(&mut self.policy).prefetch = Some(prefetch);
     }
 
     pub(crate) fn backlog(&self) -> &Backlog {
@@ -250,7 +289,9 @@ impl Queue {
             *last += 1;
             entry.store_sequence = *last;
         }
-        self.backlog.push(entry)
+        let position = self.backlog.push(entry);
+        self.index_job(position);
+        position
     }
 
     /// Marks the last store sequence number as unknown, because the store may have assigned numbers to
@@ -294,6 +335,10 @@ impl Queue {
         let entries = messages.iter().map(|message| Entry::recovered(message, target, now));
         let positions = self.backlog.recover(pages, entries, last_sequence);
         self.stats.recovered = self.backlog.len();
+        positions.iter().for_each(|position| self.index_job(*position));
+        if let Some(ids) = &mut self.job_ids {
+            ids.add_unread_pages(self.backlog.pages().keys());
+        }
         positions
     }
 
@@ -355,7 +400,20 @@ impl Queue {
     pub(crate) fn remove(&mut self, position: Position, reason: RemoveReason) -> Option<Entry> {
         let entry = self.backlog.remove(position)?;
         self.counters(&entry, reason).for_each(|counter| *counter += 1);
+        if let Some(ids) = &mut self.job_ids {
+            ids.remove(entry.message().job_key(), position);
+        }
+        self.shrink_if_empty();
         Some(entry)
+    }
+
+    /// Frees the memory that an empty queue does not need. A collection keeps its last allocation when it is
+    /// emptied, and these allocations add up to several times the size of the queue.
+    pub(crate) fn shrink_if_empty(&mut self) {
+        if self.backlog.len() == 0 {
+            self.backlog.shrink();
+            self.dispatcher.shrink();
+        }
     }
 
     /// Reverses [`Queue::remove`]. A message that was removed for dead-lettering loses its redelivery delay.
@@ -365,6 +423,7 @@ impl Queue {
             entry.not_before = Timestamp(0);
         }
         self.backlog.restore(position, entry);
+        self.index_job(position);
     }
 
     fn counters(&mut self, entry: &Entry, reason: RemoveReason) -> impl Iterator<Item = &mut u64> {

@@ -121,8 +121,24 @@ impl Pages {
         self.count
     }
 
-    pub(crate) fn first(&self) -> Option<Position> {
-        self.pages.keys().next().copied()
+    pub(crate) fn keys(&self) -> impl ExactSizeIterator<Item = Position> {
+        self.pages.keys().copied()
+    }
+
+    /// Frees the collections if there is no page.
+    pub(super) fn shrink(&mut self) {
+        if self.pages.is_empty() {
+            self.pages.clear();
+            self.by_expiration.clear();
+            self.scanning.clear();
+        }
+    }
+
+    /// Returns the store sequence number of the unloaded message at `position`.
+    pub(crate) fn store_sequence(&self, position: Position) -> Option<u64> {
+        let page = self.pages.get(&self.key_of(position)?)?;
+        let mut members = page.positions.iter_from(0).zip(page.stored.iter_from(0));
+        members.find(|(sequence, _)| *sequence == position.sequence()).map(|(_, stored)| stored)
     }
 
     /// Returns the key of the page that covers `position`.
@@ -240,14 +256,25 @@ impl Pages {
     /// Removes `position` from the index page that covers it. If the message is still paged out, and so
     /// included in the page's count, pass its id as `unloaded`. Otherwise, pass `None`.
     pub(super) fn exclude(&mut self, position: Position, store_sequence: u64, unloaded: Option<StoredId>) {
-        let Some(page) = self.key_of(position).and_then(|key| self.pages.get_mut(&key)) else { return };
+        let Some(key) = self.key_of(position) else { return };
+        let Some(page) = self.pages.get_mut(&key) else { return };
         page.positions.remove(position.sequence());
         page.stored.remove(store_sequence);
-        if let Some(id) = unloaded {
-            page.checksum = page.checksum.map(|checksum| checksum ^ id.0);
-            page.count -= 1;
-            self.count -= 1;
+        let Some(id) = unloaded else { return };
+        page.checksum = page.checksum.map(|checksum| checksum ^ id.0);
+        page.count -= 1;
+        self.count -= 1;
+        if page.count == 0 && !self.scanning.contains(&key) {
+            self.remove(key);
         }
+    }
+
+    fn remove(&mut self, key: Position) -> Option<Box<Page>> {
+        let page = self.pages.remove(&key)?;
+        if let Some(expiration) = page.expiration {
+            self.by_expiration.remove(&(expiration, key));
+        }
+        Some(page)
     }
 
     pub(crate) fn scans_in_flight(&self) -> usize {
@@ -275,10 +302,7 @@ impl Pages {
         result: Result<Vec<RecoveredMessage>, StoreError>,
     ) -> Result<Vec<(u64, RecoveredMessage)>, StoreError> {
         self.scanning.remove(&key);
-        let Some(page) = self.pages.remove(&key) else { return Ok(Vec::new()) };
-        if let Some(expiration) = page.expiration {
-            self.by_expiration.remove(&(expiration, key));
-        }
+        let Some(page) = self.remove(key) else { return Ok(Vec::new()) };
         let messages = result.and_then(|scanned| page.resolve(scanned));
         messages.inspect(|_| self.count -= page.count).inspect_err(|_| self.quarantined += page.count)
     }

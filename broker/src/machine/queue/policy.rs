@@ -16,7 +16,7 @@ use crate::policy::{DeadLetterStrategy, DestinationLimits, SOURCE_PLACEHOLDER};
 const SHARED_DLQ: &str = "ActiveMQ.DLQ";
 const INDIVIDUAL_DLQ: &str = "DLQ.{name}";
 
-#[derive(Debug)]
+#[derive(Clone, Debug, PartialEq)]
 pub(crate) struct Policy {
     pub(crate) redelivery: Arc<RedeliveryPolicy>,
     /// The default prefetch limit, used for consumers that do not specify a limit.

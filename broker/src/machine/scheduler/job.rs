@@ -4,14 +4,39 @@
 //! its first delivery. The original delivery mode and expiration are saved in private properties.
 
 use corriere_core::message::DUPLICATE_ID;
-use corriere_core::schedule::{CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, PERIOD, REPEAT};
+use corriere_core::schedule::{CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, PERIOD, REPEAT};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId, Schedule, Timestamp, Value};
 
+use crate::internal::is_job_queue;
 use crate::machine::ids::QueueKey;
 
 const EXPIRATION: &str = "$corriere.expiration";
 const NON_PERSISTENT: &str = "$corriere.nonPersistent";
 const NEWEST_SUBSCRIPTION: &str = "$corriere.newestSubscription";
+
+/// Returns the id by which clients list and cancel a scheduled message: its `JMSMessageID` when the application
+/// sent it.
+pub(crate) fn id(message: &Message) -> Option<String> {
+    original_id(message).map(str::to_owned).or_else(|| message.headers().jms_message_id())
+}
+
+/// Returns the id that a relayed message had when the application sent it.
+pub(crate) fn original_id(message: &Message) -> Option<&str> {
+    message.properties().get(ORIGINAL_JOB_ID)?.as_str()
+}
+
+/// Returns the hash under which a job id is indexed. Stores persist it, so it must not change.
+pub(crate) fn key(id: &str) -> u32 {
+    crc32c::crc32c(id.as_bytes())
+}
+
+/// Returns the [`key`] of a job, or `None` if `message` is not a job.
+pub(crate) fn key_of(message: &Message) -> Option<u32> {
+    if !is_job_queue(message.headers().destination.as_ref()?) {
+        return None;
+    }
+    id(message).map(|id| key(&id))
+}
 
 /// Turns a scheduled message into a job (its stored form) in the job queue `queue`. `due` is the time of the
 /// first delivery. If `newest_subscription` is set, topic subscriptions newer than it do not receive the
@@ -55,6 +80,10 @@ pub(super) fn newest_subscription(job: &Message) -> Option<QueueKey> {
 /// with added properties for the next delivery time and the number of deliveries so far.
 pub(crate) fn listing(job: &Message, target: &Destination, due: Timestamp, firings: u32) -> Message {
     let mut message = original(job, target);
+    // Operators select the messages to cancel by the listed message id.
+    if let Some(id) = original_id(job) {
+        message.headers_mut().preserved_id = Some(id.into());
+    }
     set(&mut message, NEXT_TIME, Some(due.0));
     set(&mut message, DELIVERIES, Some(deliveries(job, firings)));
     message
@@ -71,7 +100,9 @@ pub(crate) fn delivery(
 ) -> Message {
     let mut message = original(job, target);
     // A consumer that forwards the message must not schedule it again.
-    [DELAY, PERIOD, REPEAT, CRON].into_iter().for_each(|name| set(&mut message, name, None));
+    for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID] {
+        set(&mut message, name, None);
+    }
     let headers = message.headers_mut();
     // JMS measures the time to live from the send, but ActiveMQ's scheduler measures it from each delivery.
     if !schedule.is_delivery_time()
@@ -103,8 +134,8 @@ fn original(job: &Message, target: &Destination) -> Message {
     for name in [EXPIRATION, NON_PERSISTENT, NEWEST_SUBSCRIPTION, DELIVERIES] {
         set(&mut message, name, None);
     }
-    if let Some(id) = &job.headers().message_id {
-        message.properties_mut_unchecked().set_unchecked(JOB_ID, Value::String(id.to_string().into()));
+    if let Some(id) = id(job) {
+        message.properties_mut_unchecked().set_unchecked(JOB_ID, Value::String(id.into()));
     }
     message
 }

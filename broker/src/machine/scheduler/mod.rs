@@ -3,14 +3,44 @@
 mod calendar;
 pub(crate) mod job;
 
-use corriere_core::{Message, Timestamp};
+use corriere_core::{Destination, Message, Timestamp};
 
 pub(crate) use self::calendar::{Calendar, time_zone};
 use super::cache::RoutedMessage;
-use super::ids::{EntryKey, QueueKey};
+use super::ids::{EntryKey, Location, QueueKey};
+use super::io::BrowsedMessage;
 use super::usage::UsageToken;
 use crate::config::BrokerConfig;
-use crate::store::StoredId;
+use crate::status::MessageState;
+use crate::store::{RecoveredMessage, ScanRange, StoredId};
+
+/// A job whose id has the hash that a search asked for. The caller must compare the id itself.
+#[derive(Debug)]
+pub(crate) enum JobCandidate {
+    Resident(BrowsedMessage),
+    /// The job's queue entry is not in memory. A store scan of the range returns only this job.
+    Unloaded(ScanRange, UnloadedJob),
+}
+
+#[derive(Debug)]
+pub(crate) struct UnloadedJob {
+    pub(in crate::machine) at: EntryKey,
+    pub(in crate::machine) target: Destination,
+}
+
+impl UnloadedJob {
+    /// Describes the job, given the metadata that the store has listed.
+    pub(crate) fn browsed(&self, job: &RecoveredMessage) -> BrowsedMessage {
+        BrowsedMessage {
+            location: Location { at: self.at, stored: job.stored, store_sequence: job.sequence },
+            body: None,
+            size: job.size,
+            state: MessageState::Delayed,
+            failed_deliveries: job.state.failed_deliveries,
+            job: Some((self.target.clone(), job.state.not_before.max(job.expiration).unwrap_or_default())),
+        }
+    }
+}
 
 /// One delivery of a scheduled message to its destination. The delivery is waiting for its store write to
 /// complete.

@@ -60,6 +60,9 @@ pub(super) fn to_provider_error(
             let holder = holders.next().unwrap_or(&reason);
             ProviderError::ClientIdInUse { client_id: client_id.to_string(), holder: holder.to_owned() }
         }
+        (_, RequestContext::Send { .. }) if reason == ProviderError::NotScheduled.to_string() => {
+            ProviderError::NotScheduled
+        }
         (Some(JavaException::ResourceAllocation), RequestContext::Send { message_id, destination }) => {
             ProviderError::ResourceExhausted {
                 message_id: to_text(message_id.as_ref()),
