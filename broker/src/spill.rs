@@ -6,14 +6,15 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, mpsc};
+use std::sync::{Arc, Weak, mpsc};
 use std::{io, thread};
 
-use corriere_core::Message;
+use corriere_core::{Destination, Message};
 use parking_lot::Mutex;
 
 use crate::fs::{DataFile, Disk, FileSystem, OpenMode};
 use crate::journal::{decode_message, encode_message};
+use crate::machine::SpillRequest;
 use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";
@@ -22,9 +23,9 @@ const FILE_NAME: &str = "spill";
 const BLOCK_BYTES: u64 = 1024;
 
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
-/// Maps each spilled message to its record in the spill file. A topic message is written once, and all
-/// subscriptions share the record.
-type Index = Arc<Mutex<BTreeMap<StoredId, Arc<Record>>>>;
+/// Maps each spilled message to its record in the spill file and its `JMSDestination`. A message is written
+/// once, and all of its recipients share the record.
+type Index = Arc<Mutex<BTreeMap<StoredId, (Arc<Record>, Option<Destination>)>>>;
 
 /// A handle to the thread that owns the spill file. The thread executes requests in submission order, and
 /// stops when this handle is dropped.
@@ -53,17 +54,16 @@ impl SpillStore {
     /// of messages written and the error, if any.
     pub(crate) fn write(
         &self,
-        messages: Vec<(StoredId, Arc<Message>)>,
+        messages: Vec<SpillRequest>,
         done: impl FnOnce(usize, Option<String>) + Send + 'static,
     ) {
         self.submit(move |file| {
-            let (mut records, mut written) = (HashMap::new(), 0);
-            let result = messages.iter().try_for_each(|(id, message)| {
+            file.in_memory.retain(|_, (message, _)| message.strong_count() > 0);
+            let mut written = 0;
+            let result = messages.iter().try_for_each(|SpillRequest { id, message, shared }| {
                 file.check_entry_limit()?;
-                let shared = records.remove(&Arc::as_ptr(message));
-                let record = shared.map_or_else(|| file.write(message).map(Arc::new), Ok)?;
-                records.insert(Arc::as_ptr(message), Arc::clone(&record));
-                file.index.lock().insert(*id, record);
+                let record = file.write_once(shared)?;
+                file.index.lock().insert(*id, (record, message.headers().destination.clone()));
                 written += 1;
                 io::Result::Ok(())
             });
@@ -116,6 +116,9 @@ struct SpillFile {
     limit: u64,
     file: Option<Arc<dyn DataFile>>,
     index: Index,
+    /// The records of the written messages that are still in memory, keyed by the address of the message. Their
+    /// other recipients may be spilled later. The `Weak<Message>` keeps the address from being reused.
+    in_memory: HashMap<usize, (Weak<Message>, Weak<Record>)>,
     space: Allocator,
 }
 
@@ -129,6 +132,16 @@ impl SpillFile {
             return Err(io::Error::other(reason));
         }
         Ok(())
+    }
+
+    fn write_once(&mut self, message: &Arc<Message>) -> io::Result<Arc<Record>> {
+        let address = Arc::as_ptr(message).addr();
+        if let Some(record) = self.in_memory.get(&address).and_then(|(_, record)| record.upgrade()) {
+            return Ok(record);
+        }
+        let record = Arc::new(self.write(message)?);
+        self.in_memory.insert(address, (Arc::downgrade(message), Arc::downgrade(&record)));
+        Ok(record)
     }
 
     fn write(&mut self, message: &Message) -> io::Result<Record> {
@@ -148,7 +161,8 @@ impl SpillFile {
 
     /// Reads a message from the spill file. Returns `None` if the file does not contain the message.
     fn read(&self, id: StoredId) -> Option<Result<Arc<Message>, StoreError>> {
-        let Record { offset, length, checksum } = **self.index.lock().get(&id)?;
+        let (record, destination) = self.index.lock().get(&id)?.clone();
+        let Record { offset, length, checksum } = *record;
         let location = || format!("{}, offset {offset}", self.directory.join(FILE_NAME).display());
         let mut bytes = vec![0; length];
         if let Err(error) = self.file.as_ref()?.read_exact_at(&mut bytes, offset) {
@@ -156,12 +170,15 @@ impl SpillFile {
         }
         let message = (crc32c::crc32c(&bytes) == checksum).then(|| decode_message(&bytes.into())).flatten();
         let corrupt = || StoreError::Corrupt { location: location(), reason: "invalid record".to_owned() };
-        Some(message.map(Arc::new).ok_or_else(corrupt))
+        Some(message.ok_or_else(corrupt).map(|mut message| {
+            message.headers_mut().destination = destination;
+            Arc::new(message)
+        }))
     }
 
     fn remove(&mut self, ids: &[StoredId]) {
         let end = self.space.end;
-        for record in ids.iter().filter_map(|id| Arc::into_inner(self.index.lock().remove(id)?)) {
+        for record in ids.iter().filter_map(|id| Arc::into_inner(self.index.lock().remove(id)?.0)) {
             self.space.free(record.offset, record.length);
         }
         if self.space.end < end {
@@ -255,7 +272,11 @@ mod tests {
 
     fn write(store: &SpillStore, messages: Vec<(StoredId, Arc<Message>)>) -> (usize, Option<String>) {
         let (sender, result) = mpsc::channel();
-        store.write(messages, move |written, error| sender.send((written, error)).unwrap());
+        let request =
+            |(id, message): (_, Arc<Message>)| SpillRequest { id, shared: Arc::clone(&message), message };
+        store.write(messages.into_iter().map(request).collect(), move |written, error| {
+            sender.send((written, error)).unwrap()
+        });
         result.recv().unwrap()
     }
 
@@ -267,6 +288,24 @@ mod tests {
         let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
         assert_eq!(written, 4);
         assert!(error.unwrap().contains("`broker.temp_limit`"));
+    }
+
+    #[test]
+    fn recipients_that_are_spilled_separately_share_one_record() {
+        let directory = tempfile::tempdir().unwrap();
+        let store = SpillStore::start(directory.path(), 8 * BLOCK_BYTES).unwrap();
+        let shared = Arc::new(Message::bytes(vec![7; 5_000]));
+        let copy = |id| crate::store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
+        for id in 0..3 {
+            let (sender, result) = mpsc::channel();
+            let request = SpillRequest { id: StoredId(id), message: copy(id), shared: Arc::clone(&shared) };
+            store.write(vec![request], move |written, error| sender.send((written, error)).unwrap());
+            assert_eq!(result.recv().unwrap(), (1, None));
+        }
+        store.remove(vec![StoredId(0)]);
+        let (sender, result) = mpsc::channel();
+        store.submit(move |file| sender.send([0, 1, 2].map(|id| file.read(StoredId(id)))).unwrap());
+        assert_eq!(result.recv().unwrap(), [None, Some(Ok(copy(1))), Some(Ok(copy(2)))]);
     }
 
     #[test]
@@ -289,7 +328,7 @@ mod tests {
         let mut file = SpillFile { directory: directory.path().into(), limit: 4096, ..SpillFile::default() };
         let message = Message::bytes(vec![7; 500]);
         let record = file.write(&message).unwrap();
-        file.index.lock().insert(StoredId(1), Arc::new(record));
+        file.index.lock().insert(StoredId(1), (Arc::new(record), None));
         assert_eq!(file.read(StoredId(1)).unwrap().unwrap().body(), message.body());
         file.file.as_ref().unwrap().write_all_at(&[8], 300).unwrap();
         assert!(matches!(file.read(StoredId(1)), Some(Err(StoreError::Corrupt { .. }))));

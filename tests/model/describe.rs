@@ -89,14 +89,13 @@ pub(crate) fn input(input: &Input) -> String {
 
 fn describe_operation(operation: &StoreOperation) -> String {
     match operation {
-        StoreOperation::Append { queue, message, transaction, .. } => {
+        StoreOperation::Append { recipients, message, transaction, .. } => {
             let suffix = if transaction.is_some() { " (transacted)" } else { "" };
-            format!("append {} to {queue}{suffix}", id_of(message))
-        }
-        StoreOperation::Publish { topic, subscriptions, message, transaction, .. } => {
-            let suffix = if transaction.is_some() { " (transacted)" } else { "" };
-            let names: Vec<_> = subscriptions.iter().map(ToString::to_string).collect();
-            format!("publish {} to {topic} for {names:?}{suffix}", id_of(message))
+            let names = recipients.iter().map(|to| match &to.subscription {
+                Some(name) => format!("{name} on {}", to.destination),
+                None => to.destination.to_string(),
+            });
+            format!("append {} to {}{suffix}", id_of(message), Vec::from_iter(names).join(", "))
         }
         other => format!("{other:?}"),
     }

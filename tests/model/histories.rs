@@ -118,7 +118,9 @@ fn choose<T>(pick: Pick, from: &[T]) -> Option<&T> {
 
 fn destination(harness: &Harness, target: Target) -> Destination {
     match target {
-        Target::A => queue("a"),
+        // The model cannot predict which member decides whether a send is blocked, so memory must be ample.
+        Target::Both if harness.config().memory_limit > 1 << 20 => queue("a,b"),
+        Target::A | Target::Both => queue("a"),
         Target::B => queue("b"),
         Target::Topic => Destination::topic("t").expect("valid destination name"),
         Target::Dlq

@@ -19,6 +19,8 @@ pub(crate) struct Pick(pub(crate) u8);
 pub(crate) enum Target {
     A,
     B,
+    /// The composite destination `a,b`. Only for sends.
+    Both,
     Topic,
     /// The DLQ of queue A.
     Dlq,

@@ -192,6 +192,7 @@ fn send_target() -> impl Strategy<Value = Target> {
     prop_oneof![
         4 => Just(Target::A),
         2 => Just(Target::B),
+        2 => Just(Target::Both),
         2 => Just(Target::Topic),
         2 => pick().prop_map(Target::Temporary),
     ]

@@ -1,18 +1,22 @@
 //! The in-memory message cache and its memory accounting.
+//!
+//! The recipients of a message share its memory. The message counts once towards the broker's memory limit, and
+//! once towards the limit of each destination that holds it.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, HashMap};
-use std::sync::Arc;
+use std::collections::{BTreeMap, HashMap, hash_map};
+use std::hash::BuildHasher;
+use std::sync::{Arc, OnceLock, Weak};
 
-use corriere_core::message::Priority;
-use corriere_core::{Message, Timestamp};
+use corriere_core::message::{self, Headers, Priority};
+use corriere_core::{Destination, Message, Timestamp};
 use hashlink::DefaultHashBuilder;
 
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
 use super::scheduler::job;
 use super::usage::UsageToken;
-use crate::store::{RecoveredMessage, StoredId};
+use crate::store::{RecoveredMessage, StoredId, readdress};
 
 /// Sentinel expiration time for messages that never expire.
 const NEVER: Timestamp = Timestamp(u64::MAX);
@@ -26,6 +30,9 @@ const SMALL_DIVISOR: u64 = 64;
 const SMALL_UNIT_BYTES: u64 = 4096;
 /// The amount of memory reserved for small destinations, as a multiple of the small-destination threshold.
 const RESERVE_FACTOR: u64 = 8;
+
+/// The memory that each further destination of a shared message needs for its own headers.
+pub(crate) const HEADER_BYTES: u64 = 256;
 
 /// The state of a message's copy in temporary storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,13 +62,27 @@ pub(crate) struct MessageRef {
     job_key: u32,
 }
 
-/// A message held in memory. Its size is added to the broker's memory usage only once, no matter how many
-/// references share it.
+/// A message held in memory for one destination. Its size is added to the destination's memory usage only once,
+/// no matter how many references share it.
 #[derive(Debug)]
 struct Body {
     message: Arc<Message>,
     target: Target,
     size: u64,
+    /// The key of the [`Content`] that the body is part of. Unset if nothing else can share the message.
+    content: OnceLock<u64>,
+}
+
+/// A message in memory that several destinations can share. Their bodies differ only in `JMSDestination`.
+///
+/// Content is found by comparison and not by id, so that copies share it again when they are paged in, wherever
+/// they were read from.
+#[derive(Debug)]
+struct Content {
+    message: Arc<Message>,
+    body_count: u64,
+    /// The body that was added last. The next subscription of the same topic reuses it.
+    newest: Weak<Body>,
 }
 
 /// A message that has been routed but not yet enqueued.
@@ -72,18 +93,13 @@ pub(crate) struct RoutedMessage {
     /// One reference to the message for each durable subscription that matched the message when it was sent.
     pub(crate) copies: Vec<(QueueKey, Arc<MessageRef>)>,
     /// The copies for the additional destinations that the message reaches through a composite, wildcard or
-    /// virtual topic, sorted by id. Their own `forwards` lists are empty.
+    /// virtual topic, sorted by id. Their own `forwards` lists are empty. The copies that are stored, here and
+    /// in `copies`, have consecutive ids.
     pub(crate) forwards: Vec<RoutedMessage>,
     pub(crate) _usage: UsageToken,
 }
 
 impl RoutedMessage {
-    /// Adds the recipients of `other`, which must have been routed later.
-    pub(crate) fn merge(mut self, other: Self) -> Self {
-        self.forwards.extend(other.split());
-        self
-    }
-
     /// Splits the message into one `RoutedMessage` per destination.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
         let forwards = std::mem::take(&mut self.forwards);
@@ -185,6 +201,8 @@ pub(crate) struct MessageCache {
     limit: u64,
     used: u64,
     body_count: u64,
+    /// The shareable messages in memory, keyed by a hash of their headers.
+    contents: HashMap<u64, Content, DefaultHashBuilder>,
     used_by_target: HashMap<Target, u64, DefaultHashBuilder>,
     /// A destination may use the memory reserved for small destinations while it uses at most this many
     /// bytes.
@@ -264,18 +282,42 @@ impl MessageCache {
     /// `target`, without checking the memory limit.
     pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> Arc<MessageRef> {
         let size = message.size() as u64;
-        let headers = message.headers();
+        let body = self.allocate(message, target, size, size);
+        self.refer_to(body)
+    }
+
+    /// Like [`Self::insert`], for one of several destinations of `message`. That destination's consumers see
+    /// `header` as the `JMSDestination`.
+    pub(crate) fn insert_shared(
+        &mut self,
+        message: &Arc<Message>,
+        header: &Destination,
+        target: Target,
+    ) -> Arc<MessageRef> {
+        let body = self.allocate_shared(message, Some(header), target, message.size() as u64);
+        self.refer_to(body)
+    }
+
+    fn refer_to(&mut self, body: Arc<Body>) -> Arc<MessageRef> {
+        let headers = body.message.headers();
         Arc::new(MessageRef {
             id: self.next_id(),
-            target,
-            size,
+            target: body.target,
+            size: body.size,
             expiration: headers.expiration.unwrap_or(NEVER),
             priority: headers.priority,
             is_persistent: headers.is_persistent(),
             spill: SpillState::Absent,
-            job_key: job::key_of(&message).unwrap_or(0),
-            body: Some(self.allocate(message, target, size)),
+            job_key: job::key_of(&body.message).unwrap_or(0),
+            body: Some(body),
         })
+    }
+
+    /// Returns the same `Arc` for all references that share their memory, or `None` if `message` is paged out.
+    pub(crate) fn shared_message<'a>(&'a self, message: &'a MessageRef) -> Option<&'a Arc<Message>> {
+        let body = message.body.as_deref()?;
+        let content = body.content.get().and_then(|key| self.contents.get(key).expected());
+        Some(content.map_or(&body.message, |content| &content.message))
     }
 
     /// Creates a reference that has a new id but shares its body with `original`.
@@ -317,13 +359,20 @@ impl MessageCache {
     /// other owners or the message is not eligible for paging.
     pub(crate) fn page_out(&mut self, message: &mut Arc<MessageRef>) -> bool {
         let Some(message) = Arc::get_mut(message).filter(|it| it.can_page_out()) else { return false };
+        if let Some(body) = &message.body
+            && Arc::strong_count(body) > 1
+        {
+            // Other subscriptions keep the body in memory, so this one can rejoin them when it is paged in.
+            self.allow_sharing(&body.message, body);
+        }
         self.free(message.body.take());
         true
     }
 
     pub(crate) fn page_in(&mut self, message: &mut Arc<MessageRef>, body: Arc<Message>) {
         if let Some(message) = Arc::get_mut(message).filter(|message| message.body.is_none()).expected() {
-            message.body = Some(self.allocate(body, message.target, message.size));
+            let header = body.headers().destination.as_ref();
+            message.body = Some(self.allocate_shared(&body, header, message.target, message.size));
         }
     }
 
@@ -332,15 +381,80 @@ impl MessageCache {
         StoredId(self.last_id)
     }
 
-    fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64) -> Arc<Body> {
+    /// Charges `size` bytes to the destination and `new_bytes` to the broker.
+    fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, new_bytes: u64) -> Arc<Body> {
         self.body_count += 1;
+        self.used += new_bytes;
         self.charge(target, |bytes| bytes + size);
-        Arc::new(Body { message, target, size })
+        Arc::new(Body { message, target, size, content: OnceLock::new() })
+    }
+
+    /// Returns a body for `message` that shares the memory of an equal message, if there is one.
+    fn allocate_shared(
+        &mut self,
+        message: &Arc<Message>,
+        header: Option<&Destination>,
+        target: Target,
+        size: u64,
+    ) -> Arc<Body> {
+        let key = self.content_key(message, size);
+        let Some(content) = self.contents.get(&key).filter(|it| has_same_content(&it.message, message))
+        else {
+            let body = self.allocate(readdress(message, header), target, size, size);
+            self.allow_sharing(message, &body);
+            return body;
+        };
+        if let Some(body) = content.newest.upgrade()
+            && body.target == target
+            && body.message.headers().destination.as_ref() == header
+        {
+            return body;
+        }
+        let body = self.allocate(readdress(&content.message, header), target, size, HEADER_BYTES);
+        if let Some(content) = self.contents.get_mut(&key).expected() {
+            body.content.get_or_init(|| key);
+            content.body_count += 1;
+            content.newest = Arc::downgrade(&body);
+        }
+        body
+    }
+
+    /// Lets other destinations share `body`, a copy of `message`. Does nothing if a different message with the
+    /// same id is in memory.
+    fn allow_sharing(&mut self, message: &Arc<Message>, body: &Arc<Body>) {
+        let key = self.content_key(message, body.size);
+        if let hash_map::Entry::Vacant(slot) = self.contents.entry(key)
+            && body.content.set(key).is_ok()
+        {
+            slot.insert(Content {
+                message: Arc::clone(message),
+                body_count: 1,
+                newest: Arc::downgrade(body),
+            });
+        }
+    }
+
+    fn content_key(&self, message: &Message, size: u64) -> u64 {
+        // A scheduled job and a dead letter have the id of their message, but not its size or expiration.
+        let Headers { message_id, timestamp, expiration, .. } = message.headers();
+        self.contents.hasher().hash_one((message_id, timestamp, expiration, size))
     }
 
     fn free(&mut self, body: Option<Arc<Body>>) {
-        let Some(Body { target, size, .. }) = body.and_then(Arc::into_inner) else { return };
+        let Some(Body { target, size, content, .. }) = body.and_then(Arc::into_inner) else { return };
+        let mut freed = size;
+        if let Some(key) = content.into_inner()
+            && let hash_map::Entry::Occupied(mut content) = self.contents.entry(key)
+        {
+            content.get_mut().body_count -= 1;
+            if content.get().body_count == 0 {
+                content.remove();
+            } else {
+                freed = HEADER_BYTES;
+            }
+        }
         self.body_count -= 1;
+        self.used -= freed;
         self.charge(target, |bytes| bytes - size);
     }
 
@@ -353,6 +467,24 @@ impl MessageCache {
         }
         let if_small = |bytes| if bytes <= self.small_limit { bytes } else { 0 };
         self.used_by_small = self.used_by_small - if_small(before) + if_small(after);
-        self.used = update(self.used);
     }
+}
+
+/// Returns whether two messages differ only in the headers that each recipient has its own value for.
+fn has_same_content(this: &Arc<Message>, that: &Arc<Message>) -> bool {
+    if Arc::ptr_eq(this, that) {
+        return true;
+    }
+    let common = |it: &Message| Headers { destination: None, delivery_count: 0, ..it.headers().clone() };
+    // Copies that were loaded together already share their bytes, which saves comparing megabytes.
+    let shares_bytes = match (this.body(), that.body()) {
+        (message::Body::Text(Some(this)), message::Body::Text(Some(that))) => Arc::ptr_eq(this, that),
+        (message::Body::Bytes(this), message::Body::Bytes(that)) => {
+            std::ptr::eq::<[u8]>(&this.as_bytes()[..], &that.as_bytes()[..])
+        }
+        _ => false,
+    };
+    common(this) == common(that)
+        && this.properties() == that.properties()
+        && (shares_bytes || this.body() == that.body())
 }

@@ -134,7 +134,7 @@ pub struct Effects {
     pub quarantined_pages: Vec<(Destination, StoreError)>,
     /// Messages to spill to temporary storage so that they can be paged out. Report the result with
     /// [`Input::Spilled`].
-    pub spill: Vec<(StoredId, Arc<Message>)>,
+    pub spill: Vec<SpillRequest>,
     /// Messages to remove from temporary storage.
     pub remove_spilled: Vec<StoredId>,
     /// Flow control events, to be logged.
@@ -181,6 +181,18 @@ pub struct SlotUpdate {
     pub slot: AttemptSlot,
     /// The delivery attempt to record, or `None` to clear the consumer's recorded attempt.
     pub attempt: Option<Attempt>,
+}
+
+/// A request to write one recipient's copy of a message to temporary storage.
+#[derive(Clone, Debug)]
+pub struct SpillRequest {
+    /// The id with which the copy is loaded and removed.
+    pub id: StoredId,
+    /// The copy.
+    pub message: Arc<Message>,
+    /// The same `Arc` in the requests of all copies that differ only in `JMSDestination`, which need to be written
+    /// only once.
+    pub shared: Arc<Message>,
 }
 
 /// A report that flow control has started to block, reject, spill or drop messages.

@@ -97,7 +97,6 @@ impl<C: Continuation> StoreWrites<C> {
         let needs_own_batch = matches!(
             operation,
             StoreOperation::Append { .. }
-                | StoreOperation::Publish { .. }
                 | StoreOperation::CreateSubscription { .. }
                 | StoreOperation::Commit(_)
                 | StoreOperation::Prepare(_)
@@ -107,12 +106,6 @@ impl<C: Continuation> StoreWrites<C> {
             _ => self.batches.push((vec![operation], Waiters { continuations: Vec::new(), request: None })),
         }
         self.is_last_open = !needs_own_batch;
-    }
-
-    /// Records operations that must succeed or fail together. They form a separate batch.
-    pub(crate) fn record_atomic(&mut self, operations: Vec<StoreOperation>) {
-        self.batches.push((operations, Waiters { continuations: Vec::new(), request: None }));
-        self.is_last_open = false;
     }
 
     /// Attaches a continuation to the batch of the last recorded operation.

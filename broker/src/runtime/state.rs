@@ -12,7 +12,7 @@ use tokio::sync::oneshot;
 use super::effect_queue::EffectQueue;
 use crate::machine::{
     Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
-    RequestId, SlotUpdate,
+    RequestId, SlotUpdate, SpillRequest,
 };
 use crate::operation_counts::OperationCounts;
 use crate::store::{DispatchMark, ScanRange, StoreError, StoredId, WriteBatch};
@@ -87,7 +87,7 @@ pub(super) enum Work {
     Load(Vec<StoredId>),
     Scan(PageKey, ScanRange),
     QuarantinePage(Destination, StoreError),
-    Spill(Vec<(StoredId, Arc<Message>)>),
+    Spill(Vec<SpillRequest>),
     RemoveSpilled(Vec<StoredId>),
     FlowWarning(FlowWarning),
     LogDeadLetter(Arc<Message>),

@@ -53,7 +53,7 @@ pub trait MessageStore: Debug + Send + Sync {
     fn write(&self, batch: WriteBatch, completion: Completion);
 
     /// Loads messages by id and passes them to `completion` in the order of `ids`. The batches that wrote the
-    /// messages must have completed.
+    /// messages must have completed. Each message has the [`Addressee::header`] of its recipient.
     fn load(&self, ids: Vec<StoredId>, completion: LoadCallback);
 
     /// Lists the metadata of the messages in `range`, in ascending order of sequence number. The result
@@ -257,9 +257,21 @@ pub enum Recipient {
     Subscription(SubscriptionName),
 }
 
+/// One of the queues or durable subscriptions that a message is appended to.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Addressee {
+    /// The queue, or the topic or topic pattern of the subscription.
+    pub destination: Destination,
+    /// The durable subscription, or `None` for a queue. A subscription is skipped if it does not exist, is not
+    /// subscribed to `destination`, or is removed before the commit.
+    pub subscription: Option<SubscriptionName>,
+    /// The `JMSDestination` of this recipient's copy, or `None` to keep the header of the appended message.
+    pub header: Option<Destination>,
+}
+
 /// Identifies a message in one queue or durable subscription. The broker assigns ids sequentially and never
-/// reuses them. Each subscription's copy of a topic message has its own id, so the copies stay distinct even
-/// if they reach the same dead-letter queue.
+/// reuses them. Each recipient's copy of a message has its own id, so the copies stay distinct even if they
+/// reach the same dead-letter queue.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct StoredId(pub u64);
 
@@ -267,34 +279,16 @@ pub struct StoredId(pub u64);
 #[derive(Clone, Debug)]
 #[non_exhaustive]
 pub enum StoreOperation {
-    /// Appends a message to a queue.
+    /// Appends a message to queues and durable subscriptions. The store keeps one body for all of them, until
+    /// the last copy is removed.
     Append {
-        /// The id assigned to the message.
+        /// The id of the first copy. The copy for `recipients[i]` gets the id `stored + i`.
         stored: StoredId,
-        /// The target queue.
-        queue: Destination,
-        /// How the message arrived, for the queue's statistics.
+        /// The queues and durable subscriptions that each get a copy.
+        recipients: Arc<[Addressee]>,
+        /// How the message arrived, for the recipients' statistics.
         reason: EnqueueReason,
         /// The message to append.
-        message: Arc<Message>,
-        /// The earliest time at which the message may be delivered. After a restart, the store reports it as
-        /// [`DeliveryState::not_before`].
-        delivery_time: Option<Timestamp>,
-        /// The enclosing transaction, if any.
-        transaction: Option<StoreTransaction>,
-    },
-    /// Appends a topic message to durable subscriptions. The message is stored only once.
-    Publish {
-        /// The base id of the message's copies. The copy for `subscriptions[i]` gets the id `stored + i`.
-        stored: StoredId,
-        /// The topic.
-        topic: Destination,
-        /// The target subscriptions. A subscription is skipped if it does not exist or is removed before the
-        /// commit.
-        subscriptions: Vec<SubscriptionName>,
-        /// Why the message is enqueued. Used for the subscriptions' statistics.
-        reason: EnqueueReason,
-        /// The message.
         message: Arc<Message>,
         /// The earliest time at which the message may be delivered. After a restart, the store reports it as
         /// [`DeliveryState::not_before`].
@@ -410,9 +404,44 @@ pub struct DeliveryState {
     pub possibly_delivered: bool,
 }
 
+impl Addressee {
+    /// Addresses a queue.
+    #[must_use]
+    pub fn queue(queue: Destination) -> Self {
+        Self { destination: queue, subscription: None, header: None }
+    }
+
+    /// Addresses a durable subscription to `topic`.
+    #[must_use]
+    pub fn subscription(topic: Destination, name: SubscriptionName) -> Self {
+        Self { destination: topic, subscription: Some(name), header: None }
+    }
+
+    /// Returns the name of the queue or subscription.
+    #[must_use]
+    pub fn recipient(&self) -> Recipient {
+        match &self.subscription {
+            Some(name) => Recipient::Subscription(name.clone()),
+            None => Recipient::Queue(self.destination.clone()),
+        }
+    }
+}
+
+/// Returns `message` with `header` as its `JMSDestination`, or unchanged if `header` is `None`. The result
+/// shares its body and properties with `message`.
+#[must_use]
+pub fn readdress(message: &Arc<Message>, header: Option<&Destination>) -> Arc<Message> {
+    if header.is_none() || header == message.headers().destination.as_ref() {
+        return Arc::clone(message);
+    }
+    let mut copy = Message::clone(message);
+    copy.headers_mut().destination = header.cloned();
+    Arc::new(copy)
+}
+
 impl StoredId {
-    /// Returns this id plus `index`. A topic message has a separate id in each durable subscription that
-    /// receives it, and this method derives those ids from the first.
+    /// Returns this id plus `index`. A message has a separate id for each of its recipients, and this method
+    /// derives those ids from the first.
     #[must_use]
     pub fn nth(self, index: usize) -> Self {
         Self(self.0.saturating_add(index as u64))
@@ -562,12 +591,11 @@ pub enum StoreError {
 }
 
 impl StoreOperation {
-    /// Returns the reason why this operation enqueues a message, or `None` if it is not an append or a
-    /// publish.
+    /// Returns the reason why this operation enqueues a message, or `None` if it is not an append.
     #[must_use]
     pub fn enqueue_reason(&self) -> Option<EnqueueReason> {
         match self {
-            Self::Append { reason, .. } | Self::Publish { reason, .. } => Some(*reason),
+            Self::Append { reason, .. } => Some(*reason),
             _ => None,
         }
     }
@@ -581,7 +609,6 @@ impl StoreOperation {
     fn required_durability(&self) -> Durability {
         match self {
             Self::Append { transaction: None, .. }
-            | Self::Publish { transaction: None, .. }
             | Self::CreateSubscription { .. }
             | Self::RemoveSubscription(_)
             | Self::RemoveQueue(_)
@@ -591,7 +618,7 @@ impl StoreOperation {
             | Self::DeliveryState { .. }
             | Self::SubscriptionOffline { .. }
             | Self::Rollback(_) => Durability::Written,
-            Self::Append { .. } | Self::Publish { .. } | Self::Remove { .. } => Durability::Staged,
+            Self::Append { .. } | Self::Remove { .. } => Durability::Staged,
         }
     }
 }

@@ -112,8 +112,7 @@ pub struct RecoveredMessage {
 pub struct PreparedTransaction {
     /// The transaction id.
     pub xid: Xid,
-    /// The uncommitted sends and their recipients, in order. A topic message appears once per durable
-    /// subscription.
+    /// The uncommitted sends and their recipients, in order. A message appears once per recipient.
     pub sends: Vec<(Recipient, RecoveredMessage)>,
     /// The message id of each entry in `sends`, for duplicate detection.
     pub ids: Vec<Option<MessageId>>,

@@ -99,7 +99,7 @@ fn message(id: u64) -> Arc<Message> {
 fn append(id: u64, transaction: Option<StoreTransaction>) -> StoreOperation {
     Append {
         stored: StoredId(id),
-        queue: queue(),
+        recipients: [Addressee::queue(queue())].into(),
         reason: EnqueueReason::Sent,
         message: message(id),
         delivery_time: None,
@@ -197,10 +197,9 @@ fn subscription_and_message_attributes_survive_restart() {
                 shared: true,
             },
             SubscriptionOffline { subscription: name.clone(), since: time },
-            Publish {
+            Append {
                 stored: StoredId(1),
-                topic,
-                subscriptions: vec![name.clone()],
+                recipients: [Addressee::subscription(topic, name.clone())].into(),
                 reason: EnqueueReason::Sent,
                 message: message(1),
                 delivery_time: time,

@@ -23,11 +23,14 @@ fn store_full() -> Result<(), StoreError> {
 /// Summarises the last `count` store operations.
 fn last_operations(harness: &Harness, count: usize) -> Vec<String> {
     let summarise = |operation: &StoreOperation| match operation {
-        StoreOperation::Append { queue, reason: EnqueueReason::MovedIn, .. } => format!("moved in {queue}"),
-        StoreOperation::Append { queue, reason: EnqueueReason::Copied, .. } => format!("copied to {queue}"),
-        StoreOperation::Publish { topic, subscriptions, reason: EnqueueReason::MovedIn, .. } => {
-            format!("moved in {topic} for {}", subscriptions.len())
-        }
+        StoreOperation::Append { recipients, reason, .. } => match (reason, &recipients[0].destination) {
+            (EnqueueReason::MovedIn, to) if to.is_topic() => {
+                format!("moved in {to} for {}", recipients.len())
+            }
+            (EnqueueReason::MovedIn, to) => format!("moved in {to}"),
+            (EnqueueReason::Copied, to) => format!("copied to {to}"),
+            (EnqueueReason::Sent, _) => format!("{operation:?}"),
+        },
         StoreOperation::Remove { reason, transaction: None, .. } => format!("{reason:?}"),
         other => format!("{other:?}"),
     };

@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{Input, Machine};
 use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue,
-    StoreOperation, StoredId,
+    Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, Recovered, RecoveredMessage,
+    RecoveredQueue, StoreOperation, StoredId,
 };
 use corriere_core::message::Priority;
 use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Confirmation};
@@ -51,7 +51,7 @@ fn recover_with(messages: Vec<RecoveredMessage>) -> Harness {
     for stored in ids {
         harness.operations.push(StoreOperation::Append {
             stored,
-            queue: orders.clone(),
+            recipients: [Addressee::queue(orders.clone())].into(),
             reason: corriere_broker::store::EnqueueReason::Sent,
             message: std::sync::Arc::new(message(&orders, stored.0)),
             transaction: None,

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{AdminAction, Input};
+use corriere_broker::machine::{AdminAction, AdminRequest, Input, RequestId};
 use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{AckKind, Command, Confirmation, Credit, SubscriptionKind};
-use corriere_core::{Destination, DestinationPattern, Message, Schedule};
+use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, TransactionId};
 
 use super::harness::*;
 
@@ -179,6 +179,23 @@ fn drop_oldest_policy_applies_to_each_queue_of_a_composite_destination() {
 }
 
 #[test]
+fn drop_oldest_policy_frees_a_shared_body_only_if_every_recipient_drops_it() {
+    let limits = DestinationLimits { full_policy: FullPolicy::DropOldest, ..DestinationLimits::default() };
+    let memory_limit = 10_000;
+    for (pattern, all_drop) in [(">", true), ("c", false)] {
+        let mut harness =
+            Harness::with_config(BrokerConfig { memory_limit, ..limited(&queue(pattern), limits) });
+        let connection = harness.connect();
+        (1..=100)
+            .for_each(|sequence| _ = harness.send(connection, non_persistent(&queue("a,b,c"), sequence)));
+        let [a, b, c] = ["a", "b", "c"].map(|name| harness.pending(&queue(name)));
+        assert_eq!((&a, &b), (&c, &c));
+        assert_eq!((c.contains(&1), c.contains(&100)), (!all_drop, all_drop));
+        assert!(harness.machine.memory_used() < memory_limit + 1_000, "{}", harness.machine.memory_used());
+    }
+}
+
+#[test]
 fn virtual_topic_queue_collects_messages_until_it_is_deleted() {
     let mut harness = Harness::new();
     harness.step(Input::StartCleanup);
@@ -260,20 +277,6 @@ fn wildcard_subscription_keeps_the_last_value_of_each_topic() {
 }
 
 #[test]
-fn composite_send_is_rejected_if_its_copies_would_use_too_much_memory() {
-    let mut harness = Harness::with_paging(BrokerConfig::default());
-    let connection = harness.connect();
-    for (members, is_accepted) in [(100, false), (2, true)] {
-        let names: Vec<_> = (0..members).map(|number| format!("q{number}")).collect();
-        let mut large = Message::text("x".repeat(4 * 1024 * 1024));
-        large.headers_mut().clone_from(message(&queue(&names.join(",")), 1).headers());
-        let request = harness.send(connection, large);
-        assert_eq!(harness.outcome(request).unwrap().is_ok(), is_accepted);
-    }
-    assert_eq!(harness.machine.destinations(), [queue("q0"), queue("q1")]);
-}
-
-#[test]
 fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() {
     let mut harness = Harness::new();
     let (connection, both, second) = (harness.connect(), queue("a,b"), Duration::from_secs(1));
@@ -287,7 +290,87 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
     harness.step(Input::StoreFull { reason: "disk".into() });
     for sequence in 1..=3 {
         harness.advance(second);
+        assert_eq!(harness.stats(&queue("a")).moved_in, 3);
         assert_eq!(sequences(&harness.received(consumer)), [sequence, sequence]);
         harness.ack(consumer, 2 * sequence - 1, 2 * sequence, AckKind::Standard);
+    }
+}
+
+const LARGE_BYTES: u64 = 1024 * 1024;
+
+fn large(to: &Destination, sequence: u64, mode: DeliveryMode) -> Message {
+    let mut large = Message::bytes(vec![sequence as u8; LARGE_BYTES as usize]);
+    large.headers_mut().clone_from(message(to, sequence).headers());
+    large.headers_mut().delivery_mode = mode;
+    large
+}
+
+#[test]
+fn recipients_share_one_stored_and_cached_body() {
+    let (first, second) = (topic("VirtualTopic.t"), topic("VirtualTopic.u"));
+    let (group, to) =
+        (queue("Consumer.g.VirtualTopic.t"), queue("a,topic://VirtualTopic.t,b,topic://VirtualTopic.u"));
+    for mode in [DeliveryMode::Persistent, DeliveryMode::NonPersistent] {
+        for way in ["plain", "transacted", "scheduled"] {
+            let mut harness = Harness::with_paging(BrokerConfig::default());
+            let connection = harness.connect();
+            let sources = [
+                (queue("a"), None, vec![queue("a")]),
+                (queue("b"), None, vec![queue("b")]),
+                (group.clone(), None, vec![group.clone()]),
+                (first.clone(), None, vec![first.clone()]),
+                (first.clone(), Some("exact"), vec![first.clone()]),
+                (topic("VirtualTopic.*"), Some("all"), vec![first.clone(), second.clone()]),
+            ];
+            let consumers = sources.map(|(source, name, expected)| {
+                let consumer = harness.custom_consumer(connection, &source, window(9), |it| {
+                    it.kind = name
+                        .map_or(SubscriptionKind::Unnamed, |it| SubscriptionKind::SharedDurable(it.into()));
+                });
+                (consumer, expected)
+            });
+            let mut sent = large(&to, 1, mode);
+            if way == "scheduled" {
+                Schedule::after(Duration::from_secs(1)).apply_to(&mut sent);
+            }
+            if way == "transacted" {
+                harness.begin(connection, 1);
+                harness.call_ok(connection, send(sent, Some(TransactionId::Local(1))));
+                harness.commit(connection, 1);
+            } else {
+                harness.send(connection, sent);
+                harness.advance(Duration::from_secs(1));
+            }
+
+            let bodies = usize::from(mode == DeliveryMode::Persistent) + usize::from(way == "scheduled");
+            assert_eq!(harness.appended().len(), bodies, "{mode:?}, {way}");
+            for (consumer, expected) in consumers {
+                assert_eq!(harness.machine.memory_used() / LARGE_BYTES, 1, "{mode:?}, {way}");
+                let received = harness.received(consumer);
+                let headers = received.iter().map(|it| it.message.headers().destination.clone().unwrap());
+                assert_eq!(Vec::from_iter(headers), expected, "{mode:?}, {way}");
+                harness.ack(consumer, 1, expected.len() as u64, AckKind::Standard);
+            }
+            assert_eq!(harness.machine.memory_used(), 0, "{mode:?}, {way}");
+        }
+    }
+}
+
+#[test]
+fn paged_in_messages_with_the_same_id_keep_their_own_bodies() {
+    let limits = DestinationLimits { memory_limit: Some(LARGE_BYTES), ..DestinationLimits::default() };
+    let mut harness = Harness::with_paging(limited(&queue(">"), limits));
+    let connection = harness.connect();
+    let original = large(&queue("a"), 1, DeliveryMode::Persistent);
+    let mut forged = large(&queue("b"), 2, DeliveryMode::Persistent);
+    forged.headers_mut().message_id.clone_from(&original.headers().message_id);
+    harness.send(connection, original.clone());
+    let import = AdminRequest::Import(queue("b").into(), vec![forged.clone().into()]);
+    harness.step(Input::Admin { request_id: RequestId(u64::MAX - 1), request: import });
+    assert_eq!(harness.machine.memory_used(), 0);
+    for (name, sent) in [("a", original), ("b", forged)] {
+        let consumer = harness.consumer(connection, &queue(name), window(1));
+        harness.complete_loads();
+        assert!(*harness.received(consumer)[0].message == sent, "{name}");
     }
 }

@@ -12,7 +12,8 @@ use super::harness::*;
 /// operations can refer to the message by that label.
 fn describe(names: &mut BTreeMap<StoredId, String>, operation: &StoreOperation) -> String {
     match operation {
-        StoreOperation::Append { stored, queue, message, transaction, .. } => {
+        StoreOperation::Append { stored, recipients, message, transaction, .. } => {
+            let queue = &recipients[0].destination;
             let sequence = message.headers().message_id.as_ref().unwrap().sequence;
             let previous = names.insert(*stored, format!("{} {sequence}", queue.name()));
             assert_eq!(previous, None, "duplicate stored id");

@@ -2,8 +2,8 @@
 
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
 use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered, RecoveredMessage,
-    RecoveredQueue, StoreError, StoreOperation, StoredId,
+    Addressee, Attempt, AttemptSlot, DeliveryState, LifetimeStats, PreparedTransaction, Recovered,
+    RecoveredMessage, RecoveredQueue, StoreError, StoreOperation, StoredId,
 };
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::message::Priority;
@@ -237,7 +237,7 @@ fn messages_acked_in_a_prepared_xa_transaction_stay_locked_after_a_restart() {
         for stored in 1..=3 {
             harness.operations.push(StoreOperation::Append {
                 stored: StoredId(stored),
-                queue: orders.clone(),
+                recipients: [Addressee::queue(orders.clone())].into(),
                 reason: corriere_broker::store::EnqueueReason::Sent,
                 message: std::sync::Arc::new(if stored == 3 {
                     original.clone()
@@ -311,7 +311,7 @@ fn rollback_of_a_recovered_branch_applies_the_redelivery_limit_of_the_queue() {
     let mut harness = Harness::from_machine(Machine::recovered(config, recovered, true, NOW));
     harness.operations.push(StoreOperation::Append {
         stored: StoredId(1),
-        queue: orders.clone(),
+        recipients: [Addressee::queue(orders.clone())].into(),
         reason: corriere_broker::store::EnqueueReason::Sent,
         message: std::sync::Arc::new(message(&orders, 1)),
         transaction: None,

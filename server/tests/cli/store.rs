@@ -5,7 +5,7 @@ use std::sync::{Arc, mpsc};
 
 use corriere_broker::fs::Disk;
 use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
+use corriere_broker::store::{Addressee, Completion, EnqueueReason, MessageStore, StoreOperation, StoredId};
 use corriere_core::{Destination, Message};
 
 use crate::support::{corriere, finish};
@@ -23,7 +23,7 @@ fn open(directory: &Path) -> JournalStore {
 fn send(store: &JournalStore, stored: u64) {
     let append = StoreOperation::Append {
         stored: StoredId(stored),
-        queue: Destination::queue("orders").unwrap(),
+        recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         reason: EnqueueReason::Sent,
         message: Arc::new(Message::text("x".repeat(600))),
         transaction: None,

@@ -5,14 +5,14 @@ use std::mem::take;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use corriere_broker::journal::encode_message;
 use corriere_broker::store::{
-    Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError, StoreOperation,
-    StoreTransaction, StoredId, group_key,
+    Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError,
+    StoreOperation, StoreTransaction, StoredId, group_key,
 };
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
 
+use super::body;
 use super::changes::{Change, ChangeBuffer};
 use super::producers::Producers;
 use super::records::{Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription};
@@ -103,7 +103,6 @@ impl Index {
         for operation in operations {
             match operation {
                 StoreOperation::Append { transaction: Some(id), .. }
-                | StoreOperation::Publish { transaction: Some(id), .. }
                 | StoreOperation::Remove { transaction: Some(id), .. } => {
                     self.transaction(id).failure = Some(error.clone());
                 }
@@ -122,7 +121,7 @@ impl Index {
         };
         let failure = |id: &StoreTransaction| self.transactions.get(id).and_then(|it| it.failure.clone());
         match operation {
-            StoreOperation::Append { message, .. } | StoreOperation::Publish { message, .. } => {
+            StoreOperation::Append { message, .. } => {
                 let id = message.headers().message_id.as_ref();
                 limit("producer id", id.map_or(0, |id| id.producer.len()), MAX_TEXT_BYTES)?;
                 limit("message", message.size(), MAX_MESSAGE_BYTES)
@@ -143,26 +142,8 @@ impl Index {
 
     fn apply_checked(&mut self, operation: &StoreOperation) -> Result<(), StoreError> {
         match operation {
-            StoreOperation::Append { stored, queue, reason, message, delivery_time, transaction } => {
-                let id =
-                    self.queue_id(&queue.clone().into()).unwrap_or_else(|| self.create_queue(queue, None));
-                self.append(*stored, &[Some(id)], *reason, message, *delivery_time, transaction.as_ref());
-            }
-            StoreOperation::Publish {
-                stored,
-                topic,
-                subscriptions,
-                reason,
-                message,
-                delivery_time,
-                transaction,
-            } => {
-                let ids =
-                    subscriptions.iter().map(|name| self.queue_id(&Recipient::Subscription(name.clone())));
-                // If the store rejected a change of topic, it still holds the old subscription.
-                let ids: Vec<_> =
-                    ids.map(|id| id.filter(|id| self.queues[id].destination == *topic)).collect();
-                self.append(*stored, &ids, *reason, message, *delivery_time, transaction.as_ref());
+            StoreOperation::Append { stored, recipients, reason, message, delivery_time, transaction } => {
+                self.append(*stored, recipients, *reason, message, *delivery_time, transaction.as_ref());
             }
             StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
                 self.remove_queue(&Recipient::Subscription(subscription.clone()));
@@ -202,28 +183,37 @@ impl Index {
         Ok(())
     }
 
-    /// Stores a message once and adds a copy to each of `queues` that exists.
+    /// Returns the id of a queue, which is created if necessary, or of a subscription that exists.
+    fn resolve(&mut self, to: &Addressee) -> Option<u64> {
+        let id = self.queue_id(&to.recipient());
+        if to.subscription.is_none() {
+            return Some(id.unwrap_or_else(|| self.create_queue(&to.destination, None)));
+        }
+        // If the store rejected a change of topic, it still holds the old subscription.
+        id.filter(|id| self.queues[id].destination == to.destination)
+    }
+
+    /// Stores a message once and adds a copy to each of `recipients` that exists.
     fn append(
         &mut self,
         stored: StoredId,
-        queues: &[Option<u64>],
+        recipients: &[Addressee],
         reason: EnqueueReason,
         message: &Message,
         not_before: Option<Timestamp>,
         transaction: Option<&StoreTransaction>,
     ) {
         let (headers, size, is_sent) = (message.headers(), message.size(), reason == EnqueueReason::Sent);
-        self.last_message = self.last_message.max(stored.nth(queues.len().saturating_sub(1)).0);
+        self.last_message = self.last_message.max(stored.nth(recipients.len().saturating_sub(1)).0);
         self.are_counters_changed = true;
         if let Some(id) = headers.message_id.as_ref().filter(|_| is_sent && transaction.is_none()) {
             self.producers.record(&id.producer, id.sequence);
         }
-        let mut body = Vec::with_capacity(size);
-        encode_message(&mut body, message).expect("the size of the message has been checked");
+        let body = body::encode(message, recipients).expect("the size of the message has been checked");
         let (parts, mut body) = (body.len().div_ceil(PART_BYTES) as u64, Bytes::from(body));
         let mut body_keys = 0..0;
-        for (copy, queue) in queues.iter().enumerate() {
-            let Some(queue) = *queue else { continue };
+        for (copy, to) in recipients.iter().enumerate() {
+            let Some(queue) = self.resolve(to) else { continue };
             let message = RecoveredMessage {
                 stored: stored.nth(copy),
                 sequence: 0,

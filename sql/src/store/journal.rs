@@ -12,8 +12,8 @@ use bytes::Bytes;
 use corriere_broker::fs::Disk;
 use corriere_broker::journal::{AttemptsFile, JournalOptions, JournalStore};
 use corriere_broker::store::{
-    Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, StoreError, StoreOperation,
-    StoredId, WriteBatch,
+    Addressee, Attempt, Completion, EnqueueReason, MessageStore, RemoveReason, ScanRange, StoreError,
+    StoreOperation, StoredId, WriteBatch,
 };
 use corriere_core::message::Body;
 use corriere_core::{Destination, Message};
@@ -164,8 +164,9 @@ fn error(directory: &Path, source: BoxError) -> SqlStoreError {
 }
 
 fn append(queue: &Destination, stored: StoredId, record: Vec<u8>) -> StoreOperation {
-    let (queue, message, reason) = (queue.clone(), Arc::new(Message::bytes(record)), EnqueueReason::Sent);
-    StoreOperation::Append { stored, queue, reason, message, delivery_time: None, transaction: None }
+    let recipients = [Addressee::queue(queue.clone())].into();
+    let (message, reason) = (Arc::new(Message::bytes(record)), EnqueueReason::Sent);
+    StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction: None }
 }
 
 fn remove(stored: StoredId) -> StoreOperation {

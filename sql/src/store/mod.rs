@@ -2,6 +2,7 @@
 //!
 //! Applications select this store with the configuration key `broker.store.url`.
 
+mod body;
 mod changes;
 mod error;
 mod index;

@@ -3,15 +3,16 @@
 //! A change is held in memory until it has been committed to the database. A read checks memory first and the
 //! database second, so it cannot miss a change that is committed while the read is in progress.
 
-use std::collections::BTreeMap;
+use std::collections::btree_map::Entry as MapEntry;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_broker::journal::decode_message;
 use corriere_broker::store::{RecoveredMessage, ScanRange, StoreError, StoredId};
 use corriere_core::Message;
 
+use super::body::Body;
 use super::changes::Change;
 use super::error::Result;
 use super::pipeline::Pipeline;
@@ -100,7 +101,7 @@ impl<'a> Reader<'a> {
         {
             let state = self.pipeline.state.lock();
             let newest_first = [state.index.buffer.changes.of(table), state.committing.of(table)];
-            // Another copy of a topic message may still use a body that is marked for deletion.
+            // Another copy of a message may still use a body that is marked for deletion.
             let is_final = |change: &&Change| table != Table::Bodies || change.row().is_some();
             ids.retain(|id| {
                 let change = newest_first.iter().filter_map(|changes| changes.get(id)).find(is_final);
@@ -121,15 +122,26 @@ impl<'a> Reader<'a> {
 
     async fn load(&mut self, ids: &[StoredId]) -> Result<Vec<Result<Arc<Message>, StoreError>>> {
         let entries = self.entries(ids.iter().map(|id| id.0).collect()).await?;
-        let parts = self.rows(Table::Bodies, entries.values().flat_map(Entry::body_keys).collect()).await?;
-        let assemble = |&stored: &StoredId| {
+        // The copies of a message must share its body, or one request could need many times the memory limit.
+        let keys: BTreeSet<_> = entries.values().flat_map(Entry::body_keys).collect();
+        let parts = self.rows(Table::Bodies, keys.into_iter().collect()).await?;
+        let mut bodies = BTreeMap::new();
+        let assemble = |&stored: &StoredId| -> Result<_, StoreError> {
             let entry = entries.get(&stored.0).ok_or(StoreError::NotFound { stored })?;
-            let parts: Option<Vec<_>> = entry.body_keys().map(|key| Some(&*parts.get(&key)?.data)).collect();
-            let body = Bytes::from(parts.ok_or(StoreError::NotFound { stored })?.concat());
-            decode_message(&body).map(Arc::new).ok_or_else(|| StoreError::Corrupt {
+            let corrupt = || StoreError::Corrupt {
                 location: format!("table corriere_bodies, body_id {}", entry.body),
                 reason: "invalid message encoding".to_owned(),
-            })
+            };
+            let body = match bodies.entry(entry.body) {
+                MapEntry::Occupied(slot) => slot.into_mut(),
+                MapEntry::Vacant(slot) => {
+                    let parts: Option<Vec<_>> =
+                        entry.body_keys().map(|key| Some(&*parts.get(&key)?.data)).collect();
+                    let bytes = Bytes::from(parts.ok_or(StoreError::NotFound { stored })?.concat());
+                    slot.insert(Body::decode(bytes).ok_or_else(corrupt)?)
+                }
+            };
+            stored.0.checked_sub(entry.body).and_then(|index| body.copy(index)).ok_or_else(corrupt)
         };
         Ok(ids.iter().map(assemble).collect())
     }

@@ -43,7 +43,7 @@ pub(super) const SCHEMA: Schema = Schema {
 pub(super) enum Table {
     /// One row for each message in a queue or durable subscription.
     Messages,
-    /// The encoded messages. A topic message is stored once and shared by all subscriptions that hold it.
+    /// The encoded messages. A message is stored once and shared by all queues and subscriptions that hold it.
     Bodies,
     /// Queues and durable subscriptions.
     Queues,

@@ -87,9 +87,7 @@ impl Harness {
         self.set_store_full(true)?;
         for _ in 0..self.model.pending_batches().count() {
             let has_message = self.model.pending_batches().next().is_some_and(|(_, operations)| {
-                operations.iter().any(|operation| {
-                    matches!(operation, StoreOperation::Append { .. } | StoreOperation::Publish { .. })
-                })
+                operations.iter().any(|operation| matches!(operation, StoreOperation::Append { .. }))
             });
             self.complete_batch(!has_message)?;
         }
@@ -118,9 +116,9 @@ impl Harness {
         let is_full = self.store_is_full || is_rejected;
         if !succeeds {
             let transactions = operations.iter().filter_map(|operation| match operation {
-                StoreOperation::Append { transaction, .. }
-                | StoreOperation::Publish { transaction, .. }
-                | StoreOperation::Remove { transaction, .. } => transaction.clone(),
+                StoreOperation::Append { transaction, .. } | StoreOperation::Remove { transaction, .. } => {
+                    transaction.clone()
+                }
                 _ => None,
             });
             self.failed_transactions.extend(transactions);
@@ -149,10 +147,9 @@ impl Harness {
                 return is_full;
             }
             operations.iter().all(|operation| match operation {
-                StoreOperation::Append { .. }
-                | StoreOperation::Publish { .. }
-                | StoreOperation::Commit(_)
-                | StoreOperation::Prepare(_) => true,
+                StoreOperation::Append { .. } | StoreOperation::Commit(_) | StoreOperation::Prepare(_) => {
+                    true
+                }
                 StoreOperation::Remove { transaction, .. } => transaction.is_some(),
                 _ => false,
             })

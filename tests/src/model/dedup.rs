@@ -52,9 +52,15 @@ impl Model {
             return false;
         }
         let destination = message.headers().destination.clone().expect("a sent message has a destination");
-        self.stats_mut(&destination).duplicates += 1;
+        *self.duplicates_mut(&destination) += 1;
         self.resent += 1;
         true
+    }
+
+    /// Returns the duplicate counter of `destination`, or of its first member if it is composite.
+    pub(super) fn duplicates_mut(&mut self, destination: &Destination) -> &mut u64 {
+        let first = destination.members().next().expect("a destination has a member");
+        &mut self.stats_mut(&first).duplicates
     }
 
     /// Returns whether the broker would detect a resend of this topic message as a duplicate. Detection

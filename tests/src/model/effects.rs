@@ -9,6 +9,7 @@ use corriere_core::{Destination, Message, Timestamp};
 
 use super::entry::{DeadLetter, DeadLetterCause, QueueKey, id_of};
 use super::session::{CommitPhase, Origin};
+use super::store::appended;
 use super::{Batch, CheckResult, Model, PendingEnqueue, violation};
 
 impl Model {
@@ -105,17 +106,12 @@ impl Model {
                     let Some(transaction) = requested else { violation!("{operation:?} was not requested") };
                     transaction.completion_batch = Some(id);
                 }
-                StoreOperation::Append { stored, queue, message, transaction: Some(transaction), .. } => {
+                StoreOperation::Append { transaction: Some(transaction), .. } => {
                     let key = self.resolve_transaction(transaction);
                     let Some(key) = key else { violation!("{operation:?} belongs to no open transaction") };
-                    self.record_transacted_append(&key, *stored, queue, message)?;
-                }
-                StoreOperation::Publish {
-                    stored, topic, message, transaction: Some(transaction), ..
-                } => {
-                    let key = self.resolve_transaction(transaction);
-                    let Some(key) = key else { violation!("{operation:?} belongs to no open transaction") };
-                    self.record_transacted_append(&key, *stored, topic, message)?;
+                    if let Some((stored, queue, message)) = appended(operation) {
+                        self.record_transacted_append(&key, stored, &queue, &message)?;
+                    }
                 }
                 StoreOperation::CreateSubscription { subscription, .. } => {
                     self.record_create_batch(subscription, id)?;
@@ -199,17 +195,13 @@ impl Model {
                 source.is_none() || batch.operations.iter().any(is_match)
             };
             let found = self.batches.iter().filter(removes_source).find_map(|batch| {
-                let mut appended = batch.operations.iter().filter_map(|operation| match operation {
-                    StoreOperation::Append { queue, message, transaction: None, .. }
-                    | StoreOperation::Publish { topic: queue, message, transaction: None, .. }
-                        if *queue == enqueue.queue && id_of(message) == id_of(&enqueue.message) =>
-                    {
-                        Some(message)
-                    }
-                    _ => None,
+                let appends = batch.operations.iter();
+                let appends =
+                    appends.filter(|it| matches!(it, StoreOperation::Append { transaction: None, .. }));
+                let mut sends = appends.filter_map(appended).filter(|(_, queue, message)| {
+                    *queue == enqueue.queue && id_of(message) == id_of(&enqueue.message)
                 });
-                let appended = appended.nth(already_matched(batch.id))?;
-                Some((batch, std::sync::Arc::clone(appended)))
+                Some((batch, sends.nth(already_matched(batch.id))?.2))
             });
             let Some((batch, message)) = found else {
                 let label = format!("{} for {}", id_of(&enqueue.message), enqueue.queue);
@@ -269,7 +261,7 @@ impl Model {
     }
 }
 
-/// Returns whether every `Publish` operation for `message` targets exactly the subscriptions in
+/// Returns whether every append of `message` targets exactly the subscriptions in
 /// `durable_targets`.
 fn is_published_to(
     operations: &[StoreOperation],
@@ -278,10 +270,14 @@ fn is_published_to(
 ) -> bool {
     let names: Vec<_> = durable_targets.iter().filter_map(QueueKey::recipient).collect();
     operations.iter().all(|operation| match operation {
-        StoreOperation::Publish { message: stored, subscriptions, .. }
+        StoreOperation::Append { message: stored, recipients, .. }
             if std::sync::Arc::ptr_eq(stored, message) =>
         {
-            subscriptions.iter().cloned().map(Recipient::Subscription).eq(names.iter().cloned())
+            recipients
+                .iter()
+                .filter_map(|to| to.subscription.clone())
+                .map(Recipient::Subscription)
+                .eq(names.iter().cloned())
         }
         _ => true,
     })

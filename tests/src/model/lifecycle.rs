@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_broker::DeadLetterStrategy;
-use corriere_broker::store::{DeliveryState, EnqueueReason, StoredId};
+use corriere_broker::store::{DeliveryState, EnqueueReason, StoredId, readdress};
 use corriere_core::{Destination, Message, RedeliveryPolicy, Timestamp, Value};
 
 use super::Model;
@@ -68,7 +68,7 @@ impl Model {
         (band, self.positions)
     }
 
-    /// Routes a message to its queue, or to all subscriptions of its topic.
+    /// Routes a message to its queues, or to all subscriptions of its topic.
     ///
     /// Each durable subscription in `durable_targets` that still exists gets its own copy. The copies have
     /// consecutive store ids starting at `stored`, in the order of `durable_targets`. If `sender` is `None`,
@@ -85,20 +85,18 @@ impl Model {
             if !self.queue_exists(copy) {
                 continue;
             }
-            // Copies do not share a body after being paged in.
+            // The model does not predict whether copies share their memory after being paged in.
             let instance = if self.supports_paging { self.next_instance() } else { instance };
             let stored = stored.map(|first| first.nth(index));
             self.enqueue(copy.clone(), Arc::clone(message), (instance, stored), reason, None);
         }
         let Some(sender) = sender else { return };
         if !destination.is_topic() {
-            self.enqueue(
-                QueueKey::Queue(destination.clone()),
-                Arc::clone(message),
-                (instance, stored),
-                reason,
-                None,
-            );
+            for (index, member) in destination.members().enumerate() {
+                let (copy, stored) =
+                    (readdress(message, Some(&member)), stored.map(|first| first.nth(index)));
+                self.enqueue(QueueKey::Queue(member), copy, (instance, stored), reason, None);
+            }
             return;
         }
         let queue_keys: Vec<QueueKey> = self

@@ -299,9 +299,7 @@ fn origin_of(message: &Message) -> Option<Destination> {
 
 fn operation_id(operation: &StoreOperation) -> Option<corriere_core::MessageId> {
     match operation {
-        StoreOperation::Append { message, .. } | StoreOperation::Publish { message, .. } => {
-            Some(id_of(message))
-        }
+        StoreOperation::Append { message, .. } => Some(id_of(message)),
         _ => None,
     }
 }

@@ -1,12 +1,14 @@
 //! Models memory accounting and producer flow control.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use corriere_broker::machine::{ConnectionKey, Effects, RequestId};
 use corriere_broker::store::{EnqueueReason, StoreOperation};
 use corriere_core::provider::{ProviderError, SendMessage};
 use corriere_core::{Destination, Message, ProducerId};
 
 use super::dedup::is_stored;
-use super::entry::{Entry, transaction_key};
+use super::entry::{Entry, id_of, transaction_key};
 use super::session::{Origin, PendingEnqueue, PendingSend, TransactedSend};
 use super::{CheckResult, ExpectedResponse, Model, violation};
 
@@ -40,8 +42,8 @@ impl Model {
         send_filter: impl Fn(&TransactedSend) -> bool,
     ) -> u64 {
         let queued = self.entries.iter().filter(|entry| entry_filter(entry));
-        let queued = queued.map(|entry| (entry.instance, entry.message.size()));
-        let enqueue = self.pending_enqueues.iter().map(|enqueue| (enqueue.instance, enqueue.message.size()));
+        let queued = queued.map(|entry| (entry.instance, &entry.message));
+        let enqueue = self.pending_enqueues.iter().map(|enqueue| (enqueue.instance, &enqueue.message));
         // A source entry may have to be restored, so its body stays in memory unless it can be paged in.
         let sources = self.pending_enqueues.iter().filter(|enqueue| match enqueue.origin {
             Origin::Sent(_) => false,
@@ -55,17 +57,20 @@ impl Model {
             }
         });
         let sources = sources.filter_map(|enqueue| enqueue.source_entry.as_deref());
-        let sources = sources.map(|entry| (entry.instance, entry.message.size()));
+        let sources = sources.map(|entry| (entry.instance, &entry.message));
         let uncommitted = self
             .transactions
             .iter()
             .flat_map(|transaction| &transaction.sends)
             .filter(|send| send_filter(send))
-            .map(|send| (send.instance, send.message.size()));
-        let mut live: Vec<(u64, usize)> = queued.chain(enqueue).chain(sources).chain(uncommitted).collect();
-        live.sort_unstable();
-        live.dedup_by_key(|(instance, _)| *instance);
-        live.iter().map(|(_, size)| *size as u64).sum()
+            .map(|send| (send.instance, &send.message));
+        let mut live = BTreeMap::<_, (usize, BTreeSet<_>)>::new();
+        for (instance, message) in queued.chain(enqueue).chain(sources).chain(uncommitted) {
+            let (_, destinations) = live.entry(instance).or_insert_with(|| (message.size(), BTreeSet::new()));
+            destinations.extend(message.headers().destination.iter().flat_map(Destination::members));
+        }
+        // Each further destination has its own headers.
+        live.values().map(|(size, destinations)| (size + 256 * (destinations.len() - 1)) as u64).sum()
     }
 
     /// Returns whether a message of `size` bytes fits within the memory limit. As an exception, a message of
@@ -318,8 +323,7 @@ impl Model {
             let is_appended = || {
                 effects.store.iter().flat_map(|batch| &batch.operations).any(|operation| {
                     matches!(operation, StoreOperation::Append { message, transaction: None, reason: EnqueueReason::Sent, .. }
-                        | StoreOperation::Publish { message, transaction: None, reason: EnqueueReason::Sent, .. }
-                        if std::sync::Arc::ptr_eq(message, &pending.message))
+                        if id_of(message) == id_of(&pending.message))
                 })
             };
             is_confirmed || (pending.transaction.is_none() && is_appended())

@@ -50,7 +50,7 @@ pub use session::{
     CommitPhase, Connection, Origin, PendingEnqueue, PendingSend, Producer, Session, Subscription,
     TransactedSend, Transaction,
 };
-pub use store::StoreModel;
+pub use store::{StoreModel, appended_copies};
 
 pub use temporaries::Temporary;
 

@@ -3,14 +3,43 @@
 use std::sync::Arc;
 
 use corriere_broker::store::{
-    Attempt, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered,
-    RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation, StoreTransaction,
-    StoredId, SubscriptionName,
+    Addressee, Attempt, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient,
+    Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, StoreOperation,
+    StoreTransaction, StoredId, SubscriptionName, readdress,
 };
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 use super::{CheckResult, Model, violation};
+
+/// Returns the id, the recipient and the message of each copy that `operation` appends.
+pub fn appended_copies(
+    operation: &StoreOperation,
+) -> impl Iterator<Item = (StoredId, &Addressee, Arc<Message>)> {
+    let mut copies = Vec::new();
+    if let StoreOperation::Append { stored, recipients, message, .. } = operation {
+        for (index, to) in recipients.iter().enumerate() {
+            copies.push((stored.nth(index), to, readdress(message, to.header.as_ref())));
+        }
+    }
+    copies.into_iter()
+}
+
+/// Reconstructs the send that `operation` stores, as `(first id, destination, message)`. The destination is
+/// composite if there are several queues. Returns `None` unless the operation is an append.
+pub(super) fn appended(operation: &StoreOperation) -> Option<(StoredId, Destination, Arc<Message>)> {
+    let (stored, first, message) = appended_copies(operation).next()?;
+    if first.subscription.is_some() {
+        return Some((stored, first.destination.clone(), message));
+    }
+    let names: Vec<_> = appended_copies(operation).map(|(_, to, _)| to.destination.name()).collect();
+    if names.len() == 1 {
+        return Some((stored, first.destination.clone(), message));
+    }
+    let composite = Destination::queue(&names.join(",")).expect("valid destination name");
+    let message = readdress(&message, Some(&composite));
+    Some((stored, composite, message))
+}
 
 /// The stored state of one message.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -52,19 +81,9 @@ impl StoreModel {
         for operation in batch {
             self.logical_time += 1;
             let now = self.logical_time;
-            match operation {
-                StoreOperation::Append { stored, message, .. } => {
-                    self.messages.push((*stored, Arc::clone(message)));
-                }
-                StoreOperation::Publish { stored, subscriptions, message, .. } => {
-                    let names = (0..subscriptions.len()).map(|index| stored.nth(index));
-                    self.messages.extend(names.map(|name| (name, Arc::clone(message))));
-                }
-                _ => {}
-            }
+            self.messages.extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
             match operation {
                 StoreOperation::Append { transaction: Some(transaction), .. }
-                | StoreOperation::Publish { transaction: Some(transaction), .. }
                 | StoreOperation::Remove { transaction: Some(transaction), .. } => {
                     self.staged.push((transaction.clone(), now, operation.clone()));
                 }
@@ -167,9 +186,9 @@ impl StoreModel {
             };
             for (_, staged, operation) in self.staged.iter().filter(|(other, ..)| *other == name) {
                 for (stored, recipient, message) in self.copies(operation, *staged) {
-                    let row = Row::new(&recipient, message);
+                    let row = Row::new(&recipient, &message);
                     transaction.sends.push((recipient, self.recovered(stored, &row)));
-                    transaction.ids.push(Some(super::id_of(message)));
+                    transaction.ids.push(Some(super::id_of(&message)));
                 }
                 if let StoreOperation::Remove { stored, .. } = operation {
                     transaction.acknowledged.push(*stored);
@@ -189,28 +208,15 @@ impl StoreModel {
 
     /// Lists the message copies that `operation` enqueues, as `(store id, recipient, message)`. A durable
     /// subscription gets a copy only if the subscription was created before the logical time `as_of`.
-    fn copies<'a>(
-        &self,
-        operation: &'a StoreOperation,
-        as_of: u64,
-    ) -> Vec<(StoredId, Recipient, &'a Arc<Message>)> {
-        match operation {
-            StoreOperation::Append { stored, queue, message, .. } => {
-                vec![(*stored, Recipient::Queue(queue.clone()), message)]
-            }
-            StoreOperation::Publish { stored, subscriptions, message, .. } => {
-                let exists = |(_, name): &(usize, &SubscriptionName)| {
-                    self.subscriptions
-                        .iter()
-                        .any(|(existing, _, _, created_at)| existing == *name && *created_at < as_of)
-                };
-                let copies = subscriptions.iter().enumerate().filter(exists);
-                copies
-                    .map(|(index, name)| (stored.nth(index), Recipient::Subscription(name.clone()), message))
-                    .collect()
-            }
-            _ => Vec::new(),
-        }
+    fn copies(&self, operation: &StoreOperation, as_of: u64) -> Vec<(StoredId, Recipient, Arc<Message>)> {
+        let exists = |name: &SubscriptionName| {
+            self.subscriptions
+                .iter()
+                .any(|(existing, _, _, created_at)| existing == name && *created_at < as_of)
+        };
+        let copies =
+            appended_copies(operation).filter(|(_, to, _)| to.subscription.as_ref().is_none_or(exists));
+        copies.map(|(stored, to, message)| (stored, to.recipient(), message)).collect()
     }
 
     fn recovered(&self, stored: StoredId, row: &Row) -> RecoveredMessage {
@@ -268,9 +274,7 @@ impl StoreModel {
     }
 
     fn record_sequence(&mut self, operation: &StoreOperation) {
-        let (StoreOperation::Append { reason: EnqueueReason::Sent, message, .. }
-        | StoreOperation::Publish { reason: EnqueueReason::Sent, message, .. }) = operation
-        else {
+        let StoreOperation::Append { reason: EnqueueReason::Sent, message, .. } = operation else {
             return;
         };
         let id = super::id_of(message);
@@ -302,7 +306,7 @@ impl StoreModel {
         self.record_sequence(operation);
         let is_sent = operation.enqueue_reason() == Some(EnqueueReason::Sent);
         for (stored, recipient, message) in self.copies(operation, as_of) {
-            let row = Row::new(&recipient, message);
+            let row = Row::new(&recipient, &message);
             if matches!(&recipient, Recipient::Queue(queue) if queue.is_temporary()) {
                 self.record_violation(format!("stored a message for a temporary destination: {row:?}"));
             }

@@ -6,6 +6,7 @@ use corriere_core::{Destination, MessageId};
 
 use super::entry::{QueueKey, id_of};
 use super::session::{Origin, PendingEnqueue};
+use super::store::appended;
 use super::{ExpectedResponse, Model};
 
 impl Model {
@@ -20,7 +21,6 @@ impl Model {
         for operation in &batch.operations {
             let (transaction, is_completion) = match operation {
                 StoreOperation::Append { transaction: Some(transaction), .. }
-                | StoreOperation::Publish { transaction: Some(transaction), .. }
                 | StoreOperation::Remove { transaction: Some(transaction), .. } => {
                     (transaction.clone(), false)
                 }
@@ -30,14 +30,15 @@ impl Model {
                     self.on_durable_sub_stored(batch.id);
                     continue;
                 }
-                StoreOperation::Append { stored, queue, message, .. }
-                | StoreOperation::Publish { stored, topic: queue, message, .. } => {
-                    self.on_append_completed(
-                        batch.id,
-                        *stored,
-                        (queue, &id_of(message)),
-                        (is_durable, is_full),
-                    );
+                StoreOperation::Append { .. } => {
+                    if let Some((stored, queue, message)) = appended(operation) {
+                        self.on_append_completed(
+                            batch.id,
+                            stored,
+                            (&queue, &id_of(&message)),
+                            (is_durable, is_full),
+                        );
+                    }
                     continue;
                 }
                 _ => continue,
@@ -73,7 +74,7 @@ impl Model {
         let queue_key = QueueKey::Queue(queue.clone());
         if let Origin::Sent(first) = &origin {
             if is_full {
-                self.stats_mut(queue).duplicates -= resent.len() as u64;
+                *self.duplicates_mut(queue) -= resent.len() as u64;
                 if !self.store_is_full {
                     self.space_available = false;
                     self.on_store_full();

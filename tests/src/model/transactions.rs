@@ -194,10 +194,7 @@ impl Model {
 
     /// Records that the store has persisted a message sent in the transaction `key`.
     pub(super) fn record_written(&mut self, key: &TransactionKey, operation: &StoreOperation) {
-        let (StoreOperation::Append { stored, .. } | StoreOperation::Publish { stored, .. }) = operation
-        else {
-            return;
-        };
+        let StoreOperation::Append { stored, .. } = operation else { return };
         let Some(transaction) = self.transaction_mut(key) else { return };
         for send in transaction.sends.iter_mut().filter(|send| send.stored == Some(*stored)) {
             send.is_written = true;

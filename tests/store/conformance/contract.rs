@@ -5,20 +5,21 @@ use std::sync::Arc;
 use corriere_broker::store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_broker::store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation,
-    StoredId,
+    StoredId, readdress,
 };
 use corriere_core::{Message, Timestamp};
 
-use crate::harness::Backend;
+use crate::harness::{Backend, wait_until};
 use crate::operations::*;
 
 type Scenario = fn(&Backend);
 
-pub(crate) const SCENARIOS: [(&str, Scenario); 8] = [
+pub(crate) const SCENARIOS: [(&str, Scenario); 9] = [
     ("backlog", backlog_keeps_its_order_and_statistics_after_a_crash),
     ("large", large_message_is_loaded_unchanged),
     ("transactions", only_prepared_transactions_survive_a_crash),
     ("subscriptions", topic_message_is_kept_until_its_last_copy_is_removed),
+    ("fan_out", recipients_share_a_body_and_keep_their_own_destination),
     ("deliveries", delays_and_interrupted_deliveries_survive_a_crash),
     ("deletion", recreated_queue_starts_empty),
     ("close", closed_store_rejects_requests),
@@ -84,6 +85,28 @@ fn topic_message_is_kept_until_its_last_copy_is_removed(backend: &Backend) {
     assert_eq!((&second.subscription, second.no_local, second.messages.len()), (&subscription(0), true, 0));
     assert_eq!(store.ids(Recipient::Subscription(subscription(1))), [2]);
     assert_eq!(store.load([2]), [Ok(message(1))]);
+}
+
+fn recipients_share_a_body_and_keep_their_own_destination(backend: &Backend) {
+    let sent = Arc::new(Message::bytes(vec![7; 1_500_000]));
+    let copies = fan_out_headers().map(|header| Ok(readdress(&sent, header.as_ref())));
+    let store = backend.open();
+    store.write([subscribe(0), fan_out(1, Arc::clone(&sent)), within(1, fan_out(4, sent)), Prepare(xid(1))]);
+
+    let store = backend.recover(store);
+    let loaded = store.load([1, 2, 3]);
+    assert!(loaded == copies);
+    let address = |index: usize| loaded[index].as_ref().unwrap().as_bytes().unwrap().as_bytes().as_ptr();
+    assert_eq!([address(1), address(2)], [address(0); 2], "the body should be read once");
+    store.write([Commit(transaction(1)), ack(1), ack(6), RemoveSubscription(subscription(0))]);
+
+    let store = backend.recover(store);
+    assert_eq!([store.ids(orders()), store.ids(audit())], [[4], [3]]);
+    assert!(store.load([4, 3]) == [copies[0].clone(), copies[2].clone()]);
+    store.write([RemoveQueue(orders()), ack(3)]);
+    if backend.url.is_some() {
+        wait_until(|| backend.query("SELECT id FROM corriere_bodies").is_empty());
+    }
 }
 
 fn delays_and_interrupted_deliveries_survive_a_crash(backend: &Backend) {

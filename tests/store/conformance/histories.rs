@@ -2,7 +2,7 @@
 //! and compares the results.
 
 use corriere_broker::store::{
-    DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
+    Addressee, DeliveryState, EnqueueReason, Recipient, RemoveReason, StoreOperation, StoredId,
 };
 use corriere_core::{Destination, Timestamp};
 use corriere_tests::random::{Random, env_u64};
@@ -22,7 +22,8 @@ pub(crate) fn matches_the_journal(backend: &Backend) {
     let reference = Backend::journal();
     let (mut store, mut expected) = (backend.open(), reference.open());
     let subscriptions = (0..3).map(|number| Recipient::Subscription(subscription(number)));
-    let recipients: Vec<_> = subscriptions.chain([orders().into(), dead_letters().into()]).collect();
+    let recipients: Vec<_> =
+        subscriptions.chain([orders().into(), audit().into(), dead_letters().into()]).collect();
     for round in 1..=ROUNDS {
         let mut batches: Vec<_> = (0..BATCHES_PER_ROUND).map(|_| history.next_batch()).collect();
         // A durable batch ensures that the staged batches before it have been written.
@@ -67,8 +68,8 @@ struct History {
 }
 
 impl History {
-    /// Returns the first of three consecutive unused store ids. A queue message uses only the first. A topic
-    /// message uses all three, one for each of the test's subscriptions.
+    /// Returns the first of three consecutive unused store ids. A message uses one for each of its
+    /// recipients.
     fn next_id(&mut self) -> u64 {
         self.last_id += 4;
         self.last_id + self.random.below(2)
@@ -80,7 +81,8 @@ impl History {
         let (is_open, time) = (!self.prepared.contains(&number), Timestamp(self.random.next()));
         let operation = match self.random.below(50) {
             0..8 => send(new),
-            8..16 => publish(new),
+            8..12 => publish(new),
+            12..16 => fan_out(new, message(new)),
             16..19 => {
                 let state = DeliveryState {
                     failed_deliveries: number as u32,
@@ -94,7 +96,7 @@ impl History {
             19..22 => {
                 let append = StoreOperation::Append {
                     stored: StoredId(new),
-                    queue: dead_letters(),
+                    recipients: [Addressee::queue(dead_letters())].into(),
                     reason: EnqueueReason::MovedIn,
                     message: message(new),
                     delivery_time: self.random.one_in(2).then_some(time),

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_broker::store::{
-    EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
@@ -11,6 +11,14 @@ use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 pub(crate) fn orders() -> Destination {
     Destination::queue("orders").unwrap()
+}
+
+pub(crate) fn audit() -> Destination {
+    Destination::queue("audit").unwrap()
+}
+
+fn events() -> Destination {
+    Destination::topic("events").unwrap()
 }
 
 /// Returns one of three subscription names. They differ only in case or trailing space, which some SQL
@@ -51,7 +59,7 @@ pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
     let (stored, reason) = (StoredId(id), EnqueueReason::Sent);
     StoreOperation::Append {
         stored,
-        queue: orders(),
+        recipients: [Addressee::queue(orders())].into(),
         reason,
         message,
         delivery_time: None,
@@ -61,12 +69,34 @@ pub(crate) fn send_message(id: u64, message: Arc<Message>) -> StoreOperation {
 
 /// Builds an operation that publishes message `id` to all three test subscriptions.
 pub(crate) fn publish(id: u64) -> StoreOperation {
-    StoreOperation::Publish {
+    StoreOperation::Append {
         stored: StoredId(id),
-        topic: Destination::topic("events").unwrap(),
-        subscriptions: (0..3).map(subscription).collect(),
+        recipients: (0..3).map(|number| Addressee::subscription(events(), subscription(number))).collect(),
         reason: EnqueueReason::Sent,
         message: message(id),
+        delivery_time: None,
+        transaction: None,
+    }
+}
+
+/// The `JMSDestination` of each copy that [`fan_out`] stores.
+pub(crate) fn fan_out_headers() -> [Option<Destination>; 3] {
+    [None, Some(Destination::topic("events.eu").unwrap()), Some(audit())]
+}
+
+/// Builds an operation that appends `message` to a queue, a subscription and another queue.
+pub(crate) fn fan_out(id: u64, message: Arc<Message>) -> StoreOperation {
+    let recipients = [
+        Addressee::queue(orders()),
+        Addressee::subscription(events(), subscription(0)),
+        Addressee::queue(audit()),
+    ];
+    let recipients = recipients.into_iter().zip(fan_out_headers());
+    StoreOperation::Append {
+        stored: StoredId(id),
+        recipients: recipients.map(|(to, header)| Addressee { header, ..to }).collect(),
+        reason: EnqueueReason::Sent,
+        message,
         delivery_time: None,
         transaction: None,
     }
@@ -75,7 +105,7 @@ pub(crate) fn publish(id: u64) -> StoreOperation {
 pub(crate) fn subscribe(number: usize) -> StoreOperation {
     StoreOperation::CreateSubscription {
         subscription: subscription(number),
-        topic: Destination::topic("events").unwrap(),
+        topic: events(),
         no_local: number == 0,
         selector: (number == 1).then(|| "region = 'eu'".into()),
         shared: number == 2,
@@ -88,9 +118,8 @@ pub(crate) fn ack(id: u64) -> StoreOperation {
 
 /// Makes a send or an acknowledgement part of the transaction `number`.
 pub(crate) fn within(number: u64, mut operation: StoreOperation) -> StoreOperation {
-    if let StoreOperation::Append { transaction: id, .. }
-    | StoreOperation::Publish { transaction: id, .. }
-    | StoreOperation::Remove { transaction: id, .. } = &mut operation
+    if let StoreOperation::Append { transaction: id, .. } | StoreOperation::Remove { transaction: id, .. } =
+        &mut operation
     {
         *id = Some(transaction(number));
     }

@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::Recovered;
+use corriere_broker::store::readdress;
 use corriere_core::id::Xid;
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Cause, CauseKind, Command, Credit, Dispatch, SendMessage, Subscribe,
@@ -21,7 +22,7 @@ use corriere_core::{
 
 use crate::harness::Harness;
 use crate::history::{FailureKind, TransactionMode};
-use crate::oracle::{CheckResult, Origin, TransactionKey, Violation};
+use crate::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
 use crate::selection;
 use corriere_tests::random::Random;
 
@@ -288,7 +289,10 @@ impl Harness {
         let message = Arc::new(message);
         let request_id = self.next_request_id();
         let name = transaction.as_ref().map(|transaction| self.transaction_key(connection, transaction));
-        self.oracle.record_send(request_id, &message, name.as_ref(), self.clients.client_id(connection));
+        for member in to.members() {
+            let copy = readdress(&message, Some(&member));
+            self.oracle.record_send(request_id, &copy, name.as_ref(), self.clients.client_id(connection));
+        }
         let send = SendMessage { producer, message, transaction, timeout: None };
         self.submit(connection, request_id, Command::Send(send))
     }
@@ -466,7 +470,7 @@ impl Harness {
 }
 
 pub(crate) fn id_of(dispatch: &Dispatch) -> MessageId {
-    dispatch.message.headers().message_id.clone().expect("message has an id")
+    copy_id(&dispatch.message)
 }
 
 /// Returns a pseudo-random body derived from the message id.

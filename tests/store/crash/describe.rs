@@ -1,6 +1,7 @@
 //! Formats store batches and deliveries for the trace that is printed when a test fails.
 
 use corriere_broker::machine::ConnectionKey;
+use corriere_broker::store::Addressee;
 use corriere_broker::store::StoreOperation;
 use corriere_core::provider::Dispatch;
 
@@ -11,11 +12,12 @@ pub(crate) fn batch(number: u64, operations: &[StoreOperation]) -> String {
 
 fn operation(operation: &StoreOperation) -> String {
     match operation {
-        StoreOperation::Append { stored, queue, reason: arrival, message, transaction, .. } => format!(
-            "append {} = {} ({} bytes) to {queue} {arrival:?} in {transaction:?}",
+        StoreOperation::Append { stored, recipients, reason: arrival, message, transaction, .. } => format!(
+            "append {} = {} ({} bytes) to {:?} {arrival:?} in {transaction:?}",
             stored.0,
             message.headers().message_id.as_ref().map_or_else(String::new, ToString::to_string),
-            message.size()
+            message.size(),
+            Vec::from_iter(recipients.iter().map(Addressee::recipient))
         ),
         StoreOperation::Remove { stored, reason, transaction } => {
             format!("remove {} {reason:?} in {transaction:?}", stored.0)

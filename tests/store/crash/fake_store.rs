@@ -12,6 +12,7 @@ use corriere_core::Message;
 
 use crate::disk::{Disk, SteppedStore};
 use crate::store_model::StoreModel;
+use corriere_tests::model::appended_copies;
 use corriere_tests::random::Random;
 
 /// A bug to inject into the fake store.
@@ -167,16 +168,7 @@ impl MessageStore for FakeStore {
         }
         let mut state = self.state();
         for operation in &batch {
-            match operation {
-                StoreOperation::Append { stored, message, .. } => {
-                    state.messages.insert(*stored, Arc::clone(message));
-                }
-                StoreOperation::Publish { stored, subscriptions, message, .. } => {
-                    let ids = (0..subscriptions.len()).map(|index| stored.nth(index));
-                    state.messages.extend(ids.map(|stored| (stored, Arc::clone(message))));
-                }
-                _ => {}
-            }
+            state.messages.extend(appended_copies(operation).map(|(stored, _, message)| (stored, message)));
         }
         state.waiting.push((batch, completion.unwrap_or_else(|| Completion::new(drop))));
     }
@@ -337,8 +329,8 @@ impl FakeStore {
             (StoreBug::ForgetsSelectors, StoreOperation::CreateSubscription { selector, .. }) => {
                 *selector = None;
             }
-            (StoreBug::KeepsOneCopy, StoreOperation::Publish { subscriptions, .. }) => {
-                subscriptions.truncate(1);
+            (StoreBug::KeepsOneCopy, StoreOperation::Append { recipients, .. }) => {
+                *recipients = recipients[..1].into();
             }
             _ => {}
         }

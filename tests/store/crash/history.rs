@@ -20,6 +20,8 @@ pub(crate) enum Target {
     B,
     Topic,
     OtherTopic,
+    /// A composite of both queues and both topics, whose recipients share one body. Only for sends.
+    All,
     DlqA,
     DlqB,
 }
@@ -185,7 +187,7 @@ pub(crate) fn history(seed: u64, length: usize) -> Vec<Action> {
         }
     }
     // Leave one XA branch prepared.
-    actions.extend([send(Pick(1), Target::B), Action::Prepare { session: Pick(1) }, Action::Write]);
+    actions.extend([send(Pick(1), Target::All), Action::Prepare { session: Pick(1) }, Action::Write]);
     // Vary the write frequency and the ratio of sends between histories.
     let write_interval = random.between(2, 9);
     let send_weight = random.between(14, 34);
@@ -268,6 +270,8 @@ fn action(random: &mut Random, send_weight: u64) -> Action {
                 Target::Topic,
                 Target::Topic,
                 Target::OtherTopic,
+                Target::All,
+                Target::All,
             ]),
             priority: *random.pick(&[4, 4, 4, 0, 9]),
             persistent: !random.one_in(8),

@@ -202,6 +202,7 @@ pub(crate) fn destination(target: Target) -> Destination {
         Target::B => Destination::queue("b"),
         Target::Topic => Destination::topic("t"),
         Target::OtherTopic => Destination::topic("u"),
+        Target::All => Destination::queue("a,topic://t,b,topic://u"),
         Target::DlqA => Destination::queue("DLQ.a"),
         Target::DlqB => Destination::queue("DLQ.b"),
     };

@@ -9,13 +9,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_broker::store::{
-    DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
-    RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange, StoreOperation, StoreTransaction,
-    StoredId, SubscriptionName, group_key,
+    Addressee, DeliveryState, EnqueueReason, LifetimeStats, PreparedTransaction, Recipient, Recovered,
+    RecoveredMessage, RecoveredQueue, RecoveredSubscription, RemoveReason, ScanRange, StoreOperation,
+    StoreTransaction, StoredId, SubscriptionName, group_key,
 };
 use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
+use corriere_tests::model::appended_copies;
+
+use crate::oracle::copy_id;
 
 /// The expected store contents after a sequence of batches.
 #[derive(Clone, Debug, Default)]
@@ -60,14 +63,15 @@ struct ModelSubscription {
 #[derive(Clone, Debug)]
 enum Staged {
     Operation(StoreOperation),
-    /// Records the sequence number of a topic message for duplicate detection.
+    /// Records the sequence number of a message for duplicate detection.
     Sent(Arc<Message>),
-    /// Adds a copy of a topic message to a durable subscription, unless the subscription has since been
-    /// removed or recreated.
+    /// Adds a copy of a message to a queue, or to a durable subscription unless the subscription has since been
+    /// removed or recreated. `generation` is `None` for a queue.
     Copy {
         stored: StoredId,
-        name: SubscriptionName,
-        generation: u64,
+        to: Addressee,
+        generation: Option<u64>,
+        is_sent: bool,
         message: Arc<Message>,
     },
 }
@@ -107,22 +111,17 @@ impl StoreModel {
 
     fn apply_one(&mut self, operation: &StoreOperation) {
         match operation {
-            StoreOperation::Append { stored, .. } => self.last_id = self.last_id.max(*stored),
-            StoreOperation::Publish { stored, subscriptions, .. } => {
-                self.last_id = self.last_id.max(stored.nth(subscriptions.len().saturating_sub(1)));
-            }
-            _ => {}
-        }
-        match operation {
-            StoreOperation::Append { transaction: Some(transaction), .. }
-            | StoreOperation::Remove { transaction: Some(transaction), .. } => {
+            StoreOperation::Remove { transaction: Some(transaction), .. } => {
                 self.transactions
                     .entry(transaction.clone())
                     .or_default()
                     .push(Staged::Operation(operation.clone()));
             }
-            StoreOperation::Publish { stored, subscriptions, message, transaction, .. } => {
-                let staged = self.stage_publish(*stored, subscriptions, message);
+            StoreOperation::Append { stored, recipients, reason, message, transaction, .. } => {
+                self.last_id = self.last_id.max(stored.nth(recipients.len().saturating_sub(1)));
+                let is_sent = *reason == EnqueueReason::Sent;
+                let mut staged = self.stage_copies(operation, is_sent);
+                staged.extend(is_sent.then(|| Staged::Sent(Arc::clone(message))));
                 match transaction {
                     Some(transaction) => {
                         self.transactions.entry(transaction.clone()).or_default().extend(staged);
@@ -144,14 +143,6 @@ impl StoreModel {
             }
             StoreOperation::RemoveSubscription(name) => {
                 self.subscriptions.retain(|existing| existing.name != *name);
-            }
-            StoreOperation::Append { stored, queue, reason: arrival, message, transaction: None, .. } => {
-                if *arrival == EnqueueReason::Sent {
-                    self.record_sequence(message);
-                }
-                let queue = self.queues.entry(queue.clone()).or_default();
-                queue.totals.enqueued += u64::from(*arrival == EnqueueReason::Sent);
-                queue.push(ModelMessage::new(*stored, message));
             }
             StoreOperation::Remove { stored, reason, transaction: None } => {
                 let backlogs = self.subscriptions.iter_mut().map(|subscription| &mut subscription.backlog);
@@ -183,32 +174,33 @@ impl StoreModel {
         }
     }
 
-    /// Returns the staged operations for publishing a message to `subscriptions`.
-    fn stage_publish(
-        &self,
-        stored: StoredId,
-        subscriptions: &[SubscriptionName],
-        message: &Arc<Message>,
-    ) -> Vec<Staged> {
-        let copies = subscriptions.iter().enumerate().filter_map(|(index, name)| {
-            let generation = self.subscriptions.iter().find(|existing| existing.name == *name)?.generation;
-            let (stored, name, message) = (stored.nth(index), name.clone(), Arc::clone(message));
-            Some(Staged::Copy { stored, name, generation, message })
+    /// Returns a staged copy for each recipient of an append that exists.
+    fn stage_copies(&self, append: &StoreOperation, is_sent: bool) -> Vec<Staged> {
+        let copies = appended_copies(append).filter_map(|(stored, to, message)| {
+            let generation = match &to.subscription {
+                Some(name) => Some(self.subscriptions.iter().find(|it| it.name == *name)?.generation),
+                None => None,
+            };
+            Some(Staged::Copy { stored, to: to.clone(), generation, is_sent, message })
         });
-        std::iter::once(Staged::Sent(Arc::clone(message))).chain(copies).collect()
+        copies.collect()
     }
 
     fn apply_staged(&mut self, staged: Staged) {
         match staged {
             Staged::Operation(operation) => self.apply_one(&without_transaction(operation)),
             Staged::Sent(message) => self.record_sequence(&message),
-            Staged::Copy { stored, generation, message, .. } => {
-                if let Some(subscription) =
-                    self.subscriptions.iter_mut().find(|existing| existing.generation == generation)
-                {
-                    subscription.backlog.totals.enqueued += 1;
-                    subscription.backlog.push(ModelMessage::new(stored, &message));
-                }
+            Staged::Copy { stored, to, generation, is_sent, message } => {
+                let backlog = match generation {
+                    Some(generation) => {
+                        let found = self.subscriptions.iter_mut().find(|it| it.generation == generation);
+                        let Some(subscription) = found else { return };
+                        &mut subscription.backlog
+                    }
+                    None => self.queues.entry(to.destination).or_default(),
+                };
+                backlog.totals.enqueued += u64::from(is_sent);
+                backlog.push(ModelMessage::new(stored, &message));
             }
         }
     }
@@ -226,8 +218,8 @@ impl StoreModel {
         self.transactions.remove(transaction).unwrap_or_default()
     }
 
-    fn exists(&self, generation: u64) -> bool {
-        self.subscriptions.iter().any(|existing| existing.generation == generation)
+    fn exists(&self, generation: Option<u64>) -> bool {
+        generation.is_none_or(|it| self.subscriptions.iter().any(|existing| existing.generation == it))
     }
 
     /// Simulates a restart by discarding all transactions that have not been prepared.
@@ -271,12 +263,7 @@ impl StoreModel {
             on_queues.filter(|message| message.stored == target).map(|message| message.id.clone()).next();
         on_queue.or_else(|| {
             self.transactions.values().flatten().find_map(|operation| match operation {
-                Staged::Operation(StoreOperation::Append { stored, message, .. })
-                | Staged::Copy { stored, message, .. }
-                    if *stored == target =>
-                {
-                    message.headers().message_id.clone()
-                }
+                Staged::Copy { stored, message, .. } if *stored == target => Some(copy_id(message)),
                 _ => None,
             })
         })
@@ -286,16 +273,6 @@ impl StoreModel {
 /// Returns the non-transactional equivalent of `operation`.
 fn without_transaction(operation: StoreOperation) -> StoreOperation {
     match operation {
-        StoreOperation::Append { stored, queue, reason: arrival, message, transaction: _, .. } => {
-            StoreOperation::Append {
-                stored,
-                queue,
-                reason: arrival,
-                message,
-                transaction: None,
-                delivery_time: None,
-            }
-        }
         StoreOperation::Remove { stored, reason, transaction: _ } => {
             StoreOperation::Remove { stored, reason, transaction: None }
         }
@@ -308,7 +285,7 @@ impl ModelMessage {
         let headers = message.headers();
         Self {
             stored,
-            id: headers.message_id.clone().expect("message has an id"),
+            id: copy_id(message),
             sequence: 0,
             group: group_key(message),
             priority: headers.priority.level(),
@@ -352,15 +329,10 @@ impl StoreModel {
             let name = StoreTransaction::Xa(xid.clone());
             for operation in self.transactions.get(&name).into_iter().flatten() {
                 match operation {
-                    Staged::Copy { stored, name, generation, message } if self.exists(*generation) => {
+                    Staged::Copy { stored, to, generation, message, .. } if self.exists(*generation) => {
                         branch.ids.push(message.headers().message_id.clone());
                         let message = ModelMessage::new(*stored, message).recovered();
-                        branch.sends.push((Recipient::Subscription(name.clone()), message));
-                    }
-                    Staged::Operation(StoreOperation::Append { stored, queue, message, .. }) => {
-                        branch.ids.push(message.headers().message_id.clone());
-                        let message = ModelMessage::new(*stored, message).recovered();
-                        branch.sends.push((queue.clone().into(), message));
+                        branch.sends.push((to.recipient(), message));
                     }
                     Staged::Operation(StoreOperation::Remove { stored, .. }) => {
                         branch.acknowledged.push(*stored);

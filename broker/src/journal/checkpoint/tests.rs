@@ -8,11 +8,12 @@ use corriere_core::{ConnectionId, Destination, Timestamp};
 use super::tables::META;
 use super::*;
 use crate::fs::{CrashMode, Fault, Operation as FileOperation, SimFileSystem};
-use crate::journal::format::change::{AppendMeta, Change, Entry, LargeFile, Recipients};
+use crate::journal::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::journal::index::Index;
 use crate::journal::{JournalOptions, JournalStore};
 use crate::store::{
-    DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, Recovered, RemoveReason, StoreTransaction, StoredId,
+    SubscriptionName,
 };
 
 const PATH: &str = "broker/kr-store/state";
@@ -45,7 +46,7 @@ fn xid() -> Xid {
 fn append(stored: u64, transaction: Option<StoreTransaction>) -> Change {
     Change::Append(AppendMeta {
         stored: StoredId(stored),
-        recipients: Recipients::Queue(Destination::queue("orders").unwrap()),
+        recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         enqueue_reason: if stored == 3 { EnqueueReason::MovedIn } else { EnqueueReason::Sent },
         priority: Priority::new(9).unwrap(),
         expiration: (stored == 2).then_some(Timestamp(77)),
@@ -69,8 +70,8 @@ fn create_subscription(name: &str) -> Change {
 
 fn publish(stored: u64, to: &[&str], transaction: Option<StoreTransaction>) -> Change {
     let Change::Append(appended) = append(1, transaction) else { unreachable!() };
-    let names = to.iter().map(|name| subscription(name)).collect();
-    let to = Recipients::Subscriptions(Destination::topic("prices").unwrap(), names);
+    let topic = Destination::topic("prices").unwrap();
+    let to = to.iter().map(|name| Addressee::subscription(topic.clone(), subscription(name))).collect();
     let (stored, large) = (StoredId(stored), Some(LargeFile { id: StoredId(stored), length: 7 }));
     Change::Append(AppendMeta { stored, recipients: to, large, ..appended })
 }

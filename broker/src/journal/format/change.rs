@@ -9,7 +9,7 @@ use corriere_core::{Destination, Timestamp};
 use super::lsn::Lsn;
 use super::page::IndexPage;
 use crate::store::{
-    DeliveryState, EnqueueReason, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };
 
 /// The location of a journal record and the change that the record makes to the index.
@@ -70,14 +70,6 @@ impl Change {
     }
 }
 
-#[derive(Clone, Debug, PartialEq)]
-pub(crate) enum Recipients {
-    Queue(Destination),
-    /// A topic and the durable subscriptions that receive the message. The message has a separate
-    /// [`StoredId`] for each subscription, and the ids are consecutive.
-    Subscriptions(Destination, Vec<SubscriptionName>),
-}
-
 /// The separate file that holds a large message's payload.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct LargeFile {
@@ -88,13 +80,13 @@ pub(crate) struct LargeFile {
     pub(crate) length: u64,
 }
 
-/// Metadata of a message appended to a queue or to durable subscriptions.
+/// Metadata of a message appended to queues and durable subscriptions.
 #[derive(Clone, Debug, PartialEq)]
 pub(crate) struct AppendMeta {
     /// The message's first id in the store. A message has one id for each recipient (a queue or durable
     /// subscription), and the ids are consecutive.
     pub(crate) stored: StoredId,
-    pub(crate) recipients: Recipients,
+    pub(crate) recipients: Arc<[Addressee]>,
     pub(crate) enqueue_reason: EnqueueReason,
     pub(crate) priority: Priority,
     pub(crate) expiration: Option<Timestamp>,
@@ -110,23 +102,11 @@ pub(crate) struct AppendMeta {
 }
 
 impl AppendMeta {
-    /// Returns `true` if `stored` is one of the message's ids. A message has one id per recipient.
-    pub(crate) fn has_id(&self, stored: StoredId) -> bool {
-        stored.0.checked_sub(self.stored.0).is_some_and(|index| index < self.id_count() as u64)
-    }
-
     pub(crate) fn ids(&self) -> impl Iterator<Item = StoredId> {
-        (0..self.id_count()).map(|index| self.stored.nth(index))
+        (0..self.recipients.len()).map(|index| self.stored.nth(index))
     }
 
     pub(crate) fn last_id(&self) -> StoredId {
-        self.stored.nth(self.id_count().saturating_sub(1))
-    }
-
-    fn id_count(&self) -> usize {
-        match &self.recipients {
-            Recipients::Queue(_) => 1,
-            Recipients::Subscriptions(_, subscriptions) => subscriptions.len(),
-        }
+        self.stored.nth(self.recipients.len().saturating_sub(1))
     }
 }

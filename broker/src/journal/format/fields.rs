@@ -70,6 +70,11 @@ impl<'a> FieldReader<'a> {
         self.rest
     }
 
+    /// Returns the bytes that have been read since [`Self::rest`] returned `start`.
+    pub(crate) fn read_since(&self, start: &'a [u8]) -> &'a [u8] {
+        &start[..start.len() - self.rest.len()]
+    }
+
     /// Returns an error if the input has unread trailing bytes.
     pub(crate) fn finish(&self) -> Result<(), DecodeError> {
         if self.rest.is_empty() { Ok(()) } else { Err("trailing bytes after the last field") }

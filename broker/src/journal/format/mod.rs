@@ -6,6 +6,7 @@ pub(super) mod fields;
 pub(super) mod lsn;
 pub(super) mod message;
 pub(super) mod page;
+pub(super) mod recipients;
 pub(super) mod record;
 
 /// The checkpoint schema version, independent of redb's file format version.

@@ -6,9 +6,9 @@ use bytes::Bytes;
 use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Message, Timestamp};
 
-use super::change::{AppendMeta, Change, LargeFile, Recipients};
+use super::change::{AppendMeta, Change, LargeFile};
 use super::fields::{
-    DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_count, put_option, put_u32, put_u64,
+    DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
 };
 use super::lsn::Lsn;
 use super::message::{
@@ -16,9 +16,10 @@ use super::message::{
     read_timestamp,
 };
 use super::page::IndexPage;
+use super::recipients::{RecipientList, WRONG_MESSAGE, put_recipients, put_subscription, read_subscription};
 use crate::store::{
-    DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
-    group_key,
+    Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId,
+    group_key, readdress,
 };
 
 pub(crate) const HEADER_BYTES: usize = 12;
@@ -37,7 +38,6 @@ const DELIVERY_STATE: u8 = 3;
 const PREPARE: u8 = 4;
 const COMMIT: u8 = 5;
 const ROLLBACK: u8 = 6;
-const PUBLISH: u8 = 7;
 const CREATE_SUBSCRIPTION: u8 = 8;
 const REMOVE_SUBSCRIPTION: u8 = 9;
 const SUBSCRIPTION_OFFLINE: u8 = 10;
@@ -66,27 +66,17 @@ pub(crate) fn put_record(
     let start = out.len();
     // Reserve up front: incremental growth copies repeatedly and can triple memory use.
     out.reserve(match operation {
-        StoreOperation::Append { message, .. } | StoreOperation::Publish { message, .. } => message.size(),
+        StoreOperation::Append { message, .. } => message.size(),
         _ => TYPICAL_RECORD_BYTES,
     });
     out.extend([0; HEADER_BYTES]);
     let mut large = None;
     let (kind, change) = match operation {
-        StoreOperation::Append {
-            stored,
-            queue,
-            reason: enqueue_reason,
-            message,
-            delivery_time,
-            transaction,
-        } => {
-            let recipients = Recipients::Queue(queue.clone());
-            put_append_prefix(out, *stored, *enqueue_reason);
-            put_destination(out, queue)?;
+        StoreOperation::Append { stored, recipients, reason, message, delivery_time, transaction } => {
             let (appended, payload) = put_message(
                 out,
                 start,
-                (*stored, recipients, *enqueue_reason),
+                (*stored, Arc::clone(recipients), *reason),
                 message,
                 *delivery_time,
                 transaction.as_ref(),
@@ -94,33 +84,6 @@ pub(crate) fn put_record(
             )?;
             large = payload;
             (APPEND, Change::Append(appended))
-        }
-        StoreOperation::Publish {
-            stored,
-            topic,
-            subscriptions,
-            reason: enqueue_reason,
-            message,
-            delivery_time,
-            transaction,
-        } => {
-            let recipients = Recipients::Subscriptions(topic.clone(), subscriptions.clone());
-            put_append_prefix(out, *stored, *enqueue_reason);
-            put_destination(out, topic)?;
-            put_count(out, subscriptions.len())?;
-            subscriptions.iter().try_for_each(|subscription| put_subscription(out, subscription))?;
-            let target = (*stored, recipients, *enqueue_reason);
-            let (appended, payload) = put_message(
-                out,
-                start,
-                target,
-                message,
-                *delivery_time,
-                transaction.as_ref(),
-                large_threshold,
-            )?;
-            large = payload;
-            (PUBLISH, Change::Append(appended))
         }
         StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
             put_subscription(out, subscription)?;
@@ -248,7 +211,7 @@ pub(crate) fn peek_unchecked(bytes: &[u8]) -> Option<(u32, Option<StoredId>)> {
     let header = bytes.first_chunk::<HEADER_BYTES>()?;
     let length = read_u32(header, 4);
     let fields = bytes.get(HEADER_BYTES..length as usize).filter(|_| is_header(header))?;
-    let has_stored_id = matches!(header[2], APPEND | REMOVE | DELIVERY_STATE | PUBLISH);
+    let has_stored_id = matches!(header[2], APPEND | REMOVE | DELIVERY_STATE);
     let stored = fields.first_chunk().filter(|_| has_stored_id);
     Some((length, stored.map(|stored| StoredId(u64::from_le_bytes(*stored)))))
 }
@@ -260,8 +223,9 @@ pub(crate) fn read_change(record: &[u8]) -> Result<Change, DecodeError> {
     let fields = &mut FieldReader::new(record.get(HEADER_BYTES..).unwrap_or_default());
     let change = match kind {
         // The remaining bytes are the message payload.
-        APPEND | PUBLISH => {
-            let (appended, ..) = read_append(kind, fields)?;
+        APPEND => {
+            let (appended, recipients, ..) = read_append(fields)?;
+            let appended = AppendMeta { recipients: recipients.decode()?, ..appended };
             return Ok(if record[FLAGS_OFFSET] == FLAG_RELOCATED {
                 Change::Relocate(appended)
             } else {
@@ -343,7 +307,9 @@ pub(crate) fn read_state(fields: &mut FieldReader<'_>) -> Result<DeliveryState, 
 /// A message record whose payload has not been decoded.
 #[derive(Debug)]
 pub(crate) struct StoredMessage {
-    pub(crate) appended: AppendMeta,
+    /// The record's metadata, without the recipients.
+    appended: AppendMeta,
+    recipients: Bytes,
     summary: Summary,
     payload: Payload,
 }
@@ -357,34 +323,54 @@ enum Payload {
 impl StoredMessage {
     /// Decodes a record validated by [`record_at`].
     pub(crate) fn read(record: &Bytes) -> Result<Self, DecodeError> {
-        let kind = record.get(2).copied().filter(|kind| matches!(*kind, APPEND | PUBLISH));
-        let kind = kind.ok_or("not a message record")?;
+        if record.get(2) != Some(&APPEND) {
+            return Err("not a message record");
+        }
         let fields = &mut FieldReader::new(record.get(HEADER_BYTES..).unwrap_or_default());
-        let (appended, summary, large) = read_append(kind, fields)?;
+        let (appended, recipients, summary, large) = read_append(fields)?;
         let payload = large.map_or_else(
             || Payload::Inline(record.slice_ref(fields.rest())),
             |(length, checksum)| Payload::Large { length, checksum },
         );
-        Ok(Self { appended, summary, payload })
+        Ok(Self { appended, recipients: record.slice_ref(recipients.0), summary, payload })
+    }
+
+    pub(crate) fn large(&self) -> Option<LargeFile> {
+        self.appended.large
+    }
+
+    /// Returns whether the record has several recipients.
+    pub(crate) fn is_shared(&self) -> bool {
+        RecipientList(&self.recipients).count() > 1
+    }
+
+    pub(crate) fn meta(&self) -> Result<AppendMeta, DecodeError> {
+        Ok(AppendMeta { recipients: RecipientList(&self.recipients).decode()?, ..self.appended.clone() })
+    }
+
+    /// Returns the copy of the record's `message` that has the id `stored`.
+    pub(crate) fn copy(&self, message: &Arc<Message>, stored: StoredId) -> Result<Arc<Message>, DecodeError> {
+        let index = stored.0.checked_sub(self.appended.stored.0).ok_or(WRONG_MESSAGE)?;
+        Ok(readdress(message, RecipientList(&self.recipients).header(index)?.as_ref()))
     }
 
     /// Decodes the message. If the payload is stored in a separate file, calls `read_large` to read that
-    /// file. The callback receives the expected file length.
+    /// file. The callback receives the name and the expected length of the file.
     pub(crate) fn message<E: From<DecodeError>>(
-        self,
-        read_large: impl FnOnce(u64) -> Result<Vec<u8>, E>,
+        &self,
+        read_large: impl FnOnce(StoredId, u64) -> Result<Vec<u8>, E>,
     ) -> Result<Message, E> {
         let payload = match self.payload {
-            Payload::Inline(payload) => payload,
+            Payload::Inline(ref payload) => payload.clone(),
             Payload::Large { length, checksum } => {
-                let payload = Bytes::from(read_large(length)?);
+                let payload = Bytes::from(read_large(self.appended.stored, length)?);
                 if crc32c::crc32c(&payload) != checksum {
                     return Err("large message file checksum mismatch".into());
                 }
                 payload
             }
         };
-        Ok(read_message(self.summary, &payload)?)
+        Ok(read_message(self.summary.clone(), &payload)?)
     }
 }
 
@@ -410,29 +396,25 @@ fn read_u32(header: &[u8; HEADER_BYTES], offset: usize) -> u32 {
     header[offset..].first_chunk().map_or(0, |bytes| u32::from_le_bytes(*bytes))
 }
 
-/// Encodes the stored id and enqueue reason, which are the first fields of both `APPEND` and `PUBLISH`
-/// records.
-fn put_append_prefix(out: &mut Vec<u8>, stored: StoredId, enqueue_reason: EnqueueReason) {
-    put_u64(out, stored.0);
-    out.push(match enqueue_reason {
-        EnqueueReason::Sent => 0,
-        EnqueueReason::MovedIn | EnqueueReason::Copied => 1,
-    });
-}
-
-/// Encodes the message section of the record that begins at offset `start` in `out`.
+/// Encodes the fields of the message record that begins at offset `start` in `out`.
 ///
 /// If the record would exceed `large_threshold` bytes, the message payload is left out of the record and
 /// returned, so that the caller can write the payload to a separate file.
 fn put_message(
     out: &mut Vec<u8>,
     start: usize,
-    (stored, recipients, enqueue_reason): (StoredId, Recipients, EnqueueReason),
+    (stored, recipients, enqueue_reason): (StoredId, Arc<[Addressee]>, EnqueueReason),
     message: &Message,
     delivery_time: Option<Timestamp>,
     transaction: Option<&StoreTransaction>,
     large_threshold: u64,
 ) -> Result<(AppendMeta, Option<LargePayload>), TooLong> {
+    put_u64(out, stored.0);
+    out.push(match enqueue_reason {
+        EnqueueReason::Sent => 0,
+        EnqueueReason::MovedIn | EnqueueReason::Copied => 1,
+    });
+    put_recipients(out, &recipients)?;
     put_transaction(out, transaction)?;
     put_u64(out, message.size() as u64);
     let group = group_key(message);
@@ -476,25 +458,18 @@ fn put_message(
 
 type Large = (u64, u32);
 
-/// Decodes the metadata of an append or publish record, but not the payload.
-fn read_append(
-    kind: u8,
-    fields: &mut FieldReader<'_>,
-) -> Result<(AppendMeta, Summary, Option<Large>), DecodeError> {
+/// Decodes the metadata of a message record, but not the payload. The recipients are returned separately, and
+/// are left empty in the [`AppendMeta`].
+fn read_append<'a>(
+    fields: &mut FieldReader<'a>,
+) -> Result<(AppendMeta, RecipientList<'a>, Summary, Option<Large>), DecodeError> {
     let stored = StoredId(fields.u64()?);
     let enqueue_reason = match fields.u8()? {
         0 => EnqueueReason::Sent,
         1 => EnqueueReason::MovedIn,
         _ => return Err("unknown enqueue reason"),
     };
-    let recipients = if kind == PUBLISH {
-        let topic = read_destination(fields)?;
-        // Do not preallocate from the count, which may be corrupt.
-        let subscriptions = (0..fields.u32()?).map(|_| read_subscription(fields));
-        Recipients::Subscriptions(topic, subscriptions.collect::<Result<_, _>>()?)
-    } else {
-        Recipients::Queue(read_destination(fields)?)
-    };
+    let recipients = RecipientList::read(fields)?;
     let transaction = read_transaction(fields)?;
     let size = fields.u64()?;
     let [group, delivery_time] = fields.attributes()?;
@@ -502,7 +477,7 @@ fn read_append(
     let summary = Summary::read(fields)?;
     let appended = AppendMeta {
         stored,
-        recipients,
+        recipients: Arc::default(),
         enqueue_reason,
         priority: summary.priority,
         expiration: summary.expiration,
@@ -513,16 +488,7 @@ fn read_append(
         transaction,
         large: large.map(|(length, _)| LargeFile { id: stored, length }),
     };
-    Ok((appended, summary, large))
-}
-
-fn put_subscription(out: &mut Vec<u8>, subscription: &SubscriptionName) -> Result<(), TooLong> {
-    put_text(out, &subscription.client_id)?;
-    put_text(out, &subscription.name)
-}
-
-fn read_subscription(fields: &mut FieldReader<'_>) -> Result<SubscriptionName, DecodeError> {
-    Ok(SubscriptionName { client_id: fields.shared_text()?, name: fields.shared_text()? })
+    Ok((appended, recipients, summary, large))
 }
 
 fn put_transaction(out: &mut Vec<u8>, transaction: Option<&StoreTransaction>) -> Result<(), TooLong> {

@@ -1,8 +1,8 @@
 //! The index, built by applying journal records. It tracks live messages, transactions, statistics, producers
 //! and the number of live records in each segment. Its only I/O is reading index [`pages`].
 //!
-//! Several durable subscriptions can share one message record. Each subscription holds its own reference to
-//! the record, so the record's segment and payload file are kept until the last reference is released.
+//! Several queues and durable subscriptions can share one message record. Each holds its own reference to the
+//! record, so the record's segment and payload file are kept until the last reference is released.
 
 mod changes;
 mod owner;
@@ -34,7 +34,7 @@ use self::owner::Queue;
 use self::pages::Pages;
 use self::producers::Producers;
 use super::attempts::InFlight;
-use super::format::change::{AppendMeta, Change, Entry, LargeFile, Recipients};
+use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
 use crate::store::{
     Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
@@ -321,21 +321,19 @@ impl Index {
             self.record_producer(appended.enqueue_reason, appended.producer.as_ref());
         }
         self.counters.last_id = self.counters.last_id.max(appended.last_id());
-        match &appended.recipients {
-            Recipients::Queue(destination) => {
-                let queue = self.queue_number(destination);
-                self.add_reference(appended.stored, appended.reference(lsn, length, queue), appended);
+        let mut is_needed = false;
+        for (stored, to) in appended.ids().zip(&*appended.recipients) {
+            let number = match &to.subscription {
+                Some(name) => self.subscription_number(&to.destination, name),
+                None => Some(self.queue_number(&to.destination)),
+            };
+            if let Some(number) = number {
+                self.add_reference(stored, appended.reference(lsn, length, number), appended);
+                is_needed = true;
             }
-            Recipients::Subscriptions(topic, names) => {
-                let mut is_needed = false;
-                for (index, name) in names.iter().enumerate() {
-                    let Some(number) = self.subscription_number(topic, name) else { continue };
-                    let reference = appended.reference(lsn, length, number);
-                    self.add_reference(appended.stored.nth(index), reference, appended);
-                    is_needed = true;
-                }
-                self.dead_large.extend(appended.large.filter(|_| !is_needed).map(|large| large.id));
-            }
+        }
+        if !is_needed {
+            self.dead_large.extend(appended.large.map(|large| large.id));
         }
     }
 

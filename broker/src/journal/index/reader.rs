@@ -12,10 +12,11 @@ use corriere_core::message::Headers;
 use super::Reference;
 use crate::fs::is_out_of_handles;
 use crate::journal::error::io_hint;
-use crate::journal::format::change::{AppendMeta, Change};
+use crate::journal::format::change::Change;
 use crate::journal::format::fields::DecodeError;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::page::IndexPage;
+use crate::journal::format::recipients::WRONG_MESSAGE;
 use crate::journal::format::record::{StoredMessage, read_change, record_at};
 use crate::journal::segments::Segments;
 use crate::store::{StoreError, StoredId};
@@ -25,6 +26,23 @@ const MAX_SPAN_BYTES: u64 = 256 << 10;
 /// Maximum gap between two records that are fetched in one coalesced read. For a larger gap, a second system
 /// call is cheaper than reading the unneeded bytes.
 const MAX_GAP_BYTES: u64 = 4 << 10;
+
+/// A message record that was read for one of its recipients.
+#[derive(Debug)]
+pub(crate) struct Decoded {
+    pub(crate) record: StoredMessage,
+    /// The message as it was appended.
+    pub(crate) original: Arc<Message>,
+    /// The message as the recipient sees it.
+    pub(crate) copy: Arc<Message>,
+}
+
+impl Decoded {
+    fn new(record: StoredMessage, message: Message, stored: StoredId) -> Result<Self, DecodeError> {
+        let original = Arc::new(message);
+        Ok(Self { copy: record.copy(&original, stored)?, record, original })
+    }
+}
 
 /// A read-ahead buffer that holds a contiguous range of the journal, so that several messages can be loaded
 /// with one system call.
@@ -40,25 +58,27 @@ impl Span {
     /// buffer with that record and any nearby records from `following`.
     ///
     /// Returns `None` if a refill finds no nearby record, if the payload is in a separate file, or if an
-    /// error occurs. The caller must then fall back to [`read_message`].
+    /// error occurs. The caller must then fall back to [`decode`].
     pub(super) fn message<'a>(
         &mut self,
         segments: &Segments,
         stored: StoredId,
         reference: &Reference,
         following: impl Iterator<Item = &'a Reference>,
-    ) -> Option<Arc<Message>> {
+    ) -> Option<Decoded> {
         if self.record(reference).is_none() {
             *self = Self::read(segments, reference, following)?;
         }
         // Copy the record, so that one message does not keep the whole span in memory.
         let record = Bytes::copy_from_slice(record_at(self.record(reference)?, reference.lsn).ok()?);
-        let message = StoredMessage::read(&record).ok().filter(|it| it.appended.has_id(stored))?;
-        let mut message = message.message(|_| Err("the payload is in a separate file")).ok()?;
+        let record = StoredMessage::read(&record).ok()?;
+        let mut message = record.message(|_, _| Err("the payload is in a separate file")).ok()?;
         if let Some(previous) = &self.previous {
             share_names(message.headers_mut(), previous.headers());
         }
-        Some(Arc::clone(self.previous.insert(Arc::new(message))))
+        let decoded = Decoded::new(record, message, stored).ok()?;
+        self.previous = Some(Arc::clone(&decoded.original));
+        Some(decoded)
     }
 
     fn record(&self, reference: &Reference) -> Option<&[u8]> {
@@ -108,29 +128,27 @@ pub(crate) fn read_message(
     stored: StoredId,
     reference: &Reference,
 ) -> Result<Arc<Message>, StoreError> {
-    read_with_meta(segments, stored, reference).map(|(_, message)| message)
+    decode(segments, stored, reference).map(|decoded| decoded.copy)
 }
 
-/// Like [`read_message`], but also returns the record's metadata.
-pub(crate) fn read_with_meta(
+/// Like [`read_message`], but also returns the record.
+pub(crate) fn decode(
     segments: &Segments,
     stored: StoredId,
     &Reference { lsn, length, large, .. }: &Reference,
-) -> Result<(AppendMeta, Arc<Message>), StoreError> {
+) -> Result<Decoded, StoreError> {
     let (bytes, path, offset) = read_record(segments, lsn, length, format_args!("message {}", stored.0))?;
     let read_error = |error: ReadError| error.at(&path, offset);
-    let message = StoredMessage::read(&bytes).map_err(|error| read_error(error.into()))?;
-    if !message.appended.has_id(stored) || message.appended.large != large {
-        return Err(read_error("record belongs to a different message".into()));
+    let record = StoredMessage::read(&bytes).map_err(|error| read_error(error.into()))?;
+    if record.large() != large {
+        return Err(read_error(WRONG_MESSAGE.into()));
     }
-    let appended = message.appended.clone();
-    let message = message.message(|length| read_large(segments, appended.stored, length));
-    let (path, offset) = match large {
-        Some(large) => (segments.large_path(large.id), 0),
-        None => (path, offset),
-    };
-    let message = message.map_err(|error| error.at(&path, offset))?;
-    Ok((appended, Arc::new(message)))
+    let message = record.message(|file, length| read_large(segments, file, length));
+    let message = message.map_err(|error| match large {
+        Some(large) => error.at(&segments.large_path(large.id), 0),
+        None => read_error(error),
+    })?;
+    Decoded::new(record, message, stored).map_err(|error| read_error(error.into()))
 }
 
 /// Reads and validates the journal record at `lsn`. Returns the record's bytes, the path of its segment file

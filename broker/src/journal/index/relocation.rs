@@ -3,14 +3,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Index, Owner};
+use super::Index;
 use crate::journal::format::change::AppendMeta;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::segments::Segment;
 use crate::store::StoreError;
 
 /// Lower and upper bounds on the total size of a segment's live records. The exact size is unknown, because
-/// several subscriptions can share a record and the in-memory metadata of the index pages does not show which
+/// several recipients can share a record and the in-memory metadata of the index pages does not show which
 /// records are shared.
 #[derive(Clone, Copy, Debug, Default)]
 pub(crate) struct LiveBytes {
@@ -49,21 +49,19 @@ impl Index {
                 live.entry(base).or_default().resident += u64::from(reference.length);
             }
         }
-        let mut by_destination = BTreeMap::<_, BTreeMap<u32, u64>>::new();
+        let mut by_owner = BTreeMap::<_, u64>::new();
         for ((number, _), page) in self.pages() {
             if let Some(base) = self.segment_of(page.lsn) {
                 live.entry(base).or_default().pages += u64::from(page.length);
             }
-            let Some(queue) = self.queues.get(&number) else { continue };
-            let (Owner::Queue(destination) | Owner::Subscription { topic: destination, .. }) = &queue.owner;
             for &(base, bytes) in &page.segments {
-                *by_destination.entry((base, destination)).or_default().entry(number).or_default() += bytes;
+                *by_owner.entry((base, number)).or_default() += bytes;
             }
         }
-        for ((base, _), owners) in by_destination {
+        for ((base, _), owned) in by_owner {
             let bytes = live.entry(base).or_default();
-            bytes.min_paged += owners.values().max().unwrap_or(&0);
-            bytes.max_paged += owners.values().sum::<u64>();
+            bytes.min_paged = bytes.min_paged.max(owned);
+            bytes.max_paged += owned;
         }
         for base in self.uncommitted.values().filter_map(|it| self.segment_of(it.lsn)) {
             live.remove(&base);

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use super::{Index, Page, PageKey, Reference};
-use crate::journal::format::change::{Change, Entry, Recipients};
+use crate::journal::format::change::{Change, Entry};
 use crate::store::{DeliveryState, StoredId};
 
 /// The recovery state of an unreadable index page. Collects *candidates*: messages found in the journal that
@@ -31,11 +31,11 @@ impl CorruptPage {
             }
             // Large messages are never paged.
             Change::Append(meta) | Change::Relocate(meta) if meta.large.is_none() => {
-                let ids = meta.ids().enumerate().filter(|(_, id)| (page.min_id..=page.max_id).contains(id));
-                for (nth, stored) in ids {
-                    let owner = match &meta.recipients {
-                        Recipients::Queue(destination) => index.queue_numbers.get(destination),
-                        Recipients::Subscriptions(_, names) => index.subscription_numbers.get(&names[nth]),
+                let copies = meta.ids().zip(&*meta.recipients);
+                for (stored, to) in copies.filter(|(id, _)| (page.min_id..=page.max_id).contains(id)) {
+                    let owner = match &to.subscription {
+                        Some(name) => index.subscription_numbers.get(name),
+                        None => index.queue_numbers.get(&to.destination),
                     };
                     let segment = index.segment_of(entry.lsn);
                     if owner == Some(&queue) && page.segments.iter().any(|(base, _)| Some(*base) == segment) {

@@ -2,6 +2,7 @@
 //! each written record to a queue. The queued records are applied by the index thread, or by any other thread
 //! that locks the index first.
 
+use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::time::Duration;
 use corriere_core::Message;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 
-use super::reader::{Span, read_message};
+use super::reader::{Decoded, Span, decode};
 use super::{Index, Reference, SizeEstimate};
 use crate::journal::format::change::Entry;
 use crate::journal::format::lsn::Lsn;
@@ -199,19 +200,39 @@ impl SharedIndex {
                     continue;
                 }
             };
-            let found: Vec<_> = {
-                let mut state = self.lock_current();
-                ids.into_iter().map(|stored| (stored, state.index.locate(stored))).collect()
-            };
-            let mut span = Span::default();
-            let messages = found.iter().enumerate().map(|(index, (stored, location))| {
-                let mut references = found[index..].iter().map_while(|(_, it)| it.as_ref().ok()?.as_ref());
-                let message =
-                    references.next().and_then(|it| span.message(&self.segments, *stored, it, references));
-                (*stored, message.map_or_else(|| self.read(*stored, location.clone(), may_wait), Ok))
-            });
-            complete_load(completion, messages.collect());
+            complete_load(completion, self.load(ids, may_wait));
         }
+    }
+
+    fn load(&self, ids: Vec<StoredId>, may_wait: bool) -> Vec<(StoredId, Result<Arc<Message>, StoreError>)> {
+        let found: Vec<_> = {
+            let mut state = self.lock_current();
+            ids.into_iter().map(|stored| (stored, state.index.locate(stored))).collect()
+        };
+        let mut span = Span::default();
+        // The recipients of one record must share its body, or one request could need many times the memory limit.
+        let mut shared = BTreeMap::<Lsn, Decoded>::new();
+        let messages = found.iter().enumerate().map(|(index, (stored, location))| {
+            let mut references = found[index..].iter().map_while(|(_, it)| it.as_ref().ok()?.as_ref());
+            let reference = references.next();
+            if let Some(Decoded { record, original, .. }) = reference.and_then(|it| shared.get(&it.lsn))
+                && let Ok(copy) = record.copy(original, *stored)
+            {
+                return (*stored, Ok(copy));
+            }
+            let decoded = reference.and_then(|it| span.message(&self.segments, *stored, it, references));
+            let decoded = decoded.map_or_else(|| self.read(*stored, location.clone(), may_wait), Ok);
+            let copy = decoded.map(|decoded| match reference {
+                Some(reference) if decoded.record.is_shared() => {
+                    let copy = Arc::clone(&decoded.copy);
+                    shared.insert(reference.lsn, decoded);
+                    copy
+                }
+                _ => decoded.copy,
+            });
+            (*stored, copy)
+        });
+        messages.collect()
     }
 
     fn read(
@@ -219,13 +240,13 @@ impl SharedIndex {
         stored: StoredId,
         mut found: Result<Option<Reference>, StoreError>,
         may_wait: bool,
-    ) -> Result<Arc<Message>, StoreError> {
+    ) -> Result<Decoded, StoreError> {
         loop {
             while self.should_retry(&found, may_wait) {
                 found = self.lock_current().index.locate(stored);
             }
             let reference = found?.ok_or(StoreError::NotFound { stored })?;
-            let message = read_message(&self.segments, stored, &reference);
+            let message = decode(&self.segments, stored, &reference);
             if message.is_ok() {
                 return message;
             }

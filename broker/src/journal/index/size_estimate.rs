@@ -3,7 +3,7 @@
 use corriere_core::Destination;
 
 use super::{Operation, Owner, Page, Reference};
-use crate::journal::format::change::{AppendMeta, Change, Recipients};
+use crate::journal::format::change::{AppendMeta, Change};
 use crate::store::{StoreTransaction, SubscriptionName};
 
 /// The estimated size, in bytes, of index data when stored as rows in the checkpoint database.
@@ -25,7 +25,7 @@ const ROW_OVERHEAD_BYTES: u64 = 16;
 const REFERENCE_BYTES: u64 = 58;
 
 pub(super) fn of_reference(reference: &Reference) -> u64 {
-    // Allow two words for a large message: the file length, and the file id in case subscriptions share the
+    // Allow two words for a large message: the file length, and the file id in case recipients share the
     // file.
     let optional = u64::from(reference.expiration.is_some()) + 2 * u64::from(reference.large.is_some());
     ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 8 * optional + 4 * u64::from(reference.group.is_some())
@@ -129,12 +129,10 @@ pub(crate) fn max_transaction_size(id: &StoreTransaction) -> SizeEstimate {
 
 fn of_appended(appended: &AppendMeta) -> SizeEstimate {
     let per_message = ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 28;
-    let (messages, queue) = match &appended.recipients {
-        Recipients::Queue(queue) => (1, of_queue(queue)),
-        Recipients::Subscriptions(_, subscriptions) => (subscriptions.len() as u64, 0),
-    };
+    let messages = appended.recipients.len() as u64;
+    let queues = appended.recipients.iter().filter(|to| to.subscription.is_none());
     let producer = appended.producer.as_ref().map_or(0, |(name, _)| of_producer(name));
-    let mut others = queue + producer;
+    let mut others = queues.map(|to| of_queue(&to.destination)).sum::<u64>() + producer;
     if appended.transaction.is_some() {
         others += messages * (ROW_OVERHEAD_BYTES + 16 + 23 + per_message + producer);
     }

@@ -13,9 +13,9 @@ use crate::fs::{FileSystem, Lock, OpenMode};
 use crate::journal::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Scratch};
 use crate::journal::directory::Directory;
 use crate::journal::error::OpenError;
-use crate::journal::format::change::{AppendMeta, Change, Entry, LargeFile, Recipients};
+use crate::journal::format::change::{AppendMeta, Change, Entry, LargeFile};
 use crate::journal::format::lsn::Lsn;
-use crate::journal::index::reader::read_with_meta;
+use crate::journal::index::reader::decode;
 use crate::journal::index::{
     Changes, CorruptPage, Index, Operation, Reference, Snapshot, TransactionChange, TransactionSnapshot,
 };
@@ -418,7 +418,7 @@ struct Copier<'a> {
     bytes: usize,
     /// The location of each copied record in the new journal, keyed by its LSN in the old journal.
     locations: HashMap<Lsn, NewLocation>,
-    /// The outcome of reading each source record, keyed by LSN. Several subscriptions can share a record, so
+    /// The outcome of reading each source record, keyed by LSN. Several recipients can share a record, so
     /// this cache prevents the record from being copied twice.
     read_results: HashMap<Lsn, Result<(), String>>,
 }
@@ -457,31 +457,21 @@ impl Copier<'_> {
         reference: &Reference,
         transaction: Option<&StoreTransaction>,
     ) -> Result<(), String> {
-        let read = read_with_meta(&self.view.segments, stored, reference);
-        let (AppendMeta { stored, recipients: to, enqueue_reason, delivery_time, .. }, message) =
-            read.map_err(|error| error.to_string())?;
-        let transaction = transaction.cloned();
-        let operation = match to {
-            Recipients::Queue(queue) => StoreOperation::Append {
-                stored,
-                queue,
-                reason: enqueue_reason,
-                message,
-                delivery_time,
-                transaction,
-            },
-            Recipients::Subscriptions(topic, subscriptions) => StoreOperation::Publish {
-                stored,
-                topic,
-                subscriptions,
-                reason: enqueue_reason,
-                message,
-                delivery_time,
-                transaction,
-            },
+        let decoded = decode(&self.view.segments, stored, reference).map_err(|error| error.to_string())?;
+        let AppendMeta { stored, recipients, enqueue_reason, delivery_time, .. } = decoded.record.meta()?;
+        let operation = StoreOperation::Append {
+            stored,
+            recipients,
+            reason: enqueue_reason,
+            message: decoded.original,
+            delivery_time,
+            transaction: transaction.cloned(),
         };
         let encoded =
             Submission::new(&[operation], self.large_threshold).map_err(|error| error.to_string())?;
+        if encoded.records() > 1 {
+            return Err("its recipients do not fit in one record of the new journal".to_owned());
+        }
         self.bytes += encoded.len();
         self.buffered.push(encoded);
         self.source_lsns.push(reference.lsn);

@@ -581,9 +581,9 @@ impl Core {
 /// Returns the transaction, if any, that must not commit if `operation` cannot be written.
 fn invalidated_transaction(operation: &StoreOperation) -> Option<StoreTransaction> {
     match operation {
-        StoreOperation::Append { transaction, .. }
-        | StoreOperation::Publish { transaction, .. }
-        | StoreOperation::Remove { transaction, .. } => transaction.clone(),
+        StoreOperation::Append { transaction, .. } | StoreOperation::Remove { transaction, .. } => {
+            transaction.clone()
+        }
         StoreOperation::Rollback(transaction) => Some(transaction.clone()),
         StoreOperation::Prepare(_)
         | StoreOperation::Commit(_)

@@ -293,7 +293,8 @@ proptest! {
             let _ = crate::journal::format::record::read_change(record);
             let read = crate::journal::format::record::StoredMessage::read(&bytes::Bytes::copy_from_slice(record));
             if let Ok(message) = read {
-                let _ = message.message(|_| Err::<Vec<u8>, &str>("no file"));
+                let _ = message.meta();
+                let _ = message.message(|_, _| Err::<Vec<u8>, &str>("no file"));
             }
         }
     }

@@ -19,7 +19,7 @@ use super::segments::Segments;
 use super::write::submission::Submission;
 use super::write::writer::{WriteClass, WriteError, WriteResult, Writer};
 use crate::fs::SimFileSystem;
-use crate::store::{DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+use crate::store::{Addressee, DeliveryState, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 /// A seeded `SplitMix64` generator.
 pub(super) struct TestRng(pub(super) u64);
@@ -94,7 +94,7 @@ fn segment(base: u64) -> PathBuf {
 fn append(stored: u64, bytes: usize) -> StoreOperation {
     StoreOperation::Append {
         stored: StoredId(stored),
-        queue: Destination::queue("orders").unwrap(),
+        recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
         reason: EnqueueReason::Sent,
         message: Arc::new(Message::text("x".repeat(bytes))),
         transaction: None,
@@ -103,13 +103,14 @@ fn append(stored: u64, bytes: usize) -> StoreOperation {
 }
 
 fn append_in(transaction: &StoreTransaction, stored: u64, bytes: usize) -> StoreOperation {
-    let StoreOperation::Append { stored, queue, reason: enqueue_reason, message, .. } = append(stored, bytes)
+    let StoreOperation::Append { stored, recipients, reason: enqueue_reason, message, .. } =
+        append(stored, bytes)
     else {
         unreachable!("`append` always returns an `Append`")
     };
     StoreOperation::Append {
         stored,
-        queue,
+        recipients,
         reason: enqueue_reason,
         message,
         transaction: Some(transaction.clone()),

@@ -13,9 +13,9 @@ use proptest::option;
 use proptest::prelude::*;
 
 use super::*;
-use crate::journal::format::change::{AppendMeta, Change, Recipients};
+use crate::journal::format::change::{AppendMeta, Change};
 use crate::journal::index::reader::read_message;
-use crate::store::{DeliveryState, RemoveReason, SubscriptionName};
+use crate::store::{DeliveryState, RemoveReason, SubscriptionName, readdress};
 
 fn text() -> impl Strategy<Value = String> {
     prop::collection::vec(any::<char>(), 0..12).prop_map(String::from_iter)
@@ -129,6 +129,15 @@ fn subscription() -> impl Strategy<Value = SubscriptionName> {
         .prop_map(|(client_id, name)| SubscriptionName { client_id: client_id.into(), name: name.into() })
 }
 
+fn addressee() -> impl Strategy<Value = Addressee> {
+    (destination(), option::of(subscription()), option::of(destination()), any::<bool>()).prop_map(
+        |(destination, subscription, header, is_own)| {
+            let header = if is_own { Some(destination.clone()) } else { header };
+            Addressee { destination, subscription, header }
+        },
+    )
+}
+
 fn operation() -> impl Strategy<Value = StoreOperation> {
     let stored = || any::<u64>().prop_map(StoredId);
     let enqueue_reason = || prop::sample::select(vec![EnqueueReason::Sent, EnqueueReason::MovedIn]);
@@ -150,19 +159,14 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
         },
     );
     prop_oneof![
-        4 => (stored(), destination(), enqueue_reason(), message(), option::of(transaction())).prop_map(
-            |(stored, queue, enqueue_reason, message, transaction)| {
-                StoreOperation::Append { stored, queue, reason: enqueue_reason, message: Arc::new(message), transaction, delivery_time: None }
-            }
-        ),
         1 => (stored(), prop::sample::select(reasons), option::of(transaction()))
             .prop_map(|(stored, reason, transaction)| StoreOperation::Remove { stored, reason, transaction }),
         1 => (stored(), state).prop_map(|(stored, state)| StoreOperation::DeliveryState { stored, state }),
-        4 => (stored(), destination(), prop::collection::vec(subscription(), 0..4), enqueue_reason(), message(), option::of(transaction()))
-            .prop_map(|(stored, topic, subscriptions, enqueue_reason, message, transaction)| {
+        8 => (stored(), prop::collection::vec(addressee(), 0..4), enqueue_reason(), message(), option::of(transaction()))
+            .prop_map(|(stored, recipients, reason, message, transaction)| {
                 let stored = StoredId(stored.0.min(u64::MAX - 4));
-                let message = Arc::new(message);
-                StoreOperation::Publish { stored, topic, subscriptions, reason: enqueue_reason, message, transaction, delivery_time: None }
+                let (recipients, message) = (recipients.into(), Arc::new(message));
+                StoreOperation::Append { stored, recipients, reason, message, transaction, delivery_time: None }
             }),
         1 => (subscription(), destination(), any::<(bool, bool)>(), option::of(".{0,9}".prop_map(Arc::from))).prop_map(
             |(subscription, topic, (no_local, shared), selector)| {
@@ -183,21 +187,8 @@ fn operation() -> impl Strategy<Value = StoreOperation> {
 /// encoded size, so it is copied from the actual result, `found`.
 fn expected(operation: &StoreOperation, found: &Change) -> Change {
     match operation.clone() {
-        StoreOperation::Append { stored, queue, reason: enqueue_reason, message, transaction, .. } => {
-            let to = Recipients::Queue(queue);
-            Change::Append(appended(found, (stored, to, enqueue_reason), &message, transaction))
-        }
-        StoreOperation::Publish {
-            stored,
-            topic,
-            subscriptions,
-            reason: enqueue_reason,
-            message,
-            transaction,
-            ..
-        } => {
-            let to = Recipients::Subscriptions(topic, subscriptions);
-            Change::Append(appended(found, (stored, to, enqueue_reason), &message, transaction))
+        StoreOperation::Append { stored, recipients, reason, message, transaction, .. } => {
+            Change::Append(appended(found, (stored, recipients, reason), &message, transaction))
         }
         StoreOperation::CreateSubscription { subscription, topic, no_local, selector, shared } => {
             Change::CreateSubscription { subscription, topic, no_local, selector, shared }
@@ -219,7 +210,7 @@ fn expected(operation: &StoreOperation, found: &Change) -> Change {
 
 fn appended(
     found: &Change,
-    (stored, to, enqueue_reason): (StoredId, Recipients, EnqueueReason),
+    (stored, to, enqueue_reason): (StoredId, Arc<[Addressee]>, EnqueueReason),
     message: &Message,
     transaction: Option<StoreTransaction>,
 ) -> AppendMeta {
@@ -242,14 +233,10 @@ fn appended(
     }
 }
 
-/// Returns `(first stored id, number of ids, message)` for an append or publish, and `None` for other
-/// operations.
-fn message_of(operation: &StoreOperation) -> Option<(StoredId, usize, &Arc<Message>)> {
+/// Returns `(first stored id, recipients, message)` for an append, and `None` for other operations.
+fn message_of(operation: &StoreOperation) -> Option<(StoredId, &[Addressee], &Arc<Message>)> {
     match operation {
-        StoreOperation::Append { stored, message, .. } => Some((*stored, 1, message)),
-        StoreOperation::Publish { stored, subscriptions, message, .. } => {
-            Some((*stored, subscriptions.len(), message))
-        }
+        StoreOperation::Append { stored, recipients, message, .. } => Some((*stored, recipients, message)),
         _ => None,
     }
 }
@@ -275,13 +262,13 @@ proptest! {
         for (operation, entry) in operations.iter().zip(&entries) {
             prop_assert_eq!(&entry.change, &expected(operation, &entry.change));
             // Skip duplicate ids. The broker never produces them, and they would share a large message file.
-            if let Some((stored, id_count, message)) = message_of(operation)
+            if let Some((stored, recipients, message)) = message_of(operation)
                 && operations.iter().filter_map(message_of).filter(|(other, ..)| *other == stored).count() == 1
             {
-                for index in 0..id_count {
+                for (index, to) in recipients.iter().enumerate() {
                     let reference = reference(entry);
                     let read = read_message(&journal.segments, stored.nth(index), &reference);
-                    prop_assert_eq!(read.as_ref(), Ok(message));
+                    prop_assert_eq!(read, Ok(readdress(message, to.header.as_ref())));
                 }
             }
         }
@@ -292,13 +279,13 @@ proptest! {
 fn delivery_count_header_is_not_written_to_the_journal() {
     let mut journal = Journal::new(8_192);
     let received = Message::text("x").received(7);
-    let StoreOperation::Append { stored, queue, reason: enqueue_reason, .. } = append(1, 0) else {
+    let StoreOperation::Append { stored, recipients, reason: enqueue_reason, .. } = append(1, 0) else {
         unreachable!()
     };
     let message = Arc::new(received.clone());
     let operation = StoreOperation::Append {
         stored,
-        queue,
+        recipients,
         reason: enqueue_reason,
         message,
         transaction: None,

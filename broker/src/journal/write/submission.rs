@@ -48,26 +48,41 @@ impl Submission {
         };
         let mut last_transaction = None;
         for operation in operations {
-            let start = encoded.bytes.len();
-            let (change, large) = record::put_record(&mut encoded.bytes, operation, large_threshold)
-                .map_err(|_| too_large("a string or body exceeds 4 GiB"))?;
-            let length = encoded.bytes.len() - start;
-            if length as u64 > large_threshold {
+            encoded.encode(operation, large_threshold, &mut last_transaction)?;
+        }
+        Ok(encoded)
+    }
+
+    fn encode(
+        &mut self,
+        operation: &StoreOperation,
+        large_threshold: u64,
+        last_transaction: &mut Option<StoreTransaction>,
+    ) -> Result<(), StoreError> {
+        let start = self.bytes.len();
+        let (change, large) = record::put_record(&mut self.bytes, operation, large_threshold)
+            .map_err(|_| too_large("a string or body exceeds 4 GiB"))?;
+        let length = self.bytes.len() - start;
+        if length as u64 > large_threshold {
+            let Some(halves) = split_recipients(operation) else {
                 return Err(too_large(&format!(
                     "record metadata is {length} bytes (limit {large_threshold})"
                 )));
-            }
-            let length = u32::try_from(length).map_err(|_| too_large("record exceeds 4 GiB"))?;
-            encoded.size_estimate += max_change_size(&change);
-            let transaction = change.opened_transaction();
-            if transaction.is_some() && transaction != last_transaction {
-                encoded.size_estimate += transaction.as_ref().map(max_transaction_size).unwrap_or_default();
-                last_transaction = transaction;
-            }
-            encoded.records.push(RecordSpan { start, length, reuses_row: false, change });
-            encoded.large.extend(large);
+            };
+            drop(large);
+            self.bytes.truncate(start);
+            return halves.iter().try_for_each(|half| self.encode(half, large_threshold, last_transaction));
         }
-        Ok(encoded)
+        let length = u32::try_from(length).map_err(|_| too_large("record exceeds 4 GiB"))?;
+        self.size_estimate += max_change_size(&change);
+        let transaction = change.opened_transaction();
+        if transaction.is_some() && transaction != *last_transaction {
+            self.size_estimate += transaction.as_ref().map(max_transaction_size).unwrap_or_default();
+            *last_transaction = transaction;
+        }
+        self.records.push(RecordSpan { start, length, reuses_row: false, change });
+        self.large.extend(large);
+        Ok(())
     }
 
     pub(crate) fn empty() -> Self {
@@ -196,6 +211,21 @@ impl Submission {
             entries.push(Entry { lsn: record_lsn, length: record.length, change: record.change.clone() });
         }
     }
+}
+
+/// Divides an append whose recipient list does not fit in one record. Returns `None` unless there are several
+/// recipients.
+fn split_recipients(operation: &StoreOperation) -> Option<[StoreOperation; 2]> {
+    let StoreOperation::Append { recipients: all, .. } = operation else { return None };
+    let middle = all.len() / 2;
+    let part = |range: Range<usize>| {
+        let mut part = operation.clone();
+        if let StoreOperation::Append { stored, recipients, .. } = &mut part {
+            (*stored, *recipients) = (stored.nth(range.start), all[range].into());
+        }
+        part
+    };
+    (middle > 0).then(|| [part(0..middle), part(middle..all.len())])
 }
 
 fn is_send(operation: &StoreOperation) -> bool {

@@ -14,7 +14,7 @@ use hashlink::LinkedHashMap;
 
 use crate::internal::{self, DUPLICATE_ID_QUEUE};
 use crate::machine::ids::TransactionKey;
-use crate::store::{EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 const MAX_ID_BYTES: usize = 512;
 
@@ -53,7 +53,8 @@ impl DuplicateKey {
         headers.message_id =
             Some(MessageId { producer: format!("{}\n{}", self.destination, self.id).into(), sequence: 0 });
         let (reason, message) = (EnqueueReason::MovedIn, Arc::new(record));
-        Some(StoreOperation::Append { stored, queue, reason, message, delivery_time: None, transaction })
+        let recipients = [Addressee::queue(queue)].into();
+        Some(StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction })
     }
 
     pub(crate) fn from_record(id: &MessageId) -> Option<Self> {

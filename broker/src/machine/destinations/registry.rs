@@ -12,14 +12,14 @@ use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::machine::cache::RoutedMessage;
+use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
 use crate::stats::DestinationStats;
-use crate::store::{EnqueueReason, StoreOperation, StoreTransaction};
+use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 
 /// All queues and topics.
 ///
@@ -336,49 +336,47 @@ impl Destinations {
         })
     }
 
-    /// Builds the store operations that persist `routed` and its forwarded copies. The caller must write them
-    /// in one batch. The `transaction` closure supplies the enclosing store transaction, and is called only if
-    /// the message is persisted.
-    pub(crate) fn append_operations(
-        &self,
-        routed: &RoutedMessage,
-        arrival: EnqueueReason,
-        mut transaction: impl FnMut() -> Option<StoreTransaction>,
-    ) -> Vec<StoreOperation> {
-        let mut append = |routed| self.append_operation(routed, arrival, &mut transaction);
-        let mut operations = append(routed).map_or_else(Vec::new, |first| vec![first]);
-        operations.extend(routed.forwards.iter().filter_map(append));
-        operations
-    }
-
-    /// Builds the store operation that persists `routed` for its own destination, excluding any copies that
-    /// are forwarded to other destinations. Returns `None` if the message does not need to be stored.
+    /// Builds the store operation that persists `routed` for all of its recipients. Returns `None` if none of
+    /// them stores the message. The `transaction` closure supplies the enclosing store transaction, and is
+    /// called only if the message is persisted.
     pub(crate) fn append_operation(
         &self,
         routed: &RoutedMessage,
-        arrival: EnqueueReason,
+        reason: EnqueueReason,
         transaction: impl FnOnce() -> Option<StoreTransaction>,
     ) -> Option<StoreOperation> {
-        let message = routed.message.body().filter(|_| routed.message.is_persistent()).cloned()?;
-        let name = |(queue, _): &(QueueKey, _)| self.queue(*queue)?.durable_name().cloned();
-        Some(match routed.target {
-            Target::Queue(key) => StoreOperation::Append {
-                stored: routed.message.id(),
-                queue: self.queue(key).expected().filter(|it| it.is_persistent())?.destination().clone(),
-                reason: arrival,
-                message,
-                transaction: transaction(),
-                delivery_time: None,
-            },
-            Target::Topic(_) => StoreOperation::Publish {
-                stored: routed.copies.first()?.1.id(),
-                topic: self.name(routed.target).expected()?.clone(),
-                subscriptions: routed.copies.iter().map(name).collect::<Option<_>>().expected()?,
-                reason: arrival,
-                message,
-                transaction: transaction(),
-                delivery_time: None,
-            },
+        if !routed.message.is_persistent() {
+            return None;
+        }
+        let parts = std::iter::once(routed).chain(&routed.forwards);
+        let mut copies = parts.flat_map(|part| self.stored_copies(part)).peekable();
+        let (queue, first) = copies.next()?;
+        let (stored, message) = (first.id(), Arc::clone(first.body().expected()?));
+        let mut recipients: Arc<[Addressee]> = Arc::<[Addressee; 1]>::clone(queue.addressee());
+        if copies.peek().is_some() {
+            let all = std::iter::once((queue, first)).chain(copies).enumerate();
+            let address = |(index, (queue, copy)): (usize, (&Queue, &MessageRef))| {
+                debug_assert_eq!(copy.id(), stored.nth(index), "stored copies must have consecutive ids");
+                let header = copy.body().expected().and_then(|it| it.headers().destination.clone());
+                let header = if header == message.headers().destination { None } else { header };
+                Addressee { header, ..queue.addressee()[0].clone() }
+            };
+            recipients = all.map(address).collect();
+        }
+        let transaction = transaction();
+        Some(StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction })
+    }
+
+    /// Returns the queues that store `routed` and their references to it, ignoring its `forwards`.
+    pub(crate) fn stored_copies<'a>(
+        &'a self,
+        routed: &'a RoutedMessage,
+    ) -> impl Iterator<Item = (&'a Queue, &'a MessageRef)> {
+        let own = if let Target::Queue(key) = routed.target { Some((key, &routed.message)) } else { None };
+        let copies = routed.copies.iter().map(|(key, copy)| (*key, copy)).chain(own);
+        copies.filter_map(|(key, copy)| {
+            let queue = self.queue(key).expected()?;
+            queue.stores(copy).then_some((queue, &**copy))
         })
     }
 

@@ -238,9 +238,8 @@ impl Machine {
         };
         let removal = source.as_ref().and_then(|source| source.store_operation());
         let Some(routed) = self.route_send(Arc::new(message), NO_CONNECTION).expected() else { return };
-        let appends = self.destinations.append_operations(&routed, reason, || None);
-        if !appends.is_empty() {
-            let operations = removal.into_iter().chain(appends).collect();
+        if let Some(append) = self.destinations.append_operation(&routed, reason, || None) {
+            let operations = removal.into_iter().chain([append]).collect();
             self.writes.record_transfer(operations, OnStored::AdminTransfer { request, routed, source });
         } else {
             // The target destination does not store the message, so enqueue it there before removing the

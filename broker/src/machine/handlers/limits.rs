@@ -18,7 +18,7 @@ use corriere_core::provider::{Cause, Event};
 
 use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
-use crate::machine::cache::ReleasePlan;
+use crate::machine::cache::{HEADER_BYTES, ReleasePlan};
 use crate::machine::errors::{Expected, invalid_destination};
 use crate::machine::ids::{EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
@@ -34,7 +34,7 @@ impl Machine {
     ///
     /// A send to several destinations is admitted or blocked as a whole. If any of them are full, the full
     /// destination with the strictest `FullPolicy` decides. Otherwise, the destination that uses the most
-    /// memory decides.
+    /// memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let deciding = self.split_demand(demand).into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
@@ -46,6 +46,7 @@ impl Machine {
             Some((
                 self.reached_destination_limit(part, target).map(|_| strictness),
                 self.cache.used_by(target),
+                strictness,
             ))
         });
         deciding.unwrap_or_else(|| demand.clone())
@@ -169,17 +170,28 @@ impl Machine {
     ///
     /// The caller must then admit the send at once, so that other blocked sends do not take that memory.
     pub(super) fn evict_for(&mut self, demand: &Demand, limit: Limit) -> bool {
-        let deciding = self.deciding_demand(demand);
+        let (deciding, used_before) = (self.deciding_demand(demand), self.cache.used());
         if !self.evict_from_recipient(&deciding, limit) {
             return false;
         }
-        let mut others =
-            self.split_demand(demand).into_iter().filter(|it| it.destination != deciding.destination);
-        others.all(|part| {
+        let mut others = self.split_demand(demand);
+        others.retain(|it| it.destination != deciding.destination);
+        let needed = demand.size + HEADER_BYTES * others.len() as u64;
+        for part in others {
             let target = self.destinations.find(&part.destination);
-            let limit = target.and_then(|target| self.reached_destination_limit(&part, target));
-            limit.is_none_or(|limit| self.evict_from_recipient(&part, limit))
-        })
+            if let Some(limit) = target.and_then(|target| self.reached_destination_limit(&part, target)) {
+                if !self.evict_from_recipient(&part, limit) {
+                    return false;
+                }
+            } else if limit == Limit::BrokerMemory
+                && !self.cache.fits(needed)
+                && self.cache.used() + needed > used_before
+            {
+                // A shared body stays in memory until its last recipient drops it.
+                self.evict_from_recipient(&part, limit);
+            }
+        }
+        true
     }
 
     fn evict_from_recipient(&mut self, demand: &Demand, limit: Limit) -> bool {

@@ -1,6 +1,6 @@
 //! Fans out sends to their recipients, attaches wildcard consumers to new queues, and retains topic messages.
 //!
-//! All copies of a send are written in one store batch, so a crash keeps either all of them or none.
+//! All recipients of a send share one store operation, so a crash keeps the message for all of them or none.
 
 use std::sync::Arc;
 
@@ -15,13 +15,6 @@ use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::store::{EnqueueReason, StoreError, StoreOperation, SubscriptionName};
-
-/// The limit on the total size of the copies that are stored when a send fans out to several destinations,
-/// not counting the first copy. If the broker's memory limit is larger, that limit is used instead.
-const FAN_OUT_BYTES: u64 = 256 * 1024 * 1024;
-/// Messages below this size skip the fan-out check, because their copies are unlikely to add up to
-/// [`FAN_OUT_BYTES`].
-const MIN_CHECKED_BYTES: u64 = 16 * 1024;
 
 impl Machine {
     /// Returns whether `message` must be written to the store for `recipient`, one of the destinations that
@@ -42,37 +35,6 @@ impl Machine {
         self.destinations.durable_queues(topic, self.clients.client_id(sender), message).next().is_some()
     }
 
-    /// Rejects a send if storing a copy for each recipient could exhaust memory. The store encodes all copies
-    /// at once in a single batch, so flow control cannot limit the memory that they use.
-    pub(super) fn check_fan_out(
-        &self,
-        sender: ConnectionKey,
-        destination: &Destination,
-        message: &Message,
-    ) -> Result<(), ProviderError> {
-        let can_fan_out = destination.is_topic() || destination.is_composite();
-        if !can_fan_out || !self.pager.is_enabled() || (message.size() as u64) < MIN_CHECKED_BYTES {
-            return Ok(());
-        }
-        let (size, limit) = (message.size() as u64, self.cache.limit().max(FAN_OUT_BYTES));
-        let copies = self
-            .destinations
-            .recipients(destination)
-            .filter(|to| self.stores_copy(sender, to, message))
-            .count() as u64;
-        if copies.saturating_sub(1).saturating_mul(size) <= limit {
-            return Ok(());
-        }
-        Err(ProviderError::ResourceExhausted {
-            message_id: message.headers().message_id.as_ref().map_or_else(String::new, ToString::to_string),
-            destination: destination.to_string(),
-            reason: format!(
-                "{copies} copies of {size} bytes exceed the limit of {limit} bytes for one send; raise \
-                 `broker.memory_limit` above their total size"
-            ),
-        })
-    }
-
     /// Routes a message to every recipient of its destination header. Returns `None` if the destination is a
     /// wildcard or a temporary destination that does not exist.
     pub(super) fn route_send(
@@ -81,30 +43,53 @@ impl Machine {
         sender: ConnectionKey,
     ) -> Option<RoutedMessage> {
         let destination = message.headers().destination.as_ref()?;
-        if destination.is_composite() {
-            let copies = destination.members().map(|member| readdress(&message, member));
-            return copies.filter_map(|copy| self.route_send(copy, sender)).reduce(RoutedMessage::merge);
+        if !destination.is_composite() && self.destinations.forwards(destination).is_empty() {
+            let target = self.destinations.find_or_create(destination)?;
+            return Some(self.route(message, target, sender));
         }
-        let target = self.destinations.find_or_create(destination)?;
-        let mut forwards = self.destinations.forwards(destination);
-        if !forwards.is_empty()
-            && message.is_bridged()
-            && message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some()
-        {
-            forwards.retain(Destination::is_topic);
+        // The store needs consecutive ids. A topic's own reference is not stored, so those get their ids first,
+        // followed by the durable subscriptions and then the stored queues.
+        let (stored_queues, others): (Vec<_>, Vec<_>) = self
+            .resolve_targets(destination, &message)
+            .into_iter()
+            .partition(|(target, header)| matches!(target, Target::Queue(_)) && !header.is_temporary());
+        let insert = |machine: &mut Self, (target, header)| {
+            let copy = machine.cache.insert_shared(&message, &header, target);
+            machine.routed_to(target, copy)
+        };
+        let mut parts: Vec<_> = others.into_iter().map(|to| insert(self, to)).collect();
+        for part in &mut parts {
+            self.add_durable_copies(part, sender);
         }
-        let mut routed = self.route(message, target, sender);
-        for to in forwards {
-            let message = routed.message.body().expected()?;
-            // A wildcard subscriber needs to know the topic to which the message was published.
-            let (target, copy) = if to.is_topic() {
-                (self.destinations.find(&to), Arc::clone(message))
-            } else {
-                (self.destinations.find_or_create(&to), readdress(message, to))
-            };
-            routed.forwards.extend(target.expected().map(|target| self.route(copy, target, sender)));
+        parts.extend(stored_queues.into_iter().map(|to| insert(self, to)));
+        let mut parts = parts.into_iter();
+        let first = parts.next()?;
+        Some(RoutedMessage { forwards: parts.collect(), ..first })
+    }
+
+    /// Returns each queue and topic that a message sent to `destination` reaches, with the `JMSDestination` that
+    /// its consumers see.
+    fn resolve_targets(
+        &mut self,
+        destination: &Destination,
+        message: &Message,
+    ) -> Vec<(Target, Destination)> {
+        let skips_queues =
+            message.is_bridged() && message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some();
+        let mut targets = Vec::new();
+        for member in destination.members() {
+            let Some(target) = self.destinations.find_or_create(&member) else { continue };
+            targets.push((target, member.clone()));
+            for to in self.destinations.forwards(&member) {
+                if to.is_topic() {
+                    // A wildcard subscriber needs to know the topic to which the message was published.
+                    targets.extend(self.destinations.find(&to).expected().map(|it| (it, member.clone())));
+                } else if !skips_queues {
+                    targets.extend(self.destinations.find_or_create(&to).expected().map(|it| (it, to)));
+                }
+            }
         }
-        Some(routed)
+        targets
     }
 
     /// Attaches wildcard consumers to the queues that were created since the last call, and persists the new
@@ -172,13 +157,6 @@ impl Machine {
             }
         }
     }
-}
-
-/// Copies a message and sets the destination of the copy. The copy shares the body and properties.
-fn readdress(message: &Message, destination: Destination) -> Arc<Message> {
-    let mut copy = message.clone();
-    copy.headers_mut().destination = Some(destination);
-    Arc::new(copy)
 }
 
 /// Fails if messages cannot be sent to `destination`.

@@ -39,10 +39,6 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 const LOOKAHEAD: Duration = Duration::from_secs(60);
 /// The minimum number of overdue jobs that one read of an index page puts into memory.
 const MIN_JOBS_PER_SCAN: usize = 16;
-/// While the store is full, a scheduled message with several recipients is delivered only if each recipient's
-/// estimated backlog is below this size. Without this allowance, a store full of such messages could never
-/// drain.
-const FULL_STORE_ALLOWANCE_BYTES: u64 = 1024 * 1024;
 
 impl Machine {
     /// Returns each destination that has scheduled messages and its message count, sorted by kind and name.
@@ -234,17 +230,13 @@ impl Machine {
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
         let next = self.scheduler.calendar().next(&schedule, count, due, now);
         let message = job::delivery(job, target, &schedule, count, now);
-        let needs_space = self.fan_out_needs_store_space(&message, target);
-        if (needs_space && self.admission.store_full_reason().is_some())
-            || !self.make_space_for_firing(&message, target, next.is_none())
-        {
+        if !self.make_space_for_firing(&message, target, next.is_none()) {
             return false;
         }
         let routed = self.route_send(Arc::new(message), NO_CONNECTION);
         let next = next.filter(|_| routed.is_some());
         // A full store accepts a move, but not a copy.
-        let reason =
-            if next.is_some() || needs_space { EnqueueReason::Copied } else { EnqueueReason::MovedIn };
+        let reason = if next.is_some() { EnqueueReason::Copied } else { EnqueueReason::MovedIn };
         // It is too late to cancel the last firing, so its job is in flight.
         let (state, update) = if next.is_some() {
             let state = DeliveryState {
@@ -259,31 +251,15 @@ impl Machine {
             (EntryState::InFlight, removal)
         };
         self.destinations.backlog_mut(at.queue).into_iter().for_each(|it| it.set_state(at.position, state));
-        let appends =
-            routed.iter().flat_map(|routed| self.destinations.append_operations(routed, reason, || None));
-        let operations = std::iter::once(update).chain(appends).collect();
+        let append =
+            routed.as_ref().and_then(|routed| self.destinations.append_operation(routed, reason, || None));
+        let operations = std::iter::once(update).chain(append).collect();
         let newest_subscription = self.scheduler.newest_subscription(stored, job);
         let _usage =
             self.destinations.queue(at.queue).map(|queue| queue.usage().add_consumer()).unwrap_or_default();
         let firing = Firing { job: at, routed, next, newest_subscription, _usage };
         self.writes.record_transfer(operations, OnStored::Firing(Box::new(firing)));
         true
-    }
-
-    /// Returns whether a scheduled message must wait while the store is full. It must wait if it would be
-    /// stored for several recipients, and any of them has an estimated backlog of at least
-    /// [`FULL_STORE_ALLOWANCE_BYTES`].
-    fn fan_out_needs_store_space(&self, message: &Message, target: &Destination) -> bool {
-        let (mut copies, mut longest) = (0_u64, 0_u64);
-        for recipient in
-            self.destinations.recipients(target).filter(|to| self.stores_copy(NO_CONNECTION, to, message))
-        {
-            copies += 1;
-            let Some(recipient) = self.destinations.find(&recipient) else { continue };
-            let queued = self.destinations.longest_queue(recipient).map_or(0, |queue| queue.backlog().len());
-            longest = longest.max(queued + self.destinations.incoming(recipient));
-        }
-        copies > 1 && longest.saturating_mul(message.size() as u64) >= FULL_STORE_ALLOWANCE_BYTES
     }
 
     /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the

@@ -60,7 +60,7 @@ impl Machine {
         }
         internal::check(destination)?;
         DuplicateKey::of(&send.message)?;
-        self.check_fan_out(connection, destination, &send.message)
+        Ok(())
     }
 
     /// Returns whether a message from `sender` would be written to the store.
@@ -98,13 +98,18 @@ impl Machine {
                 return true;
             }
         }
-        // A duplicate of a composite send is counted once, for the first member.
-        let first = headers.destination.as_ref().and_then(|to| to.members().next());
-        let target = first.and_then(|to| self.destinations.find_or_create(&to));
-        if let Some(count) = target.and_then(|target| self.destinations.duplicate_count(target)).expected() {
+        if let Some(count) = self.duplicate_count(&send.message) {
             *count += 1;
         }
         true
+    }
+
+    /// Returns the counter for duplicates of `message`. A duplicate of a composite send is counted once, for the
+    /// first member.
+    fn duplicate_count(&mut self, message: &Message) -> Option<&mut u64> {
+        let first = message.headers().destination.as_ref()?.members().next()?;
+        let target = self.destinations.find_or_create(&first)?;
+        self.destinations.duplicate_count(target)
     }
 
     /// Rejects a send and marks its transaction, if any, rollback-only.
@@ -128,22 +133,23 @@ impl Machine {
                 self.cache.release_routed(routed);
                 return self.confirm(request.id, Err(not_found("transaction", key.1)));
             };
-            // The commit makes the copies atomic, so each copy can be written and paged out separately.
+            let enlist = || Some(transaction.enlist_store());
+            if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist) {
+                self.writes.record(append);
+            }
+            // Each destination's copy is paged out separately.
             for routed in routed.split() {
-                let enlist = || Some(transaction.enlist_store());
-                let append = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist);
                 let stored = routed.message.id();
-                transaction.add_send(routed, append.is_some().then(|| id.clone()));
-                if let Some(append) = append {
-                    self.writes.record(append);
+                let is_stored = self.destinations.stored_copies(&routed).next().is_some();
+                transaction.add_send(routed, is_stored.then(|| id.clone()));
+                if is_stored {
                     self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
                 }
             }
         } else {
-            let appends = self.destinations.append_operations(&routed, EnqueueReason::Sent, || None);
-            if !appends.is_empty() {
+            if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
                 self.dedup.begin_storing(id.clone());
-                self.writes.record_atomic(appends);
+                self.writes.record(append);
                 return self.writes.on_complete(OnStored::Send { routed, message, request });
             }
             self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
@@ -159,19 +165,23 @@ impl Machine {
         target: Target,
         sender: ConnectionKey,
     ) -> RoutedMessage {
-        let (message, mut copies) = (self.cache.insert(message, target), Vec::new());
-        if let Target::Topic(topic) = target
-            && let Some(body) = message.body().expected()
+        let message = self.cache.insert(message, target);
+        let mut routed = self.routed_to(target, message);
+        self.add_durable_copies(&mut routed, sender);
+        routed
+    }
+
+    pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
+        let _usage = self.destinations.add_incoming(target);
+        RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), _usage }
+    }
+
+    pub(super) fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
+        if let Target::Topic(topic) = routed.target
+            && let Some(body) = routed.message.body().expected()
         {
             let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
-            copies.extend(queues.map(|queue| (queue, self.cache.share(&message))));
-        }
-        RoutedMessage {
-            target,
-            message,
-            copies,
-            forwards: Vec::new(),
-            _usage: self.destinations.add_incoming(target),
+            routed.copies.extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
         }
     }
 
@@ -194,7 +204,7 @@ impl Machine {
             }
             Err(StoreError::Full { reason }) => {
                 // The original was not stored, so the resends no longer count as duplicates.
-                if let Some(count) = self.destinations.duplicate_count(routed.target).expected() {
+                if let Some(count) = self.duplicate_count(message) {
                     *count = count.saturating_sub(resends.len() as u64);
                 }
                 self.cache.release_routed(routed);

@@ -9,6 +9,7 @@
 use std::time::Duration;
 
 use crate::machine::cache::SpillState;
+use crate::machine::io::SpillRequest;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
@@ -36,11 +37,16 @@ impl Machine {
                 && entry.has_idle_body()
                 && entry.message().spill_state() == SpillState::Absent
                 && let Some(body) = entry.body().cloned()
+                && let Some(shared) = self.cache.shared_message(entry.message()).cloned()
             {
                 entry.set_spill_state(SpillState::Writing, &mut self.cache);
                 bytes += entry.message().size();
                 spills.writing.push(at);
-                self.context.effects().spill.push((entry.message().id(), body));
+                self.context.effects().spill.push(SpillRequest {
+                    id: entry.message().id(),
+                    message: body,
+                    shared,
+                });
             }
         }
         if let Some(&at) = spills.writing.first() {

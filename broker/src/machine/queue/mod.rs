@@ -35,8 +35,8 @@ use crate::config::BrokerConfig;
 use crate::policy::FullPolicy;
 use crate::stats::DestinationStats;
 use crate::store::{
-    EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason, ScanRange,
-    SubscriptionName,
+    Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
+    ScanRange, SubscriptionName,
 };
 
 #[derive(Debug)]
@@ -73,6 +73,8 @@ pub(crate) struct Queue {
     /// The destination that this queue belongs to. For a subscription queue, this is the subscribed topic.
     destination: Destination,
     kind: QueueKind,
+    /// The recipient list of a message that is stored for this queue alone, which saves an allocation per send.
+    addressee: Arc<[Addressee; 1]>,
     policy: Arc<Policy>,
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
@@ -102,8 +104,13 @@ impl Queue {
         let has_groups = kind.is_shared() && !holds_jobs;
         let drops_oldest = policy.limits.full_policy == FullPolicy::DropOldest;
         let last_value_key = policy.last_value_key.clone();
+        let addressee = match &kind {
+            QueueKind::Durable(_, name) => Addressee::subscription(destination.clone(), name.clone()),
+            _ => Addressee::queue(destination.clone()),
+        };
         Self {
             key,
+            addressee: Arc::new([addressee]),
             policy,
             job_ids: holds_jobs.then(Box::default),
             destination,
@@ -173,6 +180,10 @@ impl Queue {
 
     pub(crate) fn durable_name(&self) -> Option<&SubscriptionName> {
         if let QueueKind::Durable(_, name) = &self.kind { Some(name) } else { None }
+    }
+
+    pub(crate) fn addressee(&self) -> &Arc<[Addressee; 1]> {
+        &self.addressee
     }
 
     pub(crate) fn policy(&self) -> &Policy {

@@ -36,10 +36,10 @@ fn message_is_stored_once_but_acknowledged_separately_by_each_subscription() {
     let sender = harness.connect();
     harness.operations.clear();
     harness.publish(sender, [1]);
-    let [StoreOperation::Publish { stored, subscriptions, .. }] = &*harness.operations else {
+    let [StoreOperation::Append { stored, recipients, .. }] = &*harness.operations else {
         panic!("{:?}", harness.operations)
     };
-    let names: Vec<&str> = subscriptions.iter().map(|subscription| &*subscription.name).collect();
+    let names: Vec<&str> = recipients.iter().map(|to| &*to.subscription.as_ref().unwrap().name).collect();
     assert_eq!(names, ["a", "b", "c"]);
     let second = stored.nth(1);
     let size = message(&prices(), 1).size() as u64;

@@ -12,8 +12,8 @@ use corriere_broker::machine::{
     RequestId,
 };
 use corriere_broker::store::{
-    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recipient, Recovered, RecoveredMessage,
-    ScanRange, StoreError, StoreOperation, StoredId, group_key,
+    Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
+    StoreError, StoreOperation, StoredId, group_key, readdress,
 };
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts as Managed};
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError};
@@ -154,8 +154,9 @@ impl Harness {
         self.loads.extend(effects.load);
         self.scans.extend(effects.scan);
         self.quarantined_pages += effects.quarantined_pages.len();
-        self.spilled.extend(effects.spill.iter().cloned());
-        self.spilling.extend(effects.spill);
+        let spilled = effects.spill.into_iter().map(|request| (request.id, request.message));
+        self.spilled.extend(spilled.clone());
+        self.spilling.extend(spilled);
         effects.remove_spilled.iter().for_each(|id| drop(self.spilled.remove(id)));
         self.warnings.extend(effects.flow_warnings);
         self.quarantined.extend(effects.quarantined);
@@ -204,12 +205,9 @@ impl Harness {
 
     pub(crate) fn stored_message(&self, requested: StoredId) -> Option<Arc<Message>> {
         self.operations.iter().find_map(|operation| match operation {
-            StoreOperation::Append { stored, message, .. } if *stored == requested => {
-                Some(Arc::clone(message))
-            }
-            StoreOperation::Publish { stored, subscriptions, message, .. } => {
-                let is_match = (0..subscriptions.len()).any(|index| stored.nth(index) == requested);
-                is_match.then(|| Arc::clone(message))
+            StoreOperation::Append { stored, recipients, message, .. } => {
+                let to = recipients.get(requested.0.checked_sub(stored.0)? as usize)?;
+                Some(readdress(message, to.header.as_ref()))
             }
             _ => None,
         })
@@ -219,15 +217,10 @@ impl Harness {
     /// returns messages that have been removed.
     pub(crate) fn scan(&self, range: &ScanRange) -> Vec<RecoveredMessage> {
         let appended = self.operations.iter().filter_map(|operation| match operation {
-            StoreOperation::Append { stored, queue, message, .. }
-                if range.recipient == queue.clone().into() =>
-            {
-                Some((*stored, message))
-            }
-            StoreOperation::Publish { stored, subscriptions, message, .. } => {
-                let Recipient::Subscription(name) = &range.recipient else { return None };
-                Some((stored.nth(subscriptions.iter().position(|it| it == name)?), message))
-            }
+            StoreOperation::Append { stored, recipients, message, .. } => Some((
+                stored.nth(recipients.iter().position(|to| to.recipient() == range.recipient)?),
+                message,
+            )),
             _ => None,
         });
         let in_range =

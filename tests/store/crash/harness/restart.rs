@@ -12,7 +12,9 @@ use corriere_core::Message;
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
 use crate::disk::SteppedStore;
-use crate::oracle::{Branch, CheckResult, Definition, Guarantees, Snapshot, SnapshotMessage, Violation};
+use crate::oracle::{
+    Branch, CheckResult, Definition, Guarantees, Snapshot, SnapshotMessage, Violation, copy_id,
+};
 
 /// The error text that `SimFileSystem` uses for injected faults.
 const INJECTED_FAULT_TEXT: &str = "injected fault";
@@ -227,7 +229,7 @@ impl Harness {
                             "{message:?} is parked without having failed in a DLQ"
                         )));
                     }
-                    self.parked.extend(message.headers().message_id.clone());
+                    self.parked.extend([copy_id(message)]);
                 }
             }
             let states = queue.messages.iter().map(|message| message.state);

@@ -9,7 +9,9 @@ use corriere_core::{Destination, Message, MessageId, Timestamp};
 
 use super::durable::{CopyKey, Definition};
 use super::message::Event;
-use super::{CheckResult, Guarantees, Location, Oracle, Outcome, Responses, TransactionKey, Violation};
+use super::{
+    CheckResult, Guarantees, Location, Oracle, Outcome, Responses, TransactionKey, Violation, copy_id,
+};
 
 /// The recovered contents of a store, including message bodies.
 #[derive(Debug, Default)]
@@ -49,12 +51,8 @@ impl SnapshotMessage {
     }
 
     pub(super) fn id(&self) -> MessageId {
-        id_of(&self.message)
+        copy_id(&self.message)
     }
-}
-
-fn id_of(message: &Message) -> MessageId {
-    message.headers().message_id.clone().expect("message has an id")
 }
 
 impl Oracle {
@@ -124,7 +122,7 @@ impl Oracle {
             (message.headers().destination.clone().expect("message has a destination"), message, true)
         });
         for (destination, message, is_prepared) in on_queues.chain(prepared) {
-            let id = id_of(message);
+            let id = copy_id(message);
             let record = self
                 .records
                 .get_mut(&id)

@@ -399,7 +399,7 @@ impl Oracle {
             .flat_map(|branch| &branch.copies)
             .map(|(name, message)| (name, message, Location::Prepared));
         for (name, message, location) in queued.chain(pending) {
-            let id = message.headers().message_id.clone().expect("message has an id");
+            let id = super::copy_id(message);
             let copy = (id, name.clone(), self.durable.states[name].generation);
             let Some(tracked) = self.durable.copies.get_mut(&copy) else {
                 return Err(Violation(format!("unexpected message {} in {name}", copy.0)));

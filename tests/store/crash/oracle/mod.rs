@@ -25,6 +25,16 @@ pub(crate) use transaction::{Outcome, TransactionKey};
 use message::Event;
 use transaction::Transaction;
 
+/// Returns the id under which the oracle tracks a message. The members of a composite destination get the same
+/// message id, so the last digit of the sequence number tells their copies apart.
+pub(crate) fn copy_id(message: &Message) -> MessageId {
+    let id = message.headers().message_id.clone().expect("message has an id");
+    let origin = message.original_destination().or_else(|| message.headers().destination.clone());
+    let member =
+        ["a", "b", "t", "u"].iter().position(|name| origin.as_ref().is_some_and(|it| it.name() == *name));
+    MessageId { sequence: id.sequence * 10 + member.unwrap_or(9) as u64, ..id }
+}
+
 /// A description of a violated invariant.
 #[derive(Clone, Debug)]
 pub(crate) struct Violation(pub(crate) String);
@@ -108,7 +118,7 @@ impl Oracle {
         self.records.get(id)
     }
 
-    /// Records that a client sent a message. `sender` is the client id of the sending connection.
+    /// Records that a client sent a message to one queue or topic. `sender` is the client id of the sending connection.
     pub(crate) fn record_send(
         &mut self,
         request_id: RequestId,
@@ -116,11 +126,8 @@ impl Oracle {
         transaction_key: Option<&TransactionKey>,
         sender: Option<&'static str>,
     ) {
-        let headers = message.headers();
-        let (id, queue) = (
-            headers.message_id.clone().expect("message has an id"),
-            headers.destination.clone().expect("message has a destination"),
-        );
+        let (id, queue) =
+            (copy_id(message), message.headers().destination.clone().expect("message has a destination"));
         let prefix = if queue.is_topic() { "DLQ.topic." } else { "DLQ." };
         let dlq = Destination::queue(&format!("{prefix}{}", queue.name())).expect("valid destination name");
         let mut record = MessageRecord::new(Arc::clone(message), queue, dlq);
@@ -149,7 +156,7 @@ impl Oracle {
     /// Checks and records a dispatch to a consumer.
     pub(crate) fn record_dispatch(&mut self, origin: &Origin, dispatch: &Dispatch) -> CheckResult {
         let from = &origin.destination;
-        let id = dispatch.message.headers().message_id.clone().expect("message has an id");
+        let id = copy_id(&dispatch.message);
         let Some(record) = self.records.get_mut(&id) else {
             return Err(Violation(format!("{id} was delivered but never sent")));
         };

@@ -4,8 +4,7 @@ use std::collections::BTreeSet;
 use std::fmt::Write as _;
 
 use corriere_broker::store::{
-    DeliveryState, LifetimeStats, Recipient, Recovered, RecoveredMessage, StoreOperation, StoreTransaction,
-    StoredId,
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, StoreOperation, StoreTransaction, StoredId,
 };
 
 use super::{ModelMessage, ModelQueue, Staged, StoreModel};
@@ -91,12 +90,9 @@ impl StoreModel {
             let (mut sends, mut acknowledged) = (Vec::new(), Vec::new());
             for operation in self.transactions.get(&name).into_iter().flatten() {
                 match operation {
-                    Staged::Operation(StoreOperation::Append { stored, queue, .. }) => {
-                        sends.push((Recipient::from(queue.clone()), *stored));
-                    }
                     Staged::Operation(StoreOperation::Remove { stored, .. }) => acknowledged.push(*stored),
-                    Staged::Copy { stored, name, generation, .. } if self.exists(*generation) => {
-                        sends.push((Recipient::Subscription(name.clone()), *stored));
+                    Staged::Copy { stored, to, generation, .. } if self.exists(*generation) => {
+                        sends.push((to.recipient(), *stored));
                     }
                     _ => {}
                 }

@@ -10,8 +10,7 @@ use proptest::prelude::*;
 use self::model::{Model, Staged};
 use self::steps::{Step, queue, steps, subscription, topic, transaction, xid};
 use super::*;
-use crate::journal::format::change::Recipients;
-use crate::store::Recipient;
+use crate::store::{Addressee, Recipient};
 
 const SEGMENT_BYTES: u64 = 1_000;
 const RECORD_BYTES: u64 = 100;
@@ -138,7 +137,7 @@ proptest! {
                     large.insert(stored, is_large);
                     Change::Append(AppendMeta {
                         stored,
-                        recipients: Recipients::Queue(queue(to)),
+                        recipients: [Addressee::queue(queue(to))].into(),
                         enqueue_reason: if moved { EnqueueReason::MovedIn } else { EnqueueReason::Sent },
                         priority: Priority::default(),
                         expiration: Some(Timestamp(lsn)),
@@ -152,12 +151,16 @@ proptest! {
                 }
                 Step::Publish { to, moved, producer, transaction: txn, large: is_large } => {
                     let stored = StoredId(model.last_id + 1);
-                    let to: Vec<_> = (0..3).filter(|bit| to & (1 << bit) != 0).map(subscription).collect();
+                    let addressee = |bit| match bit {
+                        0..3 => Addressee::subscription(topic(), subscription(bit)),
+                        _ => Addressee::queue(queue(bit - 3)),
+                    };
+                    let to: Vec<_> = (0..5).filter(|bit| to & (1 << bit) != 0).map(addressee).collect();
                     large.insert(stored, is_large);
                     shared.insert(stored, to.len().max(1) as u64);
                     Change::Append(AppendMeta {
                         stored,
-                        recipients: Recipients::Subscriptions(topic(), to),
+                        recipients: to.into(),
                         enqueue_reason: if moved { EnqueueReason::MovedIn } else { EnqueueReason::Sent },
                         priority: Priority::default(),
                         expiration: None,
@@ -232,7 +235,7 @@ proptest! {
 fn sent(stored: u64, producer: u64, sequence: u64) -> Entry {
     let change = Change::Append(AppendMeta {
         stored: StoredId(stored),
-        recipients: Recipients::Queue(queue(0)),
+        recipients: [Addressee::queue(queue(0))].into(),
         enqueue_reason: EnqueueReason::Sent,
         priority: Priority::default(),
         expiration: None,
@@ -308,7 +311,7 @@ fn replaying_an_older_delivery_attempt_does_not_lower_the_failed_delivery_count(
 fn published(stored: u64, name: u8) -> Entry {
     let mut entry = sent(stored, 1, stored);
     if let Change::Append(appended) = &mut entry.change {
-        appended.recipients = Recipients::Subscriptions(topic(), vec![subscription(name)]);
+        appended.recipients = [Addressee::subscription(topic(), subscription(name))].into();
     }
     entry
 }

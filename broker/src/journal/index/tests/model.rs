@@ -3,10 +3,10 @@
 use std::collections::BTreeMap;
 
 use super::SEGMENT_BYTES;
-use crate::journal::format::change::{AppendMeta, Change, Recipients};
+use crate::journal::format::change::{AppendMeta, Change};
 use crate::store::{
-    DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason, StoreTransaction,
-    StoredId, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, LifetimeStats, Recipient, RecoveredMessage, RemoveReason,
+    StoreTransaction, StoredId, SubscriptionName,
 };
 use corriere_core::Destination;
 
@@ -110,19 +110,15 @@ impl Model {
     /// Returns a copy of the appended message for each target queue or subscription. Subscriptions that do
     /// not exist are skipped.
     pub(super) fn fan_out(&mut self, lsn: u64, appended: &AppendMeta) -> Vec<ModelMessage> {
-        let to: Vec<Option<(Recipient, u64)>> = match &appended.recipients {
-            Recipients::Queue(queue) => {
-                self.totals.entry(queue.clone()).or_default();
-                vec![Some((Recipient::Queue(queue.clone()), 0))]
-            }
-            Recipients::Subscriptions(_, names) => {
-                let owner_of = |name: &SubscriptionName| {
-                    let existing = self.subscriptions.iter().find(|existing| existing.name == *name)?;
-                    Some((Recipient::Subscription(name.clone()), existing.generation))
-                };
-                names.iter().map(owner_of).collect()
-            }
+        let owner_of = |to: &Addressee| {
+            let Some(name) = &to.subscription else {
+                self.totals.entry(to.destination.clone()).or_default();
+                return Some((to.recipient(), 0));
+            };
+            let existing = self.subscriptions.iter().find(|existing| existing.name == *name)?;
+            Some((to.recipient(), existing.generation))
         };
+        let to: Vec<_> = appended.recipients.iter().map(owner_of).collect();
         self.last_id = appended.stored.0 + (to.len() as u64).max(1) - 1;
         let to_message = |(stored, owner): (u64, Option<(Recipient, u64)>)| {
             self.lsns.insert(stored, lsn);

@@ -18,7 +18,7 @@ pub(super) enum Step {
         transaction: Option<u8>,
         large: bool,
     },
-    /// Publishes a message to up to three subscriptions. Each bit of `to` selects one subscription.
+    /// Publishes a message to up to three subscriptions and two queues. Each bit of `to` selects one of them.
     Publish {
         to: u8,
         moved: bool,
@@ -76,7 +76,7 @@ pub(super) fn steps() -> impl Strategy<Value = Vec<Step>> {
             .prop_map(|(queue, moved, producer, transaction, large)| {
                 Step::Append { queue, moved, producer, transaction, large }
             }),
-        4 => (0_u8..8, any::<bool>(), prop::option::of((0_u8..3, any::<u8>())), transaction(), any::<bool>())
+        4 => (prop_oneof![0_u8..8, 0_u8..32], any::<bool>(), prop::option::of((0_u8..3, any::<u8>())), transaction(), any::<bool>())
             .prop_map(|(to, moved, producer, transaction, large)| {
                 Step::Publish { to, moved, producer, transaction, large }
             }),

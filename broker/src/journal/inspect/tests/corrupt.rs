@@ -302,10 +302,9 @@ fn repair_drops_uncommitted_messages_sent_to_a_removed_subscription() {
         selector: None,
         shared: false,
     };
-    let publish = StoreOperation::Publish {
+    let publish = StoreOperation::Append {
         stored: StoredId(1),
-        topic,
-        subscriptions: vec![name.clone()],
+        recipients: [Addressee::subscription(topic, name.clone())].into(),
         reason: EnqueueReason::Sent,
         message: message(1, 10),
         delivery_time: None,

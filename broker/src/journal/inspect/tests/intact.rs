@@ -1,6 +1,7 @@
 //! Tests that the offline tools report no problems in an intact data directory and leave it unmodified.
 
 use super::*;
+use crate::store::readdress;
 
 #[test]
 fn verify_accepts_intact_directory_without_changing_it() {
@@ -110,4 +111,52 @@ fn inspection_tools_reject_an_invalid_source_or_target_directory() {
     assert_eq!(files.paths().iter().filter(|path| path.ends_with("data/lock")).count(), 0);
     let into_itself = repair(&as_dyn(&files), Path::new(DIRECTORY), Path::new(DIRECTORY)).unwrap_err();
     assert!(matches!(into_itself, InspectError::Overlap { .. }), "{into_itself}");
+}
+
+#[test]
+fn shared_bodies_survive_compaction_and_repair() {
+    let files = SimFileSystem::new();
+    let store = open(&files, DIRECTORY).unwrap();
+    let queues = ["a", "b", "c"].map(|name| Destination::queue(name).unwrap());
+    let recipients =
+        queues.clone().map(|queue| Addressee { header: Some(queue.clone()), ..Addressee::queue(queue) });
+    let (inline, large) = (message(1, 300), message(4, 5_000));
+    for (stored, message) in [(1, &inline), (4, &large)] {
+        let (recipients, message) = (recipients.clone().into(), Arc::clone(message));
+        let (stored, reason) = (StoredId(stored), EnqueueReason::Sent);
+        run(
+            &store,
+            vec![StoreOperation::Append {
+                stored,
+                recipients,
+                reason,
+                message,
+                transaction: None,
+                delivery_time: None,
+            }],
+        );
+    }
+    // The record and the large file are named after the first recipient, which no longer needs them.
+    run(&store, vec![StoreOperation::RemoveQueue(queues[0].clone())]);
+    let first_segment = segments(&files, DIRECTORY).remove(0);
+    for stored in 10..30 {
+        send(&store, stored);
+        acknowledge(&store, stored);
+        store.housekeep();
+        store.compact();
+        store.step();
+    }
+    store.checkpoint().unwrap();
+    assert!(!segments(&files, DIRECTORY).contains(&first_segment), "the records should have been relocated");
+    let files = kill(store, &files);
+
+    let (_, lines) = run_dump(&files);
+    let headers: Vec<_> = lines.iter().map(|line| line["headers"]["destination"].as_str().unwrap()).collect();
+    assert_eq!(headers, ["queue://b", "queue://b", "queue://c", "queue://c"]);
+    assert_eq!(repair_and_recover(&files).0.lost, []);
+    let copies = queues[1..].iter().flat_map(|queue| [&inline, &large].map(|it| readdress(it, Some(queue))));
+    assert_eq!(recover_and_load(&files, DEST).1, Vec::from_iter(copies));
+    let is_large =
+        |path: &&PathBuf| path.starts_with(DEST) && path.extension().is_some_and(|it| it == "large");
+    assert_eq!(files.paths().iter().filter(is_large).count(), 1);
 }

@@ -18,8 +18,8 @@ use super::*;
 use crate::fs::{CrashMode, FileSystem, SimFileSystem};
 use crate::journal::{JournalOptions, JournalStore};
 use crate::store::{
-    Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered, RemoveReason,
-    StoreOperation, StoreTransaction, StoredId,
+    Addressee, Attempt, AttemptSlot, Completion, DeliveryState, EnqueueReason, MessageStore, Recovered,
+    RemoveReason, StoreOperation, StoreTransaction, StoredId,
 };
 
 const DIRECTORY: &str = "data/local";
@@ -48,7 +48,10 @@ fn message(stored: u64, bytes: usize) -> Arc<Message> {
 fn append(stored: u64, bytes: usize, transaction: Option<StoreTransaction>) -> StoreOperation {
     StoreOperation::Append {
         stored: StoredId(stored),
-        queue: Destination::queue(if stored.is_multiple_of(5) { "emails" } else { "orders" }).unwrap(),
+        recipients: [Addressee::queue(
+            Destination::queue(if stored.is_multiple_of(5) { "emails" } else { "orders" }).unwrap(),
+        )]
+        .into(),
         reason: EnqueueReason::Sent,
         message: message(stored, bytes),
         transaction,

@@ -172,10 +172,9 @@ fn full_store_allows_moving_a_message_to_a_subscription() {
     let publish = |enqueue_reason| {
         let mut message = Message::clone(&message(9_000, 300));
         message.headers_mut().message_id = Some(MessageId { producer: "ID:gone".into(), sequence: 1 });
-        StoreOperation::Publish {
+        StoreOperation::Append {
             stored: StoredId(9_000),
-            topic: topic.clone(),
-            subscriptions: vec![name.clone()],
+            recipients: [Addressee::subscription(topic.clone(), name.clone())].into(),
             reason: enqueue_reason,
             message: Arc::new(message),
             transaction: None,

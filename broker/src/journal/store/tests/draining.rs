@@ -109,7 +109,7 @@ impl Simulation {
         let message = message(stored, bytes);
         StoreOperation::Append {
             stored: StoredId(stored),
-            queue,
+            recipients: [Addressee::queue(queue)].into(),
             reason: enqueue_reason,
             message,
             transaction,

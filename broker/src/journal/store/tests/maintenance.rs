@@ -269,10 +269,12 @@ fn compaction_does_not_double_count_a_record_shared_by_several_subscriptions() {
         // In both cases, each subscription holds two records of the same size.
         let mut next = 1;
         for recipients in names.chunks(if is_shared { 4 } else { 1 }).flat_map(|it| [it, it]) {
-            store.ok(vec![StoreOperation::Publish {
+            store.ok(vec![StoreOperation::Append {
                 stored: StoredId(next),
-                topic: topic.clone(),
-                subscriptions: recipients.to_vec(),
+                recipients: recipients
+                    .iter()
+                    .map(|name| Addressee::subscription(topic.clone(), name.clone()))
+                    .collect(),
                 reason: EnqueueReason::Sent,
                 message: message(1, 150),
                 transaction: None,

@@ -24,7 +24,7 @@ use corriere_core::{ConnectionId, Destination, Message, MessageId, Timestamp};
 use super::*;
 use crate::fs::{CrashMode, SimFileSystem};
 use crate::store::{
-    DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
+    Addressee, DeliveryState, EnqueueReason, RecoveredQueue, RemoveReason, StoreEvent, SubscriptionName,
 };
 
 const DIRECTORY: &str = "data/broker";
@@ -150,7 +150,7 @@ fn append_op(
 ) -> StoreOperation {
     StoreOperation::Append {
         stored: StoredId(stored),
-        queue: queue("orders"),
+        recipients: [Addressee::queue(queue("orders"))].into(),
         reason: enqueue_reason,
         message: message(stored, bytes),
         transaction,

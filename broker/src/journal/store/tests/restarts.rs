@@ -40,7 +40,7 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
         store.ok(vec![
             StoreOperation::Append {
                 stored: StoredId(7),
-                queue: queue("DLQ.orders"),
+                recipients: [Addressee::queue(queue("DLQ.orders"))].into(),
                 reason: EnqueueReason::MovedIn,
                 message: message(4, 10),
                 transaction: None,
@@ -217,7 +217,7 @@ fn recovery_restores_only_the_most_recently_active_producers() {
             &store.store,
             vec![StoreOperation::Append {
                 stored: StoredId(stored),
-                queue: queue("orders"),
+                recipients: [Addressee::queue(queue("orders"))].into(),
                 reason: EnqueueReason::Sent,
                 message: Arc::new(message),
                 transaction: None,

@@ -126,7 +126,7 @@ fn transaction_with_failed_operation_cannot_commit() {
         let long = "x".repeat(2_000);
         StoreOperation::Append {
             stored: StoredId(2),
-            queue: queue(&long[..1_000]),
+            recipients: [Addressee::queue(queue(&long[..1_000]))].into(),
             reason: EnqueueReason::Sent,
             message: message(2, 1),
             transaction: Some(StoreTransaction::Local(ConnectionId::from_peer(&long), 1)),
