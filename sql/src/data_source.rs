@@ -2,9 +2,10 @@
 
 use std::fmt;
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use percent_encoding::percent_decode_str;
 use sqlx::any::AnyConnectOptions;
 use sqlx::pool::PoolOptions;
 use sqlx::{AnyConnection, ConnectOptions, Database, Executor, Pool};
@@ -96,6 +97,22 @@ impl DataSource {
         result
             .unwrap_or_else(|elapsed| Err(io::Error::from(elapsed).into()))
             .map_err(self.error("connect to"))
+    }
+
+    /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
+    /// a database server.
+    pub(crate) fn sqlite_files(&self) -> Vec<PathBuf> {
+        if self.dialect != Dialect::Sqlite {
+            return Vec::new();
+        }
+        let path = percent_decode_str(sqlite_path(self.options.database_url.as_str())).decode_utf8_lossy();
+        let (Ok(database), Ok(resolved)) = (std::path::absolute(&*path), std::fs::canonicalize(&*path))
+        else {
+            return Vec::new();
+        };
+        // SQLite puts the other files next to the target of a symbolic link.
+        let sibling = |suffix| PathBuf::from(format!("{}{suffix}", resolved.display()));
+        vec![database, sibling("-wal"), sibling("-shm")]
     }
 
     /// Creates a pool that connects on demand. `DB` must be [`sqlx::Any`] or the driver for this database.

@@ -7,9 +7,6 @@ use loom::thread::{self, JoinHandle};
 use crate::effect_queue::{EffectQueue, QueueGuard};
 use crate::sync::{Mutex, MutexGuard};
 
-/// The sequence number of the effect that simulates blocking I/O. Only a background thread may execute it.
-const BLOCKING: u32 = 2;
-
 struct Runtime {
     /// The effect queue and the number of effects added so far. An effect is just its sequence number.
     state: Mutex<(EffectQueue<u32>, u32)>,
@@ -26,16 +23,15 @@ impl QueueGuard<u32> for MutexGuard<'_, (EffectQueue<u32>, u32)> {
     }
 }
 
-/// Queues `count` effects, then tries to execute up to `budget` queued effects. The `BLOCKING` effect is
-/// executed only if `may_block` is set. Returns whether the background thread must be woken to execute the
-/// rest.
-fn post(runtime: &Runtime, count: u32, budget: usize, may_block: bool) -> bool {
+/// Queues `count` effects, then tries to execute up to `budget` queued effects. Returns whether the
+/// background thread must be woken to execute the rest.
+fn post(runtime: &Runtime, count: u32, budget: usize) -> bool {
     let mut state = runtime.state.lock();
     let (queue, added) = &mut *state;
     queue.pending.extend(*added..*added + count);
     *added += count;
     let execute = |effect| runtime.executed.lock().push(effect);
-    state.try_execute(budget, |effect| may_block || *effect != BLOCKING, execute)
+    state.try_execute(budget, execute)
         && !state.queue().pending.is_empty()
 }
 
@@ -48,10 +44,10 @@ fn concurrent_callers_execute_every_effect_once_and_in_order() {
             let callers: [JoinHandle<()>; 3] = [1, 1, 2].map(|count| {
                 let runtime = Arc::clone(&runtime);
                 thread::spawn(move || {
-                    let mut is_woken = post(&runtime, count, budget, false);
+                    let mut is_woken = post(&runtime, count, budget);
                     // This loop plays the part of the background thread, which runs only when it is woken.
                     while is_woken {
-                        is_woken = post(&runtime, 0, budget, true);
+                        is_woken = post(&runtime, 0, budget);
                     }
                 })
             });

@@ -2,8 +2,12 @@
 
 use std::fs::{self, File, FileType, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::path::Path;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
@@ -12,10 +16,60 @@ use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, Open
 pub struct Disk;
 
 #[derive(Debug)]
-struct DiskFile(File);
+struct DiskFile {
+    file: File,
+    last_seen: Mutex<Option<Sighting>>,
+}
+
+/// Where [`DataFile::is_at`] last found a file.
+///
+/// The journal checks its active segment at every commit. After a `stat` of that file, Linux gives the next write a
+/// new timestamp, which can add an inode write to the fsync. A file cannot leave a directory without changing the
+/// directory's timestamp, so the directory is checked instead.
+#[derive(Debug)]
+struct Sighting {
+    path: PathBuf,
+    /// The device, the inode number and the change time of the directory.
+    directory: (u64, u64, i64, i64),
+    first_seen: Instant,
+    /// Whether the file was still there after the file system's clock had advanced, so that any later change
+    /// gives the directory another timestamp.
+    is_settled: bool,
+}
+
+impl DiskFile {
+    fn new(file: File) -> Arc<Self> {
+        Arc::new(Self { file, last_seen: Mutex::new(None) })
+    }
+
+    fn find(&self, path: &Path) -> io::Result<bool> {
+        let parent = path.parent().filter(|parent| !parent.as_os_str().is_empty());
+        let parent = fs::metadata(parent.unwrap_or(Path::new(".")))?;
+        let directory = (parent.dev(), parent.ino(), parent.ctime(), parent.ctime_nsec());
+        let mut last_seen = self.last_seen.lock();
+        let known = last_seen.take().filter(|it| it.directory == directory && it.path == path);
+        let mut sighting = known.unwrap_or_else(|| Sighting {
+            path: path.to_owned(),
+            directory,
+            first_seen: Instant::now(),
+            is_settled: false,
+        });
+        if !sighting.is_settled {
+            // Some file systems keep only whole seconds.
+            let clock_tick = Duration::from_millis(if parent.ctime_nsec() == 0 { 2_000 } else { 20 });
+            sighting.is_settled = sighting.first_seen.elapsed() >= clock_tick;
+            let (existing, this) = (fs::metadata(path)?, self.file.metadata()?);
+            if (existing.dev(), existing.ino()) != (this.dev(), this.ino()) {
+                return Ok(false);
+            }
+        }
+        *last_seen = Some(sighting);
+        Ok(true)
+    }
+}
 
 #[derive(Debug)]
-struct DiskLock(File);
+struct DiskLock(Arc<DiskFile>);
 
 impl FileSystem for Disk {
     fn create_directory(&self, path: &Path) -> io::Result<()> {
@@ -56,7 +110,7 @@ impl FileSystem for Disk {
             OpenMode::CreateNew => drop(options.create_new(true)),
             OpenMode::OpenOrCreate => drop(options.create(true).truncate(false)),
         }
-        Ok(Arc::new(DiskFile(options.open(path)?)))
+        Ok(DiskFile::new(options.open(path)?))
     }
 
     fn rename(&self, from: &Path, to: &Path) -> io::Result<()> {
@@ -78,18 +132,30 @@ impl FileSystem for Disk {
         let mut file = try_lock(file)?;
         file.set_len(0)?;
         file.write_all(holder.as_bytes())?;
-        Ok(Box::new(DiskLock(file)))
+        Ok(Box::new(DiskLock(DiskFile::new(file))))
     }
 
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
-        Ok(Box::new(DiskLock(try_lock(File::open(path)?)?)))
+        Ok(Box::new(DiskLock(DiskFile::new(try_lock(File::open(path)?)?))))
+    }
+
+    fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        // The trailing `.` makes the call fail for a pipe, which would block it.
+        match DiskFile::new(File::open(directory.join("."))?).try_lock() {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(error),
+            // File systems report the missing support with many different errors.
+            result => Ok(result.ok()),
+        }
     }
 }
 
-impl Lock for DiskLock {
-    fn is_at(&self, path: &Path) -> io::Result<bool> {
-        is_at(&self.0, path)
+impl Lock for DiskLock {}
+
+impl Drop for DiskLock {
+    fn drop(&mut self) {
+        // The file may stay open, in this process or in a child that has not called `exec` yet.
+        _ = self.0.file.unlock();
     }
 }
 
@@ -150,42 +216,38 @@ fn describe_file_type(kind: FileType) -> &'static str {
 }
 
 #[cfg(unix)]
-fn is_at(file: &File, path: &Path) -> io::Result<bool> {
-    use std::os::unix::fs::MetadataExt;
-    let existing = match fs::metadata(path) {
-        Ok(existing) => existing,
-        Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
-            return Ok(false);
-        }
-        Err(error) => return Err(error),
-    };
-    let this = file.metadata()?;
-    Ok((this.dev(), this.ino()) == (existing.dev(), existing.ino()))
-}
-
-#[cfg(unix)]
 impl DataFile for DiskFile {
     fn len(&self) -> io::Result<u64> {
-        Ok(self.0.metadata()?.len())
+        Ok(self.file.metadata()?.len())
     }
 
     fn set_len(&self, length: u64) -> io::Result<()> {
-        self.0.set_len(length)
+        self.file.set_len(length)
     }
 
     fn read_exact_at(&self, buffer: &mut [u8], offset: u64) -> io::Result<()> {
-        std::os::unix::fs::FileExt::read_exact_at(&self.0, buffer, offset)
+        std::os::unix::fs::FileExt::read_exact_at(&self.file, buffer, offset)
     }
 
     fn write_all_at(&self, bytes: &[u8], offset: u64) -> io::Result<()> {
-        std::os::unix::fs::FileExt::write_all_at(&self.0, bytes, offset)
+        std::os::unix::fs::FileExt::write_all_at(&self.file, bytes, offset)
     }
 
     fn sync_data(&self) -> io::Result<()> {
-        self.0.sync_data()
+        self.file.sync_data()
     }
 
     fn is_at(&self, path: &Path) -> io::Result<bool> {
-        is_at(&self.0, path)
+        match self.find(path) {
+            Err(error) if matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory) => {
+                Ok(false)
+            }
+            result => result,
+        }
+    }
+
+    fn try_lock(self: Arc<Self>) -> io::Result<Box<dyn Lock>> {
+        self.file.try_lock()?;
+        Ok(Box::new(DiskLock(self)))
     }
 }

@@ -77,17 +77,20 @@ pub trait FileSystem: Debug + Send + Sync {
     /// # Errors
     /// See [`FileSystem::lock`].
     fn lock_read_only(&self, path: &Path) -> Result<Box<dyn Lock>, LockError>;
-}
 
-/// A file lock that is released on drop.
-pub trait Lock: Debug + Send + Sync {
-    /// Returns `true` if `path` still refers to the locked file. If the file was removed or replaced, the
-    /// lock no longer excludes other processes.
+    /// Locks a directory itself, so that deleting a file in it does not release the lock. Returns `None` if the
+    /// file system cannot lock directories. On NFS, the lock excludes only the processes of this machine.
     ///
     /// # Errors
-    /// Returns the underlying I/O error. A missing path is not an error.
-    fn is_at(&self, path: &Path) -> io::Result<bool>;
+    /// Returns [`io::ErrorKind::WouldBlock`] if the directory is already locked, or the underlying I/O error.
+    fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>>;
 }
+
+/// A lock that is released on drop.
+pub trait Lock: Debug + Send + Sync {}
+
+/// Several locks, which are released in order.
+impl Lock for Vec<Box<dyn Lock>> {}
 
 /// An open file. Every read and write takes an explicit offset, so multiple threads can share the file.
 pub trait DataFile: Debug + Send + Sync {
@@ -135,6 +138,12 @@ pub trait DataFile: Debug + Send + Sync {
     /// # Errors
     /// Returns the underlying I/O error. A missing path is not an error.
     fn is_at(&self, path: &Path) -> io::Result<bool>;
+
+    /// Locks the file through this handle. SMB denies all other handles access to a locked file.
+    ///
+    /// # Errors
+    /// Returns [`io::ErrorKind::WouldBlock`] if the file is already locked, or the underlying I/O error.
+    fn try_lock(self: Arc<Self>) -> io::Result<Box<dyn Lock>>;
 }
 
 /// How a file is opened.

@@ -125,19 +125,23 @@ fn script(files: &dyn FileSystem, root: &Path) -> Vec<String> {
     step(outcome(files.create_directory(&one.join("below/it"))));
     step(outcome(this.is_at(&one.join("below"))));
 
+    let open = || files.open(&one, OpenMode::Existing).unwrap();
+    let file = open();
+    let guard = std::sync::Arc::clone(&file).try_lock().unwrap();
+    step(outcome(open().try_lock().map(drop)));
+    drop(guard);
+    step(outcome(open().try_lock().map(drop)));
+
     let lock = data.join("lock");
     step(holder(files.lock_read_only(&lock)));
     let guard = files.lock(&lock, "the first, which has a long name").unwrap();
     step(holder(files.lock(&lock, "another")));
     step(holder(files.lock_read_only(&lock)));
-    step(outcome(guard.is_at(&lock)));
     drop(guard);
     let guard = files.lock_read_only(&lock).unwrap();
     step(holder(files.lock(&lock, "another")));
     files.remove(&lock).unwrap();
-    step(outcome(guard.is_at(&lock)));
     let next = files.lock(&lock, "the next one").unwrap();
-    step(format!("{:?} {:?}", guard.is_at(&lock).unwrap(), next.is_at(&lock).unwrap()));
     drop(guard);
     step(holder(files.lock(&lock, "another")));
     drop(next);

@@ -52,10 +52,6 @@ impl AttemptsFile {
         }
     }
 
-    pub(crate) fn file(&self) -> Arc<dyn DataFile> {
-        Arc::clone(&self.file)
-    }
-
     /// Writes a delivery attempt to `slot`, or clears the slot if `attempt` is `None`. Does not fsync.
     pub fn record(&self, slot: AttemptSlot, attempt: Option<Attempt>) {
         let bytes = attempt.map_or([0; SLOT_BYTES], |it| encode(it.stored, it.delivery, 0));

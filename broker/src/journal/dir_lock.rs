@@ -1,110 +1,79 @@
-//! Verifies that a running broker still owns its data directory.
+//! Keeps a data directory to one writer, whatever an operator deletes or replaces.
 //!
-//! If the lock file or the directory is deleted, a second process can lock the same path while this process
-//! still uses the unlinked files. The store therefore checks ownership before creating a file and at every
-//! checkpoint. The store fails if it is no longer the owner.
+//! | Lock on | Excludes |
+//! | --- | --- |
+//! | The directory itself | Every process on this machine, even if all files are deleted |
+//! | The file `lock`, which names its holder | Other machines, also while the store is being created |
+//! | The checkpoint | Other machines after `lock` has been deleted, because no store opens without its checkpoint |
+//!
+//! No lock helps if the directory is renamed, or is replaced with a copy that another process then opens. The store
+//! therefore checks that its open files are still in place before it confirms a write, and before it creates,
+//! renames or deletes a file. It fails if they are not.
 
 use std::io;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
+use super::checkpoint::Checkpoint;
 use super::directory::Directory;
-use super::error::OpenError;
-use crate::fs::{DataFile, FileSystem, Lock, OpenMode};
+use crate::fs::{DataFile, Lock};
 
-/// This process's lock on the data directory.
+/// This process's locks on the data directory.
 #[derive(Debug)]
 pub(crate) struct DirLock {
-    files: Arc<dyn FileSystem>,
-    directory: Directory,
-    /// The file lock, or `None` once it has been released.
-    lock: Mutex<Option<Box<dyn Lock>>>,
-    /// An open handle to a file in the data directory, used to detect that the directory was deleted or
-    /// replaced. In either case, the file's path no longer refers to the open file.
-    sentinel: Arc<dyn DataFile>,
+    /// Empty once the locks have been released.
+    locks: Mutex<Vec<Box<dyn Lock>>>,
+    checkpoint: Arc<dyn DataFile>,
+    checkpoint_path: PathBuf,
     /// Set when this process loses ownership of the directory. Prevents further writes.
     crashed: Arc<AtomicBool>,
 }
 
 impl DirLock {
-    /// Creates a `DirLock` from a file lock that is already held. `sentinel` must be an open handle to the
-    /// `attempts` file in `directory`.
+    /// Combines `lock`, the result of [`Directory::lock`], with the lock of `checkpoint`.
     pub(crate) fn new(
-        files: &Arc<dyn FileSystem>,
         directory: &Directory,
         lock: Box<dyn Lock>,
-        sentinel: Arc<dyn DataFile>,
+        checkpoint: &mut Checkpoint,
         crashed: &Arc<AtomicBool>,
     ) -> Self {
         Self {
-            files: Arc::clone(files),
-            directory: directory.clone(),
-            lock: Mutex::new(Some(lock)),
-            sentinel,
+            locks: Mutex::new(checkpoint.lock.take().into_iter().chain([lock]).collect()),
+            checkpoint: Arc::clone(checkpoint.extent().file()),
+            checkpoint_path: directory.checkpoint(),
             crashed: Arc::clone(crashed),
         }
     }
 
-    /// Checks that this process still holds the lock on the data directory.
-    ///
-    /// If the lock file is missing but the directory is intact, this method reacquires the lock. A missing
-    /// lock file shows that no other process has taken over, because that process would have recreated the
-    /// file.
+    /// Checks that the directory's path still leads to the store that this process has locked.
     ///
     /// # Errors
-    /// Fails if the directory was deleted or replaced, or if the lock cannot be reacquired. The store cannot
-    /// recover from this error.
+    /// Fails if the checkpoint or a directory above it was removed or replaced. The store cannot recover from
+    /// this error.
     pub(crate) fn check(&self) -> io::Result<()> {
-        let mut guard = self.lock.lock();
-        let Some(lock) = guard.as_ref() else { return Ok(()) };
-        let path = self.directory.lock_file();
-        // An I/O error here does not prove that the lock was lost.
-        if lock.is_at(&path).unwrap_or(true) {
-            return Ok(());
-        }
-        self.check_same_file(&*self.sentinel, &self.directory.attempts(), self.directory.root())?;
-        let existing = self.files.open(&path, OpenMode::ReadOnly);
-        if !existing.is_err_and(|error| error.kind() == io::ErrorKind::NotFound) {
-            return Err(self.mark_lost(&path, "another process may be using this directory"));
-        }
-        match self.directory.lock(&*self.files) {
-            Ok(reacquired) => {
-                tracing::warn!(file = %path.display(), "lock file was removed; reacquired the lock");
-                *guard = Some(reacquired);
-                Ok(())
-            }
-            Err(OpenError::Locked { holder, .. }) => {
-                Err(self.mark_lost(&path, &format!("the directory is now locked by {holder}")))
-            }
-            Err(error) => Err(self.mark_lost(&path, &format!("cannot reacquire the lock: {error}"))),
-        }
+        self.check_same_file(&*self.checkpoint, &self.checkpoint_path)
     }
 
     /// Checks that `path` still refers to `file`.
     ///
     /// # Errors
-    /// Returns an error that mentions `reported_path` if the file was removed or replaced.
-    pub(crate) fn check_same_file(
-        &self,
-        file: &dyn DataFile,
-        path: &Path,
-        reported_path: &Path,
-    ) -> io::Result<()> {
+    /// See [`DirLock::check`].
+    pub(crate) fn check_same_file(&self, file: &dyn DataFile, path: &Path) -> io::Result<()> {
+        // An I/O error does not prove that the file is gone.
         if file.is_at(path).unwrap_or(true) {
             return Ok(());
         }
-        Err(self.mark_lost(reported_path, "further writes would be lost on restart"))
+        self.crashed.store(true, Ordering::Release);
+        Err(io::Error::other(format!(
+            "{} was removed or replaced while in use: further writes would be lost on restart",
+            path.display()
+        )))
     }
 
     pub(crate) fn release(&self) {
-        drop(self.lock.lock().take());
-    }
-
-    fn mark_lost(&self, path: &Path, reason: &str) -> io::Error {
-        self.crashed.store(true, Ordering::Release);
-        io::Error::other(format!("{} was removed or replaced while in use: {reason}", path.display()))
+        self.locks.lock().clear();
     }
 }

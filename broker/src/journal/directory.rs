@@ -7,7 +7,7 @@ use std::{env, fs, io, process};
 
 use super::error::OpenError;
 use super::format::batch::MAX_SEGMENT_BYTES;
-use crate::fs::{FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
+use crate::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
 /// A broker's data directory.
 #[derive(Clone, Debug)]
@@ -45,48 +45,62 @@ impl Directory {
     /// Fails if this directory is the incomplete output of an interrupted repair.
     pub(crate) fn check_no_unfinished_repair(&self, files: &dyn FileSystem) -> Result<(), OpenError> {
         let path = self.repair_marker();
-        let file = match files.open(&path, OpenMode::ReadOnly) {
+        let source = match read_text(files, &path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-            opened => opened.map_err(OpenError::io(&path))?,
-        };
-        let mut source = Vec::new();
-        if let Ok(length) = file.len() {
-            source.resize(usize::try_from(length.min(4_096)).unwrap_or_default(), 0);
-            // Ignore read errors: only the marker's existence matters.
-            let _ = file.read_exact_at(&mut source, 0);
-        }
-        let source = match String::from_utf8_lossy(&source) {
             // The repair was interrupted before it recorded its source.
-            source if source.is_empty() => "the original directory".to_owned(),
-            source => source.into_owned(),
+            Ok(source) if source.is_empty() => "the original directory".to_owned(),
+            source => source.map_err(OpenError::io(&path))?,
         };
         Err(OpenError::UnfinishedRepair { directory: self.root.clone(), source_directory: source })
     }
 
-    /// Creates the data directory and its subdirectories if necessary, then locks the data directory.
+    /// Creates the data directory and its subdirectories if necessary, then locks the data directory. See
+    /// [`DirLock`](super::dir_lock::DirLock) for the locks.
     pub(crate) fn lock(&self, files: &dyn FileSystem) -> Result<Box<dyn Lock>, OpenError> {
-        for directory in [self.root.clone(), self.root.join("kr-store"), self.journal()] {
+        files.create_directory(&self.root).map_err(OpenError::io(&self.root))?;
+        let root = self.lock_root(files)?;
+        for directory in [self.root.join("kr-store"), self.journal()] {
             files.create_directory(&directory).map_err(OpenError::io(&directory))?;
         }
-        files.lock(&self.lock_file(), &holder()).map_err(|error| self.lock_error(error))
+        let file = files.lock(&self.lock_file(), &holder()).map_err(|error| self.lock_error(error))?;
+        Ok(Box::new(Vec::from_iter([file].into_iter().chain(root))))
     }
 
     /// Locks the directory for inspection. Creates no files other than the lock file.
-    ///
-    /// Returns `None` if the directory is read-only and has no lock file.
-    pub(crate) fn lock_read_only(&self, files: &dyn FileSystem) -> Result<Option<Box<dyn Lock>>, OpenError> {
-        let path = self.lock_file();
+    pub(crate) fn lock_read_only(&self, files: &dyn FileSystem) -> Result<Box<dyn Lock>, OpenError> {
+        let (root, path) = (self.lock_root(files)?, self.lock_file());
         let result = match files.lock(&path, &holder()) {
             Err(LockError::Io(error)) if is_read_only_error(&error) => files.lock_read_only(&path),
             result => result,
         };
-        match result {
-            Err(LockError::Io(error)) if error.kind() == io::ErrorKind::NotFound => Ok(None),
-            result => result.map(Some).map_err(|error| self.lock_error(error)),
+        let file = match result {
+            // A read-only copy need not have a lock file.
+            Err(LockError::Io(error)) if error.kind() == io::ErrorKind::NotFound => None,
+            result => Some(result.map_err(|error| self.lock_error(error))?),
+        };
+        // A broker on another machine may have lost its lock file. The tool does not keep this lock, because it
+        // reads the checkpoint through other handles.
+        match files.open(&self.checkpoint(), OpenMode::Existing).and_then(DataFile::try_lock) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => Err(OpenError::locked(&self.root)),
+            _ => Ok(Box::new(Vec::from_iter(file.into_iter().chain(root)))),
         }
     }
 
-    pub(crate) fn lock_file(&self) -> PathBuf {
+    fn lock_root(&self, files: &dyn FileSystem) -> Result<Option<Box<dyn Lock>>, OpenError> {
+        match files.lock_directory(&self.root) {
+            Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                // Only read the lock file: locking it could make a broker fail that is just starting.
+                let holder = read_text(files, &self.lock_file()).unwrap_or_default();
+                if holder.is_empty() {
+                    return Err(OpenError::locked(&self.root));
+                }
+                Err(OpenError::Locked { directory: self.root.clone(), holder })
+            }
+            result => result.map_err(OpenError::io(&self.root)),
+        }
+    }
+
+    fn lock_file(&self) -> PathBuf {
         self.root.join("lock")
     }
 
@@ -147,6 +161,14 @@ impl Directory {
         let entries = files.list(&journal).map_err(OpenError::io(&journal))?;
         Ok(entries.into_iter().map(|file| file.name))
     }
+}
+
+/// Reads the start of a text file.
+fn read_text(files: &dyn FileSystem, path: &Path) -> io::Result<String> {
+    let file = files.open(path, OpenMode::ReadOnly)?;
+    let mut text = vec![0; usize::try_from(file.len()?.min(4_096)).unwrap_or_default()];
+    file.read_exact_at(&mut text, 0)?;
+    Ok(String::from_utf8_lossy(&text).into_owned())
 }
 
 fn is_spare(name: &str) -> bool {

@@ -149,6 +149,11 @@ impl OpenError {
         move |error| Self::Io { path, error }
     }
 
+    /// Returns the error for a directory whose lock file does not name the process that has locked it.
+    pub(crate) fn locked(directory: &Path) -> Self {
+        Self::Locked { directory: directory.to_owned(), holder: "another process".to_owned() }
+    }
+
     pub(crate) fn scan(error: ScanError, directory: &Path) -> Self {
         let directory = directory.to_owned();
         match error {
@@ -169,6 +174,9 @@ impl OpenError {
         match error {
             CheckpointError::NewerFormat { .. } => Self::NewerFormat { file, reason: error.to_string() },
             CheckpointError::OlderFormat => Self::OlderFormat { directory: directory.to_owned() },
+            CheckpointError::Io(error) if error.kind() == io::ErrorKind::WouldBlock => {
+                Self::locked(directory)
+            }
             CheckpointError::Io(error) => Self::Io { path: file, error },
             CheckpointError::Missing | CheckpointError::Unreadable(_) => {
                 let reason = format!("cannot open the journal's checkpoint: {error}");

@@ -60,6 +60,8 @@ struct SlotWriter {
     free: BTreeSet<AttemptSlot>,
     allocated: u32,
     updates: Vec<SlotUpdate>,
+    /// The consumer of each update.
+    waiting: Vec<ConsumerKey>,
 }
 
 impl AttemptTracker {
@@ -93,7 +95,7 @@ impl AttemptTracker {
         for (slot, value) in slots.iter_mut().zip([latest, oldest]) {
             match value {
                 Some(new) if slot.value.is_some_and(|old| old.attempt == new.attempt) => {}
-                Some(_) => self.writer.write(slot, value),
+                Some(_) => self.writer.write(consumer, slot, value),
                 None => self.writer.clear_if_overcounting(slot, consumer, destinations),
             }
         }
@@ -104,7 +106,7 @@ impl AttemptTracker {
     pub(crate) fn clear(&mut self, consumer: &Consumer, at: EntryKey) {
         for slot in self.slots.get_mut(&consumer.key()).into_iter().flatten() {
             if slot.value.is_some_and(|value| value.at == at) {
-                self.writer.write(slot, None);
+                self.writer.write(consumer, slot, None);
             }
         }
     }
@@ -121,6 +123,10 @@ impl AttemptTracker {
     pub(crate) fn take_updates(&mut self) -> Vec<SlotUpdate> {
         std::mem::take(&mut self.writer.updates)
     }
+
+    pub(crate) fn take_waiting(&mut self) -> impl Iterator<Item = ConsumerKey> {
+        self.writer.waiting.drain(..)
+    }
 }
 
 impl SlotWriter {
@@ -133,10 +139,11 @@ impl SlotWriter {
         })
     }
 
-    fn write(&mut self, slot: &mut Slot, value: Option<SlotValue>) {
+    fn write(&mut self, consumer: &Consumer, slot: &mut Slot, value: Option<SlotValue>) {
         slot.value = value;
         let update = SlotUpdate { slot: self.index_of(slot), attempt: value.map(|value| value.attempt) };
         self.updates.push(update);
+        self.waiting.push(consumer.key());
     }
 
     /// Clears `slot` if its message was requeued with an unchanged delivery count. If the slot were left as
@@ -148,7 +155,7 @@ impl SlotWriter {
                 destinations.backlog(at.queue).and_then(|it| it.find(at.position, attempt.stored))
             && entry.failed_deliveries() < attempt.delivery
         {
-            self.write(slot, None);
+            self.write(consumer, slot, None);
         }
     }
 }

@@ -11,7 +11,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::ids::BatchId;
+use super::ids::{BatchId, ConsumerKey};
 use crate::store::{DispatchMark, StoredId};
 
 const BLOCK_IDS: u64 = u128::BITS as u64;
@@ -40,6 +40,8 @@ pub(crate) struct DispatchMarks {
     /// The number of bitmap blocks that remained after the last sweep for unused blocks. Used to decide when
     /// the next sweep is due.
     retained: usize,
+    /// The consumers that depend on the marks written up to the end of the current step.
+    waiting: Vec<ConsumerKey>,
 }
 
 #[derive(Debug)]
@@ -65,6 +67,17 @@ impl DispatchMarks {
         if !std::mem::replace(&mut block.is_dirty, true) {
             self.dirty.push(number);
         }
+    }
+
+    /// Makes a consumer's deliveries and responses wait until all marks so far are recorded.
+    pub(crate) fn hold(&mut self, consumer: ConsumerKey) {
+        if self.waiting.last() != Some(&consumer) {
+            self.waiting.push(consumer);
+        }
+    }
+
+    pub(crate) fn take_waiting(&mut self) -> Vec<ConsumerKey> {
+        std::mem::take(&mut self.waiting)
     }
 
     /// Returns the bitmaps that changed since the last call, as `(slot, bitmap)` pairs to write to the store.

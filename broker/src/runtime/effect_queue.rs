@@ -34,11 +34,11 @@ pub(super) trait QueueGuard<E> {
     /// Releases the mutex while `work` runs.
     fn with_lock_released(&mut self, work: impl FnOnce());
 
-    /// Executes up to `budget` effects in order and outside the lock, stopping before the first effect that
-    /// `may_run` rejects. Returns `false` if the queue is empty or another thread is executing effects.
+    /// Executes up to `budget` effects in order and outside the lock. Returns `false` if the queue is empty or
+    /// another thread is executing effects.
     ///
     /// If this method returns `true` and effects remain, the caller must wake another thread to execute them.
-    fn try_execute(&mut self, mut budget: usize, may_run: impl Fn(&E) -> bool, execute: impl Fn(E)) -> bool {
+    fn try_execute(&mut self, mut budget: usize, execute: impl Fn(E)) -> bool {
         let queue = self.queue();
         if queue.executor.is_some() || queue.pending.is_empty() {
             return false;
@@ -47,7 +47,7 @@ pub(super) trait QueueGuard<E> {
         let mut batch = std::mem::take(&mut queue.buffer);
         loop {
             let queue = self.queue();
-            let count = queue.pending.iter().take(budget).take_while(|effect| may_run(effect)).count();
+            let count = queue.pending.len().min(budget);
             if count == 0 {
                 (queue.buffer, queue.executor) = (batch, None);
                 return true;

@@ -5,6 +5,7 @@ use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Event, ProviderError};
 
 use super::BrokerRuntime;
+use super::recorder::Records;
 use super::state::Work;
 use crate::machine::{FlowWarning, Input, QuarantinedMessage};
 use crate::store::Completion;
@@ -13,12 +14,11 @@ impl BrokerRuntime {
     /// Executes an effect and catches panics. If the store panics, the broker stops. If a delivery sink
     /// panics, the sink's connection is closed.
     pub(super) fn execute_catching_panic(&self, work: Work) {
-        let calls_store = matches!(work, Work::Store(..) | Work::Record(..) | Work::Load(_) | Work::Scan(..));
+        let calls_store = matches!(work, Work::Store(..) | Work::Load(_) | Work::Scan(..));
         let connection = if let Work::Deliver(connection, ..) = &work { Some(*connection) } else { None };
         let Err(panic) = catch_panic_sync(|| self.execute(work)) else { return };
         if calls_store {
-            tracing::error!(broker = self.name, panic, "message store panicked; stopping the broker");
-            return self.fail(&mut self.lock(), format!("message store panicked: {panic}"));
+            return self.on_store_panic(&panic);
         }
         tracing::error!(broker = self.name, panic, "delivery sink panicked");
         if let Some(connection) = connection {
@@ -26,6 +26,28 @@ impl BrokerRuntime {
                 .queue_event(connection, Event::ConnectionLost { error: ProviderError::ConnectionLost });
             self.disconnect(connection);
         }
+    }
+
+    /// Passes records to the store. Blocks until the store has written them.
+    pub(super) fn record_catching_panic(&self, Records { attempts, marks }: &Records) {
+        let result = catch_panic_sync(|| {
+            if let Some(record) = &self.opened.attempts {
+                attempts.iter().for_each(|update| record(update.slot, update.attempt));
+            }
+            if let Some(record) = &self.opened.dispatches
+                && !marks.is_empty()
+            {
+                record(marks);
+            }
+        });
+        if let Err(panic) = result {
+            self.on_store_panic(&panic);
+        }
+    }
+
+    fn on_store_panic(&self, panic: &str) {
+        tracing::error!(broker = self.name, panic, "message store panicked; stopping the broker");
+        self.fail(&mut self.lock(), format!("message store panicked: {panic}"));
     }
 
     fn execute(&self, work: Work) {
@@ -38,14 +60,6 @@ impl BrokerRuntime {
                     }
                 };
                 self.store.write(batch, Completion::with_hint(completion));
-            }
-            Work::Record(attempts, marks) => {
-                if let Some(record) = &self.opened.attempts {
-                    attempts.into_iter().for_each(|update| record(update.slot, update.attempt));
-                }
-                if let Some(record) = self.opened.dispatches.as_ref().filter(|_| !marks.is_empty()) {
-                    record(&marks);
-                }
             }
             Work::Load(ids) => {
                 let weak_self = self.weak_self.clone();

@@ -3,6 +3,7 @@
 //! The state machine has no thread of its own. A caller locks the broker state, applies its input and appends
 //! the resulting effects to a queue. It then executes the queue, unless another thread is already doing so (see
 //! [`executor`]). Effects run in order and outside the lock, so sinks and stores can call back into the broker.
+//! Dispatch marks and delivery attempts bypass that queue, because writing them blocks (see [`recorder`]).
 //!
 //! No file I/O happens under the lock or on a tokio worker, except in [`BrokerRuntime::stop`].
 
@@ -10,6 +11,8 @@ mod duplicate_ids;
 mod effect_queue;
 mod effects;
 mod executor;
+mod pending;
+mod recorder;
 pub(crate) mod registry;
 mod state;
 mod timer;
@@ -51,7 +54,7 @@ pub(crate) struct BrokerRuntime {
     /// The tokio runtime in which the broker was started. Used to spawn tasks from non-tokio client threads.
     tasks: Option<Handle>,
     state: Mutex<State>,
-    /// Wakes the I/O thread when the next effect writes to a file.
+    /// Wakes the I/O thread when dispatch marks or delivery attempts are due to be written.
     io_wakeup: mpsc::SyncSender<()>,
     /// Wakes the timer task when a thread leaves work unfinished or the next timer deadline moves earlier.
     timer_wakeup: Arc<Notify>,
@@ -86,6 +89,7 @@ impl BrokerRuntime {
         let records =
             recovered.queues.extract_if(.., |it| it.destination.name() == DUPLICATE_ID_QUEUE).next();
         let spill = start_spill_store(&mut config);
+        let send_timeout = config.send_timeout;
         let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
         if let Some(records) = records {
             duplicate_ids::recover(&*store, &records, &mut machine)?;
@@ -100,7 +104,7 @@ impl BrokerRuntime {
             spill,
             tasks: Handle::try_current().ok(),
             io_wakeup,
-            state: Mutex::new(State::new(machine, records_deliveries)),
+            state: Mutex::new(State::new(machine, records_deliveries, send_timeout)),
             timer_wakeup: Arc::new(Notify::new()),
             shutdown_progress: Condvar::new(),
             failure: watch::Sender::new(None),
@@ -127,7 +131,14 @@ impl BrokerRuntime {
     fn on_store_event(&self, event: StoreEvent) {
         match event {
             StoreEvent::Full { reason } => self.post(Input::StoreFull { reason }),
-            StoreEvent::SpaceAvailable => self.post(Input::StoreSpaceAvailable),
+            StoreEvent::Unavailable { reason } => {
+                self.lock().pending.begin_outage();
+                self.post(Input::StoreFull { reason });
+            }
+            StoreEvent::SpaceAvailable => {
+                self.lock().pending.end_outage();
+                self.post(Input::StoreSpaceAvailable);
+            }
             StoreEvent::Failed(error) => self.on_store_failure(&error.to_string()),
         }
     }
@@ -153,9 +164,16 @@ impl BrokerRuntime {
             // could report a commit as rolled back even though recovery will find it committed.
             self.on_store_failure(reason);
         }
-        match hint {
-            CompletionHint::More => self.lock().completed.push((batch, outcome)),
-            CompletionHint::Last => self.post(Input::Stored { batch, outcome }),
+        let mut state = self.lock();
+        if hint == CompletionHint::More {
+            return state.completed.push((batch, outcome));
+        }
+        self.step(&mut state, Input::Stored { batch, outcome });
+        // A thread of the store may wait for that store, which saves each delivery a switch to the I/O thread.
+        if Handle::try_current().is_err() && state.work.executor() != Some(thread::current().id()) {
+            self.run_effects_and_record(&mut state);
+        } else {
+            self.run_effects(&mut state);
         }
     }
 
@@ -238,21 +256,21 @@ impl BrokerRuntime {
             return Receipt::ready(Err(error));
         }
         let request_id = state.next_request_id();
-        let input = if completes_immediately(&command) {
-            let now = self.clock.now();
+        let now = self.clock.now();
+        let (receipt, input) = if completes_immediately(&command) {
             match catch_panic_sync(|| state.machine.step_deferred(now, connection, request_id, command)) {
                 Ok(Some(confirmation)) => {
                     self.defer_effects(state);
                     return Receipt::ready(Ok(confirmation));
                 }
                 // The send was blocked or rejected. An empty step collects its effects.
-                Ok(None) => Input::Tick,
+                Ok(None) => (state.pending.insert_blocked(connection, request_id), Input::Tick),
                 Err(panic) => return Receipt::ready(Err(self.fail_after_panic(&mut state, &panic))),
             }
         } else {
-            Input::Command { connection, request_id, command }
+            let receipt = state.pending.insert(connection, request_id, &command, now);
+            (receipt, Input::Command { connection, request_id, command })
         };
-        let receipt = state.pending_receipt(connection, request_id);
         self.step(&mut state, input);
         self.run_effects(&mut state);
         receipt
@@ -335,10 +353,11 @@ impl BrokerRuntime {
         loop {
             match state.store_state {
                 StoreState::Closed => return,
-                StoreState::Open if state.is_idle() => break,
-                StoreState::Open if state.work.executor().is_none() => {
-                    self.run_effects_with(&mut state, || true);
+                StoreState::Open if state.is_idle() && state.recorder.is_idle() => break,
+                StoreState::Open if state.work.executor().is_none() && !state.is_idle() => {
+                    self.run_effects(&mut state);
                 }
+                StoreState::Open if state.recorder.is_due() => self.run_effects_and_record(&mut state),
                 StoreState::Open | StoreState::Closing => self.shutdown_progress.wait(&mut state),
             }
         }

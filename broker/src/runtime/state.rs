@@ -2,20 +2,23 @@
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::{
-    Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError, Receipt,
+    Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError,
 };
 use corriere_core::{Destination, Message, Timestamp};
 use tokio::sync::oneshot;
 
 use super::effect_queue::EffectQueue;
+use super::pending::{PendingCommand, PendingCommands};
+use super::recorder::{Follows, Recorder, Records};
 use crate::machine::{
     Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
-    RequestId, SlotUpdate, SpillRequest,
+    RequestId, SpillRequest,
 };
 use crate::operation_counts::OperationCounts;
-use crate::store::{DispatchMark, ScanRange, StoreError, StoredId, WriteBatch};
+use crate::store::{ScanRange, StoreError, StoredId, WriteBatch};
 
 pub(super) type Outcome = Result<Confirmation, ProviderError>;
 type AdminResult = Result<OperationCounts, ProviderError>;
@@ -25,12 +28,11 @@ type AdminReplySender = oneshot::Sender<AdminResult>;
 pub(super) struct State {
     pub(super) machine: Machine,
     pub(super) connections: BTreeMap<ConnectionKey, ConnectionEntry>,
-    /// The reply handles of pending commands. Never complete or drop a handle while holding the broker lock,
-    /// because doing so calls a waker, which can run arbitrary code.
-    confirmers: BTreeMap<RequestId, (ConnectionKey, Confirmer)>,
+    pub(super) pending: PendingCommands,
     /// Reply channels of admin requests in progress.
     admin_replies: BTreeMap<RequestId, AdminReplySender>,
     pub(super) work: EffectQueue<Work>,
+    pub(super) recorder: Recorder,
     /// Buffered results of completed store batches. The next call to `step` passes them to the state machine
     /// first.
     pub(super) completed: Vec<(BatchId, Result<(), StoreError>)>,
@@ -81,9 +83,6 @@ pub(super) struct ConnectionEntry {
 #[derive(Debug)]
 pub(super) enum Work {
     Store(BatchId, WriteBatch),
-    /// Writes delivery attempts and dispatch marks (bitmaps of dispatched messages) to the store, for use by
-    /// crash recovery. This is the only effect that may block.
-    Record(Vec<SlotUpdate>, Vec<(u32, DispatchMark)>),
     Load(Vec<StoredId>),
     Scan(PageKey, ScanRange),
     QuarantinePage(Destination, StoreError),
@@ -110,13 +109,14 @@ pub(super) enum Work {
 }
 
 impl State {
-    pub(super) fn new(machine: Machine, records_deliveries: bool) -> Self {
+    pub(super) fn new(machine: Machine, records_deliveries: bool, send_timeout: Duration) -> Self {
         Self {
             machine,
             connections: BTreeMap::new(),
-            confirmers: BTreeMap::new(),
+            pending: PendingCommands::new(send_timeout),
             admin_replies: BTreeMap::new(),
             work: EffectQueue::new(),
+            recorder: Recorder::default(),
             completed: Vec::new(),
             records_deliveries,
             resumes_appends: false,
@@ -183,9 +183,7 @@ impl State {
     /// Detaches the sink of a connection and fails the connection's pending commands.
     pub(super) fn disconnect(&mut self, connection: ConnectionKey) {
         self.remove_connection(connection);
-        let pending = self.confirmers.extract_if(.., |_, (owner, _)| *owner == connection);
-        let confirmers = pending.map(|(_, (_, confirmer))| confirmer).collect();
-        self.work.pending.push_back(Work::Drop(confirmers));
+        self.work.pending.push_back(Work::Drop(self.pending.remove_connection(connection)));
     }
 
     /// Registers the reply channel of an admin request, or fails the request if the broker has stopped.
@@ -199,14 +197,6 @@ impl State {
         let request_id = self.next_request_id();
         self.admin_replies.insert(request_id, reply);
         Ok(request_id)
-    }
-
-    /// Registers a pending command and returns its receipt. The result is delivered through the effect queue,
-    /// so the receipt resolves only after all earlier effects have run.
-    pub(super) fn pending_receipt(&mut self, connection: ConnectionKey, request_id: RequestId) -> Receipt {
-        let (confirmer, receipt) = Receipt::pending();
-        self.confirmers.insert(request_id, (connection, confirmer));
-        receipt
     }
 
     pub(super) fn next_request_id(&mut self) -> RequestId {
@@ -226,7 +216,6 @@ impl State {
     }
 
     pub(super) fn queue_effects(&mut self, effects: Effects, now: Timestamp) {
-        self.wake_at = effects.wake_at;
         self.resumes_appends |= effects.resume_appends;
         for Batch { id, operations, is_awaited } in effects.store {
             let resumes_appends = std::mem::take(&mut self.resumes_appends);
@@ -234,8 +223,9 @@ impl State {
                 .pending
                 .push_back(Work::Store(id, WriteBatch { operations, is_awaited, resumes_appends }));
         }
-        if self.records_deliveries && !(effects.attempts.is_empty() && effects.marks.is_empty()) {
-            self.work.pending.push_back(Work::Record(effects.attempts, effects.marks));
+        if self.records_deliveries {
+            let records = Records { attempts: effects.attempts, marks: effects.marks };
+            self.recorder.add(records, effects.await_records);
         }
         if !effects.load.is_empty() {
             self.work.pending.push_back(Work::Load(effects.load));
@@ -258,7 +248,7 @@ impl State {
         }
         for (connection, batch) in effects.deliveries {
             if let Some(entry) = self.connections.get(&connection) {
-                self.work.pending.push_back(Work::Deliver(connection, Arc::clone(&entry.sink), batch));
+                self.recorder.route_deliveries(connection, &entry.sink, batch, &mut self.work.pending);
             }
         }
         for (request_id, outcome) in effects.admin_results {
@@ -278,10 +268,22 @@ impl State {
             {
                 self.work.pending.push_back(Work::Warn(error.clone()));
             }
-            if let Some((_, confirmer)) = self.confirmers.remove(&request_id) {
-                self.work.pending.push_back(Work::Confirm(confirmer, outcome));
+            if let Some(PendingCommand { connection, follows, confirmer, .. }) =
+                self.pending.remove(request_id)
+            {
+                self.recorder.route(
+                    connection,
+                    follows,
+                    Work::Confirm(confirmer, outcome),
+                    &mut self.work.pending,
+                );
             }
         }
+        // This step has answered the blocked sends that have timed out, so the rest are in the store.
+        while let Some((confirmer, error)) = self.pending.pop_timed_out(now) {
+            self.work.pending.push_back(Work::Confirm(confirmer, Err(error)));
+        }
+        self.wake_at = effects.wake_at.into_iter().chain(self.pending.next_deadline()).min();
     }
 
     /// Returns whether to log a warning for a rejected request. Each kind of error is logged at most once per
@@ -306,7 +308,8 @@ impl State {
 
     pub(super) fn queue_event(&mut self, connection: ConnectionKey, event: Event) {
         if let Some(entry) = self.connections.get(&connection) {
-            self.work.pending.push_back(Work::Notify(Arc::clone(&entry.sink), event));
+            let (follows, sink) = (Follows::event(&event), Arc::clone(&entry.sink));
+            self.recorder.route(connection, follows, Work::Notify(sink, event), &mut self.work.pending);
         }
     }
 
@@ -320,12 +323,21 @@ impl State {
     /// `true`, and with `ConnectionLost` otherwise.
     pub(super) fn stop(&mut self, error: ProviderError, is_failure: bool) {
         if self.stopped.is_none() {
-            let waiting = std::mem::take(&mut self.confirmers).into_values().map(|(_, confirmer)| confirmer);
+            let mut waiting = self.pending.remove_all();
+            for work in self.recorder.take_held() {
+                match work {
+                    Work::Confirm(confirmer, _) => waiting.push(confirmer),
+                    // The dispatch may never be recorded.
+                    Work::Deliver(_, sink, _) => self.work.pending.push_back(Work::Release(sink)),
+                    event => self.work.pending.push_back(event),
+                }
+            }
             if is_failure {
-                let failures = waiting.map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
+                let failures =
+                    waiting.into_iter().map(|confirmer| Work::Confirm(confirmer, Err(error.clone())));
                 self.work.pending.extend(failures);
             } else {
-                self.work.pending.push_back(Work::Drop(waiting.collect()));
+                self.work.pending.push_back(Work::Drop(waiting));
             }
             let admin_replies = std::mem::take(&mut self.admin_replies).into_values();
             self.work.pending.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));

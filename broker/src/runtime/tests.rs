@@ -180,7 +180,7 @@ async fn failed_broker_rejects_new_commands() {
 
 #[test]
 fn memory_full_warning_is_logged_at_most_once_per_minute() {
-    let mut state = State::new(Machine::new(BrokerConfig::default()), false);
+    let mut state = State::new(Machine::new(BrokerConfig::default()), false, std::time::Duration::MAX);
     let error = ProviderError::MemoryFull {
         message_id: "ID:p:1".to_owned(),
         destination: "queue://orders".to_owned(),

@@ -95,8 +95,9 @@ impl Debug for OpenedStore {
 /// count can be incremented after a crash. The log holds one record per consumer, identified by an
 /// `AttemptSlot`. Passing `None` clears the consumer's record.
 ///
-/// The record must survive a process crash, but need not survive a power failure. The callback may block, but
-/// must not call into the broker.
+/// The record must survive a process crash, but need not survive a power failure. The callback may block, which
+/// delays only the consumers that depend on the record, but must not call into the broker. It runs on the broker's
+/// I/O thread, or within a [`Completion`] that the store invokes outside a tokio runtime.
 pub type AttemptLog = Box<dyn Fn(AttemptSlot, Option<Attempt>) + Send + Sync>;
 
 /// Callback that records which messages were dispatched. It writes each [`DispatchMark`] (a bitmap of
@@ -546,7 +547,13 @@ pub enum StoreEvent {
         /// A description of the exhausted resource.
         reason: Arc<str>,
     },
-    /// The store has free space again.
+    /// The store cannot reach its storage. New messages must wait as for [`StoreEvent::Full`], and the batches
+    /// in flight complete only when the outage ends.
+    Unavailable {
+        /// A description of the outage.
+        reason: Arc<str>,
+    },
+    /// The store has free space again, or its outage has ended.
     SpaceAvailable,
     /// The store has failed permanently. No further batch will succeed.
     Failed(StoreError),

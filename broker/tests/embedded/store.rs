@@ -1,17 +1,23 @@
 //! Tests how the broker interacts with its store during store failures, paging and shutdown.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
+use std::task::{Context, Waker};
+use std::time::Duration;
 
 use corriere_broker::store::{
     Attempt, AttemptSlot, Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange,
     StoreError, StoreEvent, StoreOperation, StoreWatcher, StoredId, WriteBatch,
 };
 use corriere_broker::{Broker, BrokerConfig};
-use corriere_core::provider::{AckKind, Command, DeliverySink, Event, Provider, ProviderError, SendMessage};
+use corriere_core::provider::{
+    AckKind, Command, DeliverySink, Event, Provider, ProviderError, Receipt, SendMessage, Subscribe,
+};
 use corriere_core::{
-    Clock, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId, TransactionId,
+    Clock, DeliveryMode, Destination, DestinationKind, Message, ProducerId, SessionId, SubscriptionId,
+    Timestamp, TransactionId,
 };
 
 use crate::support::*;
@@ -26,6 +32,8 @@ struct FakeStore {
     /// The names of the methods called, in order.
     calls: Mutex<Vec<&'static str>>,
     attempts: Arc<Mutex<Vec<SlotWrite>>>,
+    /// While a test holds this lock, the store blocks in recording dispatches and attempts.
+    recording: Arc<tokio::sync::Mutex<()>>,
     corrupt: Mutex<Option<StoredId>>,
 }
 
@@ -38,9 +46,18 @@ impl std::fmt::Debug for FakeStore {
 impl MessageStore for FakeStore {
     fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
         *self.watcher.lock().unwrap() = Some(watcher);
-        let attempts = Arc::clone(&self.attempts);
-        let record = move |slot, attempt| attempts.lock().unwrap().push((slot, attempt));
-        Ok(OpenedStore { attempts: Some(Box::new(record)), can_load: true, ..OpenedStore::default() })
+        let (attempts, recording) = (Arc::clone(&self.attempts), Arc::clone(&self.recording));
+        let record = move |slot, attempt| {
+            let _recording = recording.blocking_lock();
+            attempts.lock().unwrap().push((slot, attempt));
+        };
+        let recording = Arc::clone(&self.recording);
+        Ok(OpenedStore {
+            attempts: Some(Box::new(record)),
+            dispatches: Some(Box::new(move |_: &[_]| drop(recording.blocking_lock()))),
+            can_load: true,
+            ..OpenedStore::default()
+        })
     }
 
     fn write(&self, WriteBatch { operations: batch, .. }: WriteBatch, completion: Completion) {
@@ -201,7 +218,7 @@ async fn broker_can_be_stopped_from_inside_a_delivery_callback() {
     drop(connection.submit(send(message(1))));
     with_timeout(async {
         while store.calls.lock().unwrap().last() != Some(&"close") {
-            tokio::time::sleep(std::time::Duration::from_millis(1)).await;
+            tokio::time::sleep(Duration::from_millis(1)).await;
         }
     })
     .await;
@@ -215,6 +232,100 @@ async fn redelivery_attempt_is_stored_before_the_mark_delivered_command_complete
     assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
     let attempt = Attempt { stored: StoredId(1), delivery: 1 };
     assert_eq!(*store.attempts.lock().unwrap(), [(AttemptSlot(0), Some(attempt))]);
+}
+
+fn is_pending(receipt: &mut Receipt) -> bool {
+    Pin::new(receipt).poll(&mut Context::from_waker(Waker::noop())).is_pending()
+}
+
+#[tokio::test]
+async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
+    let (_broker, store) = start_on("slow_marks", 1 << 20);
+    let (connection, sink) = connect("slow_marks").await;
+    let stall = store.recording.lock().await;
+    let non_persistent = |sequence, destination: &Destination| {
+        let mut message = message(sequence);
+        message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
+        message.headers_mut().destination = Some(destination.clone());
+        send(message)
+    };
+    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    assert_eq!(with_timeout(connection.submit(non_persistent(2, &orders()))).await, DONE);
+    let mut reported = connection.submit(Command::SetPrefetch {
+        subscription: SubscriptionId(1),
+        prefetch: 10,
+        extension: None,
+    });
+
+    // A consumer of a topic needs no record, even on the same connection and for a persistent message.
+    let prices = Destination::topic("prices").unwrap();
+    let subscribe = Subscribe {
+        subscription: SubscriptionId(2),
+        destination: prices.clone(),
+        ..subscription_request(10)
+    };
+    assert_eq!(with_timeout(connection.submit(Command::OpenSubscription(Box::new(subscribe)))).await, DONE);
+    let mut price = message(4);
+    price.headers_mut().destination = Some(prices.clone());
+    for command in [non_persistent(3, &prices), send(message(5)), send(price)] {
+        assert_eq!(with_timeout(connection.submit(command)).await, DONE);
+    }
+    sink.wait_for(2).await;
+    let (other, _) = connect_sender("slow_marks").await;
+    assert_eq!(with_timeout(other.submit(Command::Close)).await, DONE);
+    assert_eq!(sink.sequences(), [3, 4]);
+    assert!(is_pending(&mut reported), "a receipt must not overtake the deliveries that it promises");
+
+    drop(stall);
+    assert_eq!(with_timeout(reported).await, DONE);
+    assert_eq!(sink.sequences()[..4], [3, 4, 1, 2]);
+    sink.wait_for(5).await;
+
+    let stall = store.recording.lock().await;
+    let mut marked = attempt_redelivery(&*connection);
+    assert_eq!(with_timeout(connection.submit(non_persistent(6, &prices))).await, DONE);
+    sink.wait_for(6).await;
+    assert!(is_pending(&mut marked), "the handler must not run before its attempt is recorded");
+    drop(stall);
+    assert_eq!(with_timeout(marked).await, DONE);
+}
+
+#[tokio::test]
+async fn failed_broker_withholds_deliveries_whose_dispatch_is_not_recorded() {
+    let (broker, store) = start_on("unrecorded", 1 << 20);
+    let (connection, sink) = connect("unrecorded").await;
+    let stall = store.recording.lock().await;
+    assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
+    let held = connection.submit(acknowledge(1, AckKind::PossiblyDelivered));
+    store.emit(StoreEvent::Failed(StoreError::Io("lost the lease".to_owned())));
+    assert!(with_timeout(held).await.unwrap_err().ends_connection());
+    drop(stall);
+    tokio::task::spawn_blocking(move || broker.stop()).await.unwrap();
+    assert!(sink.is_lost() && sink.sequences().is_empty());
+}
+
+#[tokio::test]
+async fn send_in_flight_during_an_outage_times_out_as_in_doubt() {
+    let (store, clock) = (Arc::new(FakeStore::default()), Clock::manual(Timestamp(1_000)));
+    let config = BrokerConfig { send_timeout: Duration::from_secs(5), ..BrokerConfig::default() };
+    let broker = Broker::start("outage", config, store.clone(), clock.clone()).unwrap();
+    let (connection, _sink) = connect_sender("outage").await;
+    store.holds_completions.store(true, Ordering::Relaxed);
+    let order = message(1);
+    let mut in_flight = connection.submit(send(order.clone()));
+    store.emit(StoreEvent::Unavailable { reason: "the database is unavailable".into() });
+    let (resent, blocked) = (connection.submit(send(order)), connection.submit(send(message(2))));
+    assert!(is_pending(&mut in_flight));
+    clock.advance(Duration::from_secs(5));
+    for receipt in [in_flight, resent] {
+        assert!(matches!(with_timeout(receipt).await, Err(ProviderError::InDoubt { .. })));
+    }
+    assert!(matches!(with_timeout(blocked).await, Err(ProviderError::StoreFull { .. })));
+
+    store.emit(StoreEvent::SpaceAvailable);
+    let written = std::mem::take(&mut *store.waiting.lock().unwrap());
+    Completion::complete_all(written.into_iter().map(|completion| (completion, Ok(()))));
+    assert_eq!(broker.counts(&orders()).unwrap().pending, 1);
 }
 
 #[tokio::test]
@@ -301,7 +412,7 @@ async fn messages_sent_to_a_temporary_destination_are_not_stored() {
     reply.headers_mut().destination = Some(replies.clone());
     assert!(reply.headers().is_persistent());
     assert_eq!(with_timeout(connection.submit(send(reply))).await, DONE);
-    let consumer = corriere_core::provider::Subscribe { destination: replies, ..subscription_request(10) };
+    let consumer = Subscribe { destination: replies, ..subscription_request(10) };
     assert_eq!(with_timeout(connection.submit(Command::OpenSubscription(Box::new(consumer)))).await, DONE);
     assert_eq!(sink.sequences(), [1]);
     assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);

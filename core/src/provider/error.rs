@@ -91,13 +91,13 @@ pub enum ProviderError {
         /// The resource type and id.
         resource: String,
     },
-    /// A message was resent while the outcome of the original send is still unknown.
+    /// The outcome of a send is still unknown. Either the send timed out while the store was writing it, or the
+    /// message was resent while the original was in a transaction that is completing.
     #[error(
-        "message {message_id} is in doubt: the original send has not been committed or stored yet; \
-         retry later"
+        "message {message_id} is in doubt: it is not stored or committed yet, but may still be delivered"
     )]
     InDoubt {
-        /// The id of the resent message.
+        /// The id of the message.
         message_id: String,
     },
     /// The destination is not valid for the operation (`InvalidDestinationException`).

@@ -52,6 +52,13 @@ pub enum SqlStoreError {
 }
 
 impl SqlStoreError {
+    pub(super) fn is_timeout(&self) -> bool {
+        let Self::Database(SqlError::Database { source: sqlx::Error::Io(error), .. }) = self else {
+            return false;
+        };
+        error.kind() == std::io::ErrorKind::TimedOut
+    }
+
     /// Returns whether the error may disappear by itself, for example when a database has finished restarting.
     #[must_use]
     pub fn is_transient(&self) -> bool {

@@ -1,9 +1,10 @@
 //! The lease that makes one broker the only writer of a database.
 //!
 //! The single row of `corriere_store` holds the lease. Its expiry is written and compared only with the database's
-//! clock. Expiry merely permits a takeover, which increments the fencing token. Safety comes from the token: each
+//! clock. Expiry merely permits a takeover, which raises the fencing token. Safety comes from the token: each
 //! write transaction first locks the row and checks the token, so the transaction either commits before the
-//! takeover or not at all.
+//! takeover or not at all. A token is never less than the database's time, so tokens stay unique even if an operator
+//! resets or deletes the row.
 
 use std::time::Duration;
 
@@ -26,6 +27,8 @@ pub(super) struct Lease {
     /// lease row, so that a retry can tell whether the first attempt succeeded.
     pub(super) revision: u64,
     token: u64,
+    /// The id of the local journal, or 0.
+    journal_id: u64,
     duration: Duration,
 }
 
@@ -38,16 +41,19 @@ impl Lease {
         check_privileges(&mut session).await?;
         let mut first_expiry = None;
         loop {
-            let row = read(&mut session, "").await?;
+            let row = match read(&mut session, "").await? {
+                Some(row) => row,
+                None => restore_row(&mut session, duration).await?,
+            };
             let [token, revision, journal_id, expires, now] = row.required();
             let holder = String::from_utf8_lossy(&row.data).into_owned();
             if expires <= now {
                 check_journal(&session, journal_id, journal)?;
+                let (new_token, journal_id) = (now.max(token + 1), journal.map_or(0, |journal| journal.id));
                 let update = format!(
-                    "UPDATE corriere_store SET holder = ?, journal_id = {}, fencing_token = {token} + 1, \
+                    "UPDATE corriere_store SET holder = ?, journal_id = {journal_id}, fencing_token = {new_token}, \
                      lease_expires = {{now}} + {} \
                      WHERE id = 1 AND fencing_token = {token} AND revision = {revision} AND lease_expires = {expires}",
-                    journal.map_or(0, |journal| journal.id),
                     duration.as_millis(),
                 );
                 let update = sqlx::query(source.dialect().sql(&update)).bind(options.holder.as_bytes());
@@ -55,9 +61,9 @@ impl Lease {
                     == 1
                 {
                     session.close().await;
-                    let (session, token) = (Session::new(source, "write to", duration), token + 1);
+                    let (session, token) = (Session::new(source, "write to", duration), new_token);
                     tracing::info!(database = %source, fencing_token = token, "acquired the database lease");
-                    return Ok(Self { session, revision, token, duration });
+                    return Ok(Self { session, revision, token, journal_id, duration });
                 }
             } else if first_expiry.is_none() && !options.has_standby {
                 tracing::info!(holder, "waiting up to {} ms for the database lease to expire", expires - now);
@@ -82,11 +88,13 @@ impl Lease {
         };
         let renewal = format!("lease_expires = {{now}} + {}", self.duration.as_millis());
         let lock = format!("{begin}; {};", self.update(&renewal));
-        let row = read(&mut self.session, &lock).await?;
+        let row = read(&mut self.session, &lock).await?.unwrap_or_default();
         let [token, stored] = row.required();
         let error = if token > self.token {
             SqlStoreError::LeaseLost(format!("{} has taken over", String::from_utf8_lossy(&row.data)))
-        } else if token < self.token || (stored != self.revision && stored != revision) {
+        } else if token < self.token {
+            self.row_was_reset()
+        } else if stored != self.revision && stored != revision {
             self.session.inconsistent(format!(
                 "is at revision {stored} instead of {}: it has lost committed transactions, for example in a \
                  failover to an asynchronous replica; restart the broker to continue with the remaining data",
@@ -99,11 +107,24 @@ impl Lease {
                 let ending = self.update(&format!("revision = {revision}, {renewal}")) + "; COMMIT";
                 self.session.write(changes, &ending).await?;
             }
+            self.session.check_files()?;
             self.revision = revision;
             return Ok(());
         };
         _ = self.session.query("ROLLBACK").await;
         Err(error)
+    }
+
+    fn row_was_reset(&self) -> SqlStoreError {
+        const CAUSE: &str = "the row of `corriere_store` was deleted or reset, or the database has lost committed transactions";
+        SqlStoreError::LeaseLost(match self.journal_id {
+            0 => CAUSE.to_owned(),
+            id => format!(
+                "{CAUSE}; if only that row has changed, set `revision` = {} and `journal_id` = {id} in it, so \
+                 that the next start can apply the local journal",
+                self.revision
+            ),
+        })
     }
 
     /// Releases the lease, so that another broker can take over at once. `is_complete` means that the
@@ -122,9 +143,23 @@ impl Lease {
 }
 
 /// Runs the SQL statements in `prefix`, then returns the lease row from `corriere_store`.
-async fn read(session: &mut Session, prefix: &str) -> Result<Row> {
-    let row = session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop();
-    row.ok_or_else(|| session.inconsistent("has no row in table `corriere_store`"))
+async fn read(session: &mut Session, prefix: &str) -> Result<Option<Row>> {
+    Ok(session.query(&format!("{prefix} {SELECT_LEASE}")).await?.pop())
+}
+
+/// Inserts the lease row again after it has been deleted. The new lease expires after `duration`, which gives a
+/// running broker time to notice and stop.
+async fn restore_row(session: &mut Session, duration: Duration) -> Result<Row> {
+    tracing::warn!(database = %session.source, "the row of `corriere_store` is missing; inserting it again");
+    let insert =
+        format!("INSERT INTO corriere_store VALUES (1, NULL, 0, {{now}} + {}, 0, 0)", duration.as_millis());
+    let inserted = session.query(&insert).await;
+    // The insert fails if another standby was faster.
+    if let Some(row) = read(session, "").await? {
+        return Ok(row);
+    }
+    inserted?;
+    Err(session.inconsistent("has no row in table `corriere_store`"))
 }
 
 /// Detects a missing privilege at startup instead of at the first operation that needs the privilege.

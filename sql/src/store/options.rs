@@ -22,7 +22,8 @@ pub struct SqlStoreOptions {
     pub holder: String,
     /// How long this broker's lease on the database stays valid after each renewal, from 1 s to 1 h. Once the
     /// lease expires, another broker may take over. This value is also the timeout for each statement that
-    /// writes to PostgreSQL or MySQL. Default: 10 s.
+    /// writes to PostgreSQL or MySQL, and a transaction that takes a quarter of it counts as an outage.
+    /// Default: 10 s.
     pub lease_duration: Duration,
     /// Whether other brokers are waiting to take over. If `true`, the store fails when it cannot reach the
     /// database for `lease_duration`, so that clients fail over. If `false` (the default), the store keeps

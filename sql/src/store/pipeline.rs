@@ -8,6 +8,7 @@
 //! since the previous write (group commit).
 
 use std::collections::{BTreeMap, VecDeque};
+use std::fmt::Display;
 use std::mem::{replace, take};
 use std::sync::{Arc, OnceLock};
 use std::time::Duration;
@@ -46,7 +47,7 @@ pub(super) struct Pipeline {
     pub(super) stopped: CancellationToken,
     wake_linger: Notify,
     /// Wakes the threads that are blocked in `record_deliveries`. Signalled after a database commit, and when
-    /// the store goes offline or stops.
+    /// the store releases the deliveries or stops.
     progress: Condvar,
     /// Held while running completion callbacks, so that they run in order even if the journal and the
     /// database finish writes at the same time.
@@ -76,6 +77,8 @@ pub(super) struct State {
     /// Whether the latest changes to the index must be made durable as soon as possible.
     is_due: bool,
     is_offline: bool,
+    /// Whether messages are delivered before their dispatch is committed, until the current outage ends.
+    delivers_unrecorded: bool,
     is_appending: bool,
     /// The total size of the records written to the journal since the last checkpoint started.
     journaled_bytes: usize,
@@ -204,8 +207,8 @@ impl Pipeline {
         Completion::complete_all(done);
     }
 
-    /// Writes rows to [`Table::Deliveries`] and blocks until they are committed. Returns early during a
-    /// database outage, because the broker cannot time out blocked sends while it waits in this call.
+    /// Writes rows to [`Table::Deliveries`] and blocks until they are committed. Returns early after
+    /// [`Pipeline::release_deliveries`].
     pub(super) fn record_deliveries(&self, rows: impl IntoIterator<Item = (u64, Row)>) {
         let mut state = self.state.lock();
         for (id, row) in rows {
@@ -214,8 +217,9 @@ impl Pipeline {
         let revision = state.current_revision();
         state.is_due = true;
         self.wake_writer.notify_one();
-        self.progress
-            .wait_while(&mut state, |it| it.committed < revision && !it.is_offline && it.rejection.is_none());
+        self.progress.wait_while(&mut state, |it| {
+            it.committed < revision && !it.delivers_unrecorded && it.rejection.is_none()
+        });
     }
 
     /// Waits until all changes made so far have been committed to the database.
@@ -277,18 +281,28 @@ impl Pipeline {
 
     /// Reports a database outage to the broker, which then blocks new sends as it does when a disk is full.
     /// Does nothing while the local journal can still confirm writes.
-    pub(super) fn set_offline(&self, error: &SqlStoreError) {
+    pub(super) fn set_offline(&self, error: &dyn Display) {
         let mut state = self.state.lock();
         let is_blocked = self.journal.is_none() || state.is_journal_paused() || !state.stalled.is_empty();
         if is_blocked && !replace(&mut state.is_offline, true) {
             drop(state);
-            self.progress.notify_all();
-            self.notify(StoreEvent::Full { reason: format!("the database is unavailable: {error}").into() });
+            self.notify(StoreEvent::Unavailable {
+                reason: format!("the database is unavailable: {error}").into(),
+            });
         }
     }
 
+    /// Lets the broker deliver the messages in its memory during an outage, without waiting for their records.
+    pub(super) fn release_deliveries(&self) {
+        self.state.lock().delivers_unrecorded = true;
+        self.progress.notify_all();
+    }
+
     pub(super) fn set_online(&self) {
-        if take(&mut self.state.lock().is_offline) {
+        let mut state = self.state.lock();
+        state.delivers_unrecorded = false;
+        if take(&mut state.is_offline) {
+            drop(state);
             self.notify(StoreEvent::SpaceAvailable);
         }
     }

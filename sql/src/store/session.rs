@@ -2,9 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fmt::Write;
-use std::io;
 use std::mem::take;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
+use std::{fs, io};
 
 use futures_util::TryStreamExt;
 use sqlx::any::AnyRow;
@@ -40,11 +42,13 @@ pub(super) struct Session {
     /// The operation as it appears in error messages, such as `read from`.
     operation: &'static str,
     connection: Option<AnyConnection>,
+    /// The files of an SQLite database that `connection` has open, each with its [`identity`].
+    files: Vec<(PathBuf, (u64, u64))>,
 }
 
 impl Session {
     pub(super) fn new(source: &DataSource, operation: &'static str, timeout: Duration) -> Self {
-        Self { source: source.clone(), timeout, operation, connection: None }
+        Self { source: source.clone(), timeout, operation, connection: None, files: Vec::new() }
     }
 
     pub(super) fn inconsistent(&self, problem: impl Into<String>) -> SqlStoreError {
@@ -64,7 +68,8 @@ impl Session {
             Dialect::MySql => {
                 format!("SET wait_timeout = {seconds}, net_read_timeout = {seconds}, autocommit = 1")
             }
-            Dialect::Sqlite => return Ok(self.source.connect().await?),
+            // The first read opens the write-ahead log.
+            Dialect::Sqlite => "SELECT 1 FROM sqlite_schema LIMIT 1".to_owned(),
         };
         let mut connection = self.source.connect().await?;
         connection
@@ -72,6 +77,22 @@ impl Session {
             .await
             .map_err(self.source.error("connect to"))?;
         Ok(connection)
+    }
+
+    /// Fails if a file of an SQLite database has been deleted or replaced. SQLite would keep writing to the
+    /// old file, while another broker could open the new one.
+    pub(super) fn check_files(&self) -> Result<()> {
+        for (path, opened) in &self.files {
+            let is_gone = match identity(path) {
+                Ok(current) => current != *opened,
+                Err(error) => matches!(error.kind(), io::ErrorKind::NotFound | io::ErrorKind::NotADirectory),
+            };
+            if is_gone {
+                let reason = format!("{} was removed or replaced while in use", path.display());
+                return Err(SqlStoreError::LeaseLost(reason));
+            }
+        }
+        Ok(())
     }
 
     /// Disconnects cleanly, so that the server does not log an aborted connection.
@@ -86,17 +107,22 @@ impl Session {
         &mut self,
         request: impl AsyncFnOnce(&mut AnyConnection) -> sqlx::Result<T>,
     ) -> Result<T> {
+        // Reconnecting cannot speed up a local file.
+        let timeout = if self.source.dialect() == Dialect::Sqlite { Duration::MAX } else { self.timeout };
         let connection = self.connection.take();
         let attempt = async {
             let mut connection = match connection {
                 Some(connection) => connection,
-                None => Box::pin(self.connect()).await?,
+                None => {
+                    let connection = Box::pin(self.connect()).await?;
+                    let identify = |path: PathBuf| identity(&path).ok().map(|identity| (path, identity));
+                    self.files = self.source.sqlite_files().into_iter().filter_map(identify).collect();
+                    connection
+                }
             };
             let result = request(&mut connection).await.map_err(self.source.error(self.operation))?;
             Ok::<_, SqlStoreError>((connection, result))
         };
-        // Reconnecting cannot speed up a local file.
-        let timeout = if self.source.dialect() == Dialect::Sqlite { Duration::MAX } else { self.timeout };
         let result = tokio::time::timeout(timeout, attempt).await;
         let (connection, result) = result
             .map_err(|elapsed| self.source.error(self.operation)(io::Error::from(elapsed).into()))??;
@@ -182,6 +208,11 @@ impl Session {
         }
         Ok(())
     }
+}
+
+/// Returns the device and inode numbers of a file.
+fn identity(path: &Path) -> io::Result<(u64, u64)> {
+    fs::metadata(path).map(|metadata| (metadata.dev(), metadata.ino()))
 }
 
 /// Returns the SQL condition `id IN (...)` for `ids`.

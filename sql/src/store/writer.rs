@@ -1,6 +1,7 @@
 //! The task that commits changes to the database and renews the lease.
 
 use std::collections::BTreeSet;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -63,7 +64,7 @@ impl<'a> Writer<'a> {
     /// Commits a transaction, retrying for as long as the database is unavailable.
     async fn commit(&mut self, changes: &Changes, revision: u64) -> Result<()> {
         let mut failures = 0_u64;
-        while let Err(error) = self.lease.commit(changes, revision).await {
+        while let Err(error) = self.attempt(changes, revision).await {
             failures += 1;
             if !error.is_transient() {
                 return Err(error);
@@ -71,7 +72,9 @@ impl<'a> Writer<'a> {
             // The first failure may only mean that the connection was closed, so it is retried at once.
             if failures == 1 {
                 tracing::warn!(%error, "database transaction failed; reconnecting");
-                continue;
+                if !error.is_timeout() {
+                    continue;
+                }
             }
             if self.pipeline.state.lock().rejection.is_some() {
                 return Err(error);
@@ -80,14 +83,36 @@ impl<'a> Writer<'a> {
                 return Err(SqlStoreError::LeaseLost(format!("it expired during an outage: {error}")));
             }
             self.pipeline.set_offline(&error);
+            // A standby may take over at any time, and must then know what this broker has delivered.
+            if !self.options.has_standby {
+                self.pipeline.release_deliveries();
+            }
             sleep(RETRY_INTERVAL).await;
         }
         if failures > 0 {
             tracing::info!(database = %self.options.source, "reconnected to the database");
-            self.pipeline.set_online();
         }
+        self.pipeline.set_online();
         self.renewed_at = Instant::now();
         Ok(())
+    }
+
+    /// Tries once to commit. Reports an outage if that takes long, because a link that drops packets causes no
+    /// error until the statement times out.
+    async fn attempt(&mut self, changes: &Changes, revision: u64) -> Result<()> {
+        let (lease_duration, source) = (self.options.lease_duration, &self.options.source);
+        let patience = lease_duration / RENEWALS_PER_LEASE;
+        let mut commit = pin!(self.lease.commit(changes, revision));
+        loop {
+            if let Ok(result) = timeout(patience, &mut commit).await {
+                return result;
+            }
+            // A master that was frozen is about to stop. Its clients must fail over instead of timing out.
+            if !self.options.has_standby || self.renewed_at.elapsed() < lease_duration {
+                self.pipeline
+                    .set_offline(&format!("`{source}` has not completed a transaction within {patience:?}"));
+            }
+        }
     }
 
     /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database transaction.

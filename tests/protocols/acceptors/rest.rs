@@ -158,6 +158,15 @@ async fn stopping_the_acceptor_requeues_leased_messages() {
 }
 
 #[tokio::test]
+async fn stopped_broker_closes_the_socket_without_a_response() {
+    let server = Server::start("http", "").await;
+    server.broker.stop();
+    let mut peer = Peer::open(server.url()).await;
+    peer.write(format!("{SEND} HTTP/1.1\r\nhost: localhost\r\ncontent-length: 5\r\n\r\norder")).await;
+    assert_eq!(peer.rest().await, "");
+}
+
+#[tokio::test]
 async fn rejected_request_leaves_the_queue_unchanged() {
     let server = Server::start("http", "").await;
     server.http(SEND, &[], "order").await;

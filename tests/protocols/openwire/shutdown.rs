@@ -1,11 +1,13 @@
 //! Tests of acceptor and broker shutdown.
 
+use corriere_core::provider::ProviderError;
 use corriere_openwire::Structure;
 use corriere_openwire::structures::TransactionOperation::{Begin, CommitOnePhase};
 use corriere_openwire::structures::{AckType, FlushCommand};
 use tokio::net::TcpStream;
 
-use crate::peer::{Peer, class_and_message, queue};
+use crate::mock_provider::MockProvider;
+use crate::peer::{Peer, queue};
 use crate::server::Server;
 
 #[tokio::test]
@@ -86,18 +88,29 @@ async fn dropping_acceptor_closes_connections() {
 }
 
 #[tokio::test]
-async fn clients_are_notified_and_disconnected_when_the_broker_stops() {
+async fn clients_are_disconnected_without_an_error_when_the_broker_stops() {
     let server = Server::start().await;
     let mut peer = server.client().await;
     server.broker.stop();
     let rest = peer.read_to_end().await;
-    let [Structure::ConnectionError(error)] = rest.as_slice() else {
-        panic!("expected ConnectionError, got {rest:?}")
-    };
-    let (class, message) = class_and_message(error.exception.clone());
-    assert_eq!(class, "org.apache.activemq.ConnectionFailedException");
-    assert!(message.contains("connection to the broker lost"), "{message}");
+    assert!(rest.is_empty(), "{rest:?}");
     let mut next = server.peer().await;
-    let (class, _) = next.expect_rejection(next.connection_info()).await;
-    assert_eq!(class, "org.apache.activemq.ConnectionFailedException");
+    next.send_request(next.connection_info()).await;
+    let rest = next.read_to_end().await;
+    assert!(rest.iter().all(|it| matches!(it, Structure::BrokerInfo(_))), "{rest:?}");
+}
+
+#[tokio::test]
+async fn send_that_a_failed_broker_rejects_gets_no_response() {
+    let stopped =
+        ProviderError::Stopped { broker: "master".into(), reason: "lost the database lease".into() };
+    for error in [stopped, ProviderError::ConnectionLost] {
+        let (mock, _acceptor, mut peer) = MockProvider::start_with_client().await;
+        peer.open_and_send(&queue("orders"), &["confirmed"]).await;
+        mock.fail_next(error);
+        let message = peer.text(&queue("orders"), "unanswered", true);
+        peer.send_request(message).await;
+        let rest = peer.read_to_end().await;
+        assert!(rest.is_empty(), "{rest:?}");
+    }
 }

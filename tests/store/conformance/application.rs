@@ -145,11 +145,32 @@ fn invalid_configuration_is_rejected_before_connecting() {
     }
 }
 
+#[test]
+fn standby_retries_if_the_database_is_down_at_startup() {
+    let database = RUNTIME.block_on(tokio::net::TcpListener::bind("127.0.0.1:0")).unwrap();
+    let config = format!(
+        "[broker]\nname = 'early'\nstandby = true\nlock_acquire_interval = '10ms'\nstore.url = 'postgres://u@{}/db'",
+        database.local_addr().unwrap()
+    );
+    let document = Document::from_text("config.toml", &config).unwrap();
+    RUNTIME.block_on(async {
+        let drop_connections = async {
+            for _ in 0..3 {
+                drop(database.accept().await.unwrap());
+            }
+        };
+        tokio::select! {
+            result = Application::from_document(document).listeners([]).start() => panic!("{:?}", result.map(drop)),
+            result = tokio::time::timeout(DEADLINE, drop_connections) => result.unwrap(),
+        }
+    });
+}
+
 pub(crate) fn startup_errors_name_the_cause_but_not_the_password(server: &Database) {
     let url = server.create("startup");
     let name = &format!("startup{}", server.port());
     let fails = |url: &str, expected| assert_fails(start(name, url, "standby = true"), expected);
-    fails(&url.replace(&format!(":{}", server.port()), ":1"), "Connection refused");
+    assert_fails(start(name, &url.replace(&format!(":{}", server.port()), ":1"), ""), "Connection refused");
     fails(&url.replace(PASSWORD, &format!("{PASSWORD}-typo")), "password");
     fails(&format!("{url}_typo"), "startup_typo");
 
@@ -183,22 +204,20 @@ pub(crate) fn sends_time_out_during_an_outage_unless_the_store_is_journaled(serv
         let template = template.clone();
         RUNTIME.spawn(async move { template.send_to("orders", &Message::text("order")).await })
     };
+    let (standby_name, standby_url) = (format!("waiting{}", server.port()), server.create("waiting"));
     server.stop();
+    let standby = std::thread::spawn(move || start(&standby_name, &standby_url, "standby = true"));
     RUNTIME.block_on(send(&buffered)).unwrap().unwrap();
-    // The sends that reach the store before it detects the outage wait for the database.
-    let mut sends = Vec::new();
-    wait_until(|| {
-        sends.push(send(&template(&format!("vm://direct{}", server.port()))));
-        sends.iter().any(tokio::task::JoinHandle::is_finished)
-    });
-    server.start();
+    // A send that reaches the store before it detects the outage is in doubt, and is stored afterwards.
     let mut confirmed = 1;
-    for send in sends {
-        match RUNTIME.block_on(send).unwrap() {
-            Ok(_) => confirmed += 1,
-            rejected => assert_fails(rejected, "the database is unavailable"),
-        }
-    }
+    wait_until(|| {
+        let error = RUNTIME.block_on(send(&direct)).unwrap().unwrap_err().to_string();
+        confirmed += i64::from(error.contains("is in doubt"));
+        error.contains("the database is unavailable")
+    });
+    assert!(!standby.is_finished(), "a standby should wait for the database");
+    server.start();
+    RUNTIME.block_on(standby.join().unwrap().unwrap().stop());
     wait_until(|| RUNTIME.block_on(send(&direct)).unwrap().is_ok());
     for (app, backend, expected) in
         [(direct_app, direct_backend, confirmed), (journaled_app, journaled_backend, 1)]

@@ -25,6 +25,58 @@ fn stale_master_commits_nothing_after_a_takeover() {
 }
 
 #[test]
+fn old_master_commits_nothing_after_the_lease_row_is_reset_or_deleted() {
+    for statement in
+        ["UPDATE corriere_store SET fencing_token = 0, lease_expires = 0", "DELETE FROM corriere_store"]
+    {
+        let backend = Backend::sqlite();
+        let stale = backend.open();
+        stale.write([send(1)]);
+        backend.query(statement);
+        let mut options = backend.options();
+        options.lease_duration = Duration::from_secs(1);
+        let master = Store::connect(options).unwrap();
+        assert_fails(stale.try_write([send(2)]), "has taken over");
+        master.write([send(3)]);
+        backend.query(statement);
+        assert_fails(master.try_write([send(4)]), "was deleted or reset");
+        assert_eq!(backend.query("SELECT id FROM corriere_messages ORDER BY id"), [1, 3]);
+    }
+}
+
+#[test]
+fn store_confirms_nothing_after_an_sqlite_file_is_deleted_or_replaced() {
+    for command in
+        ["rm store.db", "rm store.db-wal", "rm store.db-shm", "cp store.db copy && mv copy store.db"]
+    {
+        let backend = Backend::sqlite();
+        let store = backend.open();
+        store.write([send(1)]);
+        let shell =
+            std::process::Command::new("sh").args(["-c", command]).current_dir(&backend.directory).status();
+        assert!(shell.unwrap().success());
+        assert_fails(store.try_write([send(2)]), "was removed or replaced while in use");
+    }
+}
+
+#[test]
+fn journaled_store_confirms_nothing_after_its_directory_is_renamed() {
+    let backend = Backend::sqlite().journaled();
+    let store = backend.open();
+    store.write([send(1)]);
+    std::fs::rename(backend.directory.path().join("journal"), backend.directory.path().join("old")).unwrap();
+    // A checkpoint in progress may still confirm a write, which is then in the database.
+    let mut next = 1;
+    crate::harness::wait_until(|| {
+        next += 1;
+        store.try_write([send(next)]).is_err()
+    });
+    drop(store);
+    let stored = backend.query("SELECT id FROM corriere_messages");
+    assert!((2..next).all(|id| stored.contains(&id.cast_signed())), "{next} {stored:?}");
+}
+
+#[test]
 fn second_broker_fails_to_start_while_the_lease_is_being_renewed() {
     let backend = Backend::sqlite();
     let master = backend.open();

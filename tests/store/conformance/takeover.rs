@@ -2,13 +2,14 @@
 //! send and receive.
 
 use std::collections::BTreeSet;
-use std::io::{BufRead, BufReader};
+use std::io::{BufRead, BufReader, Read};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex, OnceLock};
 
 use corriere::prelude::*;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::databases::Database;
+use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
@@ -27,13 +28,26 @@ pub(crate) fn run(server: &mut Database) {
     let client = template(stale.url.get().unwrap());
     // This send opens the connection on which the next send waits for the paused master.
     _ = RUNTIME.block_on(client.send_to("before", &Message::text("order")));
+    assert_eq!(advertised_inactivity_millis(stale.url.get().unwrap()), 1_500, "half of the lease");
+    let proxies = [(); 2].map(|()| RUNTIME.block_on(FaultProxy::with_target(BrokerAddress::default())));
+    proxies[0].set_target(stale.url.get().unwrap());
+    let failover =
+        template(&format!("failover:({},{})?maxReconnectDelay=50", proxies[0].url(), proxies[1].url()));
+    RUNTIME.block_on(failover.send_to("before", &Message::text("order"))).unwrap();
     stale.signal(Signal::SIGSTOP);
+    let moved_send = RUNTIME.spawn(async move { failover.send_to("moved", &Message::text("order")).await });
     let late_send = RUNTIME.spawn(async move { client.send_to("after", &Message::text("order")).await });
     cluster.wait_for_progress();
     stale.signal(Signal::SIGCONT);
     wait_until(|| stale.process.try_wait().unwrap().is_some());
     assert_eq!(stale.process.wait().unwrap().code(), Some(1));
     assert!(RUNTIME.block_on(late_send).unwrap().is_err());
+    wait_until(|| {
+        cluster.supervise_until(|_| true);
+        proxies[1].set_target(cluster.nodes[cluster.master().unwrap()].url.get().unwrap());
+        moved_send.is_finished()
+    });
+    RUNTIME.block_on(moved_send).unwrap().unwrap();
     assert_eq!(
         server.execute("corriere", "SELECT COUNT(*) FROM corriere_queues WHERE data LIKE '%after%'"),
         "0"
@@ -45,6 +59,18 @@ pub(crate) fn run(server: &mut Database) {
     cluster.oracle.lock().unwrap().is_draining = true;
     cluster.supervise_until(|oracle| oracle.confirmed.is_subset(&oracle.received));
     assert_eq!(cluster.oracle.lock().unwrap().resurrected, [0; 0]);
+}
+
+/// Reads the inactivity timeout from the `WireFormatInfo` with which the broker greets a client.
+fn advertised_inactivity_millis(url: &str) -> u64 {
+    const KEY: &[u8] = b"MaxInactivityDuration\x06";
+    let (mut socket, mut size) =
+        (std::net::TcpStream::connect(url.trim_start_matches("tcp://")).unwrap(), [0; 4]);
+    socket.read_exact(&mut size).unwrap();
+    let mut info = vec![0; u32::from_be_bytes(size) as usize];
+    socket.read_exact(&mut info).unwrap();
+    let value = info.windows(KEY.len()).position(|it| it == KEY).unwrap() + KEY.len();
+    u64::from_be_bytes(*info[value..].first_chunk().unwrap())
 }
 
 /// Records which messages the clients have sent, received and acknowledged, by message number.

@@ -55,6 +55,17 @@ impl Condition {
     }
 }
 
+impl Error {
+    /// Separates the error of a broker that has stopped, which must close the connection. A failover client
+    /// reconnects after that, but passes a rejected message or a refused link on to the application.
+    pub(crate) fn unless_fatal<T>(result: Result<T>) -> Result<Result<T>> {
+        match result {
+            Err(error) if error.condition == Condition::CONNECTION_FORCED => Err(error),
+            result => Ok(result),
+        }
+    }
+}
+
 impl From<ProviderError> for Error {
     fn from(error: ProviderError) -> Self {
         let condition = match &error {

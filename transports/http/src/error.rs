@@ -13,11 +13,17 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 pub(crate) struct Error {
     status: StatusCode,
     message: String,
+    is_unanswered: bool,
 }
+
+/// Marks a response that must not be sent, because the broker has stopped or failed. A proxy tries another broker
+/// after a closed socket, and the client cannot mistake a send with an unknown outcome for a rejected one.
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Unanswered;
 
 impl Error {
     pub(crate) fn new(status: StatusCode, message: impl Display) -> Self {
-        Self { status, message: message.to_string() }
+        Self { status, message: message.to_string(), is_unanswered: false }
     }
 
     pub(crate) fn bad_request(message: impl Display) -> Self {
@@ -37,10 +43,10 @@ impl From<ProviderError> for Error {
             ProviderError::Security { .. } => StatusCode::FORBIDDEN,
             ProviderError::Store { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             ProviderError::InDoubt { .. } => StatusCode::CONFLICT,
-            _ if error.is_resource_exhausted() || error.ends_connection() => StatusCode::SERVICE_UNAVAILABLE,
+            _ if error.is_resource_exhausted() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };
-        Self::new(status, error)
+        Self { is_unanswered: error.ends_connection(), ..Self::new(status, error) }
     }
 }
 
@@ -50,6 +56,9 @@ impl IntoResponse for Error {
         if self.status == StatusCode::UNAUTHORIZED {
             let challenge = HeaderValue::from_static("Basic realm=\"Corriere\", charset=\"UTF-8\"");
             response.headers_mut().insert(header::WWW_AUTHENTICATE, challenge);
+        }
+        if self.is_unanswered {
+            response.extensions_mut().insert(Unanswered);
         }
         response
     }

@@ -16,6 +16,7 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 
 use crate::caller::{Context, Peer};
+use crate::error::Unanswered;
 use crate::options::{HttpOptions, URL_OPTIONS};
 use crate::write_timeout::WriteTimeout;
 use crate::{api, browser};
@@ -55,7 +56,14 @@ impl Protocol for Http {
         let (router, peer) = (TowerToHyperService::new(self.0.clone()), Arc::new(Peer::new(client)));
         let service = service_fn(move |mut request: hyper::Request<Incoming>| {
             request.extensions_mut().insert(Arc::clone(&peer));
-            router.call(request)
+            let response = router.call(request);
+            async move {
+                let Ok(response) = response.await;
+                match response.extensions().get() {
+                    Some(Unanswered) => Err("the broker has stopped"),
+                    None => Ok(response),
+                }
+            }
         });
         let mut builder = http1::Builder::new();
         builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT).max_buf_size(MAX_HEADER_BYTES);

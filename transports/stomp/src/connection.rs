@@ -60,6 +60,9 @@ pub(crate) async fn serve(
     match result {
         Ok(Some(receipt)) => writer.encoder.receipt(&receipt),
         Ok(None) => {}
+        Err(error) if error.is_silent => {
+            tracing::debug!(peer = %client.address(), %error, "closing STOMP connection")
+        }
         Err(error) => {
             if !*client.stopping().borrow() {
                 tracing::warn!(peer = %client.address(), %error, "closing STOMP connection");
@@ -191,7 +194,7 @@ impl Connection<'_> {
 async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {
-        () = shutdown_requested(&mut stopping) => Error::new("the broker is stopping"),
+        () = shutdown_requested(&mut stopping) => Error::silent("the broker is stopping"),
         () = eviction.notified() => Error::new("the user was modified or removed"),
     }
 }

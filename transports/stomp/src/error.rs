@@ -16,11 +16,18 @@ pub(crate) struct Error {
     pub(crate) receipt: Option<String>,
     /// The STOMP versions that the broker supports, if the client offered none of them.
     pub(crate) versions: Option<&'static str>,
+    /// Whether the broker is stopping or has failed. No `ERROR` frame is sent then, because clients reconnect after
+    /// a closed socket but take that frame for a rejection.
+    pub(crate) is_silent: bool,
 }
 
 impl Error {
     pub(crate) fn new(message: impl Into<String>) -> Self {
-        Self { message: message.into(), receipt: None, versions: None }
+        Self { message: message.into(), receipt: None, versions: None, is_silent: false }
+    }
+
+    pub(crate) fn silent(message: impl Into<String>) -> Self {
+        Self { is_silent: true, ..Self::new(message) }
     }
 
     pub(crate) fn with_receipt(self, receipt: Option<&str>) -> Self {
@@ -34,6 +41,7 @@ impl From<ProviderError> for Error {
             ProviderError::NoClientId { .. } => {
                 Self::new("a durable subscription requires the `client-id` header in CONNECT")
             }
+            error if error.ends_connection() => Self::silent(error.to_string()),
             error => Self::new(error.to_string()),
         }
     }

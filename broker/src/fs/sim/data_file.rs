@@ -3,11 +3,13 @@
 use std::fmt;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 
 use super::contents::SECTOR_BYTES;
 use super::faults::{InjectedFailure, Operation};
+use super::file_system::SimLock;
 use super::{Node, SimFileSystem, State};
-use crate::fs::DataFile;
+use crate::fs::{DataFile, Lock};
 
 pub(super) struct SimFile {
     pub(super) files: SimFileSystem,
@@ -94,6 +96,13 @@ impl DataFile for SimFile {
         let state = self.files.state();
         state.faults.check_alive()?;
         Ok(state.is_at(&self.node, path))
+    }
+
+    fn try_lock(self: Arc<Self>) -> io::Result<Box<dyn Lock>> {
+        let mut state = self.files.state();
+        state.faults.check_alive()?;
+        state.try_lock(&self.node, "").map_err(|_| io::ErrorKind::WouldBlock)?;
+        Ok(Box::new(SimLock { files: self.files.clone(), node: Arc::clone(&self.node) }))
     }
 }
 

@@ -144,6 +144,13 @@ impl FileSystem for SimFileSystem {
         state.try_lock(&node, &String::from_utf8_lossy(&holder))?;
         Ok(Box::new(SimLock { files: self.clone(), node }))
     }
+
+    /// Takes no lock, which is the weakest case: two machines that share the directory over NFS.
+    fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        let state = self.state();
+        state.faults.check_alive()?;
+        state.check_directory(directory).map(|()| None)
+    }
 }
 
 impl State {
@@ -161,7 +168,7 @@ impl State {
         }
     }
 
-    fn try_lock(&mut self, lock: &Node, holder: &str) -> Result<(), LockError> {
+    pub(super) fn try_lock(&mut self, lock: &Node, holder: &str) -> Result<(), LockError> {
         if let Some((_, holder)) = self.locks.iter().find(|(node, _)| Arc::ptr_eq(node, lock)) {
             return Err(LockError::Held { holder: holder.clone() });
         }
@@ -180,18 +187,12 @@ impl State {
 }
 
 #[derive(Debug)]
-struct SimLock {
-    files: SimFileSystem,
-    node: Node,
+pub(super) struct SimLock {
+    pub(super) files: SimFileSystem,
+    pub(super) node: Node,
 }
 
-impl Lock for SimLock {
-    fn is_at(&self, path: &Path) -> io::Result<bool> {
-        let state = self.files.state();
-        state.faults.check_alive()?;
-        Ok(state.is_at(&self.node, path))
-    }
-}
+impl Lock for SimLock {}
 
 impl Drop for SimLock {
     fn drop(&mut self) {

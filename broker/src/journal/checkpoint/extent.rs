@@ -40,8 +40,8 @@ impl Extent {
         Ok(Self { file, crashed, in_doubt, physical_len: AtomicU64::new(physical_len), logical_len })
     }
 
-    pub(crate) fn file(&self) -> &dyn DataFile {
-        &*self.file
+    pub(crate) fn file(&self) -> &Arc<dyn DataFile> {
+        &self.file
     }
 
     pub(crate) fn physical_len(&self) -> u64 {

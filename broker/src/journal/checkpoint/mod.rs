@@ -29,7 +29,7 @@ use self::backend::Backend;
 use self::error::{io_error, is_corruption, unreadable};
 use super::format::lsn::Lsn;
 use super::index::{Changes, Snapshot};
-use crate::fs::{FileSystem, OpenMode};
+use crate::fs::{FileSystem, Lock, OpenMode};
 
 /// The size of redb's page cache. A small cache is enough because the checkpoint is read only at startup.
 const CACHE_BYTES: usize = 6 << 20;
@@ -45,6 +45,8 @@ pub(crate) struct Checkpoint {
     /// Index changes that have not been written to the file yet, each with its journal position. There is
     /// more than one entry only after a failed write.
     unwritten: Vec<(Changes, CheckpointPosition)>,
+    /// The lock on the file, until the store takes it. Declared last, because `database` writes on drop.
+    pub(super) lock: Option<Box<dyn Lock>>,
 }
 
 /// The journal position of a checkpoint.
@@ -60,7 +62,7 @@ pub(crate) struct CheckpointPosition {
 }
 
 impl Checkpoint {
-    /// Opens the checkpoint file and reads its contents.
+    /// Opens and locks the checkpoint file, and reads its contents.
     ///
     /// `crashed` is a flag shared with the store. Once the flag is set, all writes to the file fail,
     /// including the writes that redb makes on drop.
@@ -73,10 +75,10 @@ impl Checkpoint {
         crashed: &Arc<AtomicBool>,
     ) -> Result<(Self, Snapshot, CheckpointPosition), CheckpointError> {
         make_durable(&**files, path)?;
-        let extent = open_extent(&**files, path, crashed, OpenMode::Existing)?;
+        let (extent, lock) = open_extent(&**files, path, crashed, OpenMode::Existing)?;
         let database = open_database(Backend(Arc::clone(&extent)), OpenMode::Existing)?;
         let (snapshot, position) = tables::read(&database.begin_read().map_err(unreadable)?)?;
-        Ok((Self::new(files, path, extent, database), snapshot, position))
+        Ok((Self::new(files, path, extent, database, lock), snapshot, position))
     }
 
     /// Durably creates an empty checkpoint, replacing any existing file.
@@ -93,21 +95,28 @@ impl Checkpoint {
             Err(error) if error.kind() != io::ErrorKind::NotFound => return Err(error.into()),
             _ => {}
         }
-        let extent = open_extent(&**files, path, crashed, OpenMode::CreateNew)?;
+        let (extent, lock) = open_extent(&**files, path, crashed, OpenMode::CreateNew)?;
         let database = open_database(Backend(Arc::clone(&extent)), OpenMode::CreateNew)?;
-        let mut checkpoint = Self::new(files, path, extent, database);
+        let mut checkpoint = Self::new(files, path, extent, database, lock);
         checkpoint.write(Changes::default(), CheckpointPosition::default())?;
         files.sync_directory(directory)?;
         Ok(checkpoint)
     }
 
-    fn new(files: &Arc<dyn FileSystem>, path: &Path, extent: Arc<Extent>, database: Database) -> Self {
+    fn new(
+        files: &Arc<dyn FileSystem>,
+        path: &Path,
+        extent: Arc<Extent>,
+        database: Database,
+        lock: Box<dyn Lock>,
+    ) -> Self {
         Self {
             files: Arc::clone(files),
             path: path.to_owned(),
             extent,
             database: Some(database),
             unwritten: Vec::new(),
+            lock: Some(lock),
         }
     }
 
@@ -238,13 +247,13 @@ fn open_extent(
     path: &Path,
     crashed: &Arc<AtomicBool>,
     mode: OpenMode,
-) -> Result<Arc<Extent>, CheckpointError> {
+) -> Result<(Arc<Extent>, Box<dyn Lock>), CheckpointError> {
     let file = files.open(path, mode).map_err(|error| match error.kind() {
         io::ErrorKind::NotFound => CheckpointError::Missing,
         _ => error.into(),
     })?;
-
-    Ok(Arc::new(Extent::new(file, Arc::clone(crashed))?))
+    let lock = Arc::clone(&file).try_lock()?;
+    Ok((Arc::new(Extent::new(file, Arc::clone(crashed))?), lock))
 }
 
 fn open_database(backend: impl StorageBackend, mode: OpenMode) -> Result<Database, CheckpointError> {

@@ -20,14 +20,13 @@ use crate::store::StoreError;
 /// The segment size to assume if the inspected directory has no segment files from which to infer the size.
 const DEFAULT_SEGMENT_BYTES: u64 = 32 << 20;
 
-/// A data directory opened for inspection. The directory stays locked until this value is dropped. A
-/// read-only directory without a lock file is not locked.
+/// A data directory opened for inspection. The directory stays locked until this value is dropped.
 #[derive(Debug)]
 pub(super) struct DirectoryView {
     pub(super) files: Arc<dyn FileSystem>,
     pub(super) directory: Directory,
     pub(super) segments: Arc<Segments>,
-    _lock: Option<Box<dyn Lock>>,
+    _lock: Box<dyn Lock>,
 }
 
 impl DirectoryView {

@@ -52,6 +52,7 @@ impl Segments {
 
     /// Removes the payload file of a large message, if the file exists.
     pub(crate) fn remove_large(&self, stored: StoredId) -> io::Result<()> {
+        self.check_dir_lock()?;
         let removed = self.files.remove(&self.large_path(stored));
         let not_found = removed.as_ref().err().is_some_and(|error| error.kind() == io::ErrorKind::NotFound);
         if removed.is_ok() || not_found {

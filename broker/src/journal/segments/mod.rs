@@ -221,8 +221,8 @@ impl Segments {
         Ok(())
     }
 
-    /// Registers the data directory lock. Before creating a file, `Segments` checks that this process still
-    /// holds the lock.
+    /// Registers the data directory lock. Before it creates, renames or deletes a file, `Segments` checks that
+    /// the path does not lead to another broker's directory by now.
     pub(crate) fn set_dir_lock(&self, dir_lock: &Arc<DirLock>) {
         let _ = self.dir_lock.set(Arc::clone(dir_lock));
     }
@@ -262,6 +262,7 @@ impl Segments {
             let message = format!("cannot recycle active segment {base}");
             return Err(io::Error::new(io::ErrorKind::InvalidInput, message));
         }
+        self.check_dir_lock()?;
         let Some(archive) = archive else { return self.retire(base) };
         let Some(length) = self.forget(base) else { return Ok(()) };
         let archived = archive::archive(&*self.files, &self.path(base.0), archive, &segment_name(base.0));
@@ -410,6 +411,7 @@ impl Segments {
             }
             state.spares.pop()
         };
+        self.check_dir_lock()?;
         spare.map_or(Ok(false), |spare| self.files.remove(&spare).map(|()| true))
     }
 

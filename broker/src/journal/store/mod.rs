@@ -14,7 +14,6 @@ use parking_lot::Mutex;
 
 use self::threads::Threads;
 use super::attempts::AttemptsFile;
-use super::checkpoint::Checkpoint;
 use super::checkpoint::checkpointer::Checkpointer;
 use super::checkpoint::reserve::CheckpointReserve;
 use super::dir_lock::DirLock;
@@ -319,9 +318,12 @@ impl Core {
         self.status.notify_watchers();
         batch.clear();
         let CommitResult { mut finished, unsynced } = done;
-        if let Some(unsynced) = unsynced
-            && let Err(error) = self.write_queue.while_syncing(|| self.sync(&unsynced))
-        {
+        let confirmable = match unsynced {
+            Some(unsynced) => self.write_queue.while_syncing(|| self.sync(&unsynced)),
+            None if finished.iter().all(|(durability, _)| *durability == Durability::Staged) => Ok(()),
+            None => self.check_ownership(),
+        };
+        if let Err(error) = confirmable {
             // A failed store confirms nothing, not even submissions that did not need the sync.
             for (_, finished) in finished.iter_mut().filter(|(_, finished)| finished.outcome.is_ok()) {
                 finished.outcome = Err(error.clone());
@@ -448,6 +450,7 @@ impl Core {
             self.status.notify_watchers();
             error
         })?;
+        self.check_ownership()?;
         self.status.durable.fetch_max(synced.0, Ordering::AcqRel);
         Ok(())
     }
@@ -495,31 +498,30 @@ impl Core {
         if let Some(error) = self.status.failed() {
             return Err(error);
         }
+        self.check_ownership()?;
         let mut checkpointer = self.checkpointer.lock();
-        let written = self.check_files_in_place(&checkpointer.checkpoint).and_then(|()| {
-            checkpointer.checkpoint(|lsn| self.wait_until_durable(lsn), |error| self.checkpoint_failed(error))
-        });
+        let written = checkpointer
+            .checkpoint(|lsn| self.wait_until_durable(lsn), |error| self.checkpoint_failed(error));
         drop(checkpointer);
         self.status.notify_watchers();
         written
     }
 
-    /// Checks that the lock file, the active segment and the checkpoint file have not been deleted or
-    /// replaced.
+    /// Checks that the active segment and the checkpoint are still in place, so that the next broker finds
+    /// everything written so far. Costs two `stat` calls.
     ///
     /// # Errors
     /// Returns an error, and marks the store as failed, if the check fails.
-    fn check_files_in_place(&self, checkpoint: &Checkpoint) -> Result<(), StoreError> {
-        let path = Directory::new(&self.options.directory).checkpoint();
-        let checked = self.dir_lock.check().and_then(|()| {
-            let active = self.committer.lock().active();
-            active.map_or(Ok(()), |(path, file)| self.dir_lock.check_same_file(&*file, &path, &path))
+    fn check_ownership(&self) -> Result<(), StoreError> {
+        let active = self.committer.lock().active();
+        let checked = self.dir_lock.check().and_then(|()| match active {
+            Some((path, file)) => self.dir_lock.check_same_file(&*file, &path),
+            None => Ok(()),
         });
-        let checked =
-            checked.and_then(|()| self.dir_lock.check_same_file(checkpoint.extent().file(), &path, &path));
         checked.map_err(|error| {
             let error = StoreError::Io(error.to_string());
             self.status.fail(&error);
+            self.status.notify_watchers();
             error
         })
     }

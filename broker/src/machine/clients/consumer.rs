@@ -427,8 +427,12 @@ impl Consumer {
         let (entry, message) = queue.begin_delivery(position, self.key)?;
         self.last_size = entry.message().size().max(1);
         self.buffered_bytes += self.last_size;
-        if is_queue_persistent && entry.message().is_persistent() && entry.delivery_count() == 1 {
-            marks.set(entry.message().id(), true);
+        if is_queue_persistent && entry.message().is_persistent() {
+            if entry.delivery_count() == 1 {
+                marks.set(entry.message().id(), true);
+            }
+            // A redelivery waits too, because the mark of the first delivery may not be recorded yet.
+            marks.hold(self.key);
         }
         let unacked = Unacked {
             id: entry.message().id(),

@@ -57,7 +57,7 @@ impl Machine {
                 let cause = Cause::failure(Arc::clone(reason));
                 self.for_each_unacked(key, range, Consumer::recall, |machine, _, at| {
                     machine.clear_attempt(key, at);
-                    machine.unmark(at);
+                    machine.unmark(key, at);
                     machine.handle_undeliverable(at, &cause, &machine.redelivery_policy(key, at));
                 });
             }
@@ -109,7 +109,7 @@ impl Machine {
             }
             None => {
                 machine.clear_attempt(key, at);
-                machine.unmark(at);
+                machine.unmark(key, at);
                 machine.requeue(at, None);
             }
         });

@@ -158,10 +158,11 @@ impl Machine {
     ///
     /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
     /// recovery may need the bit to restore it.
-    pub(super) fn unmark(&mut self, at: EntryKey) {
+    pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
         let entry = self.destinations.queue(at.queue).and_then(|queue| queue.stored_entry(at.position));
         if let Some(entry) = entry.filter(|entry| entry.delivery_count() == 1) {
             self.marks.set(entry.message().id(), false);
+            self.marks.hold(consumer);
         }
     }
 

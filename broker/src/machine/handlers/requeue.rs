@@ -67,7 +67,7 @@ impl Machine {
             && let Some((number, at)) = consumer.next_prefetched()
         {
             let reserve_for = consumer.recall(number).then_some(key);
-            self.unmark(at);
+            self.unmark(key, at);
             self.requeue(at, reserve_for);
         }
     }

@@ -68,7 +68,7 @@ impl Acceptors {
             network: started.network().clone(),
         };
         for address in &listen.value {
-            match protocols.bind(address, &context).await {
+            match protocols.bind(&protocols::listen_url(address, table), &context).await {
                 Ok(acceptor) => {
                     tracing::info!("broker `{}` listening on {}", table.name, acceptor.url());
                     started.acceptors.push(acceptor);

@@ -25,7 +25,8 @@ pub(super) fn options(
     options.validate().map(|()| options)
 }
 
-/// Opens the SQL store at `url`. A standby broker waits here until it acquires the database lease.
+/// Opens the SQL store at `url`. A standby broker waits here, also during a database outage, until it acquires
+/// the lease.
 pub(super) async fn open(
     table: &EmbeddedBrokerConfig,
     url: &str,
@@ -36,13 +37,27 @@ pub(super) async fn open(
         tracing::warn!("ignoring the messages in {} because `broker.store.url` is set", unused.display());
     }
     let options = options(table, url, journal)?;
+    let mut last_outage = String::new();
     loop {
         let reason = match SqlStore::connect(options.clone()).await {
             Err(SqlStoreError::LeaseHeld { database, holder }) if table.standby => {
+                last_outage.clear();
                 format!("{holder} holds the lease of database `{database}`")
             }
-            // An unreachable database fails the first attempt, because the URL may be wrong.
-            Err(error) if error.is_transient() && standby.entered.is_cancelled() => error.to_string(),
+            // The lease can be lost if an outage interrupts recovery.
+            Err(error)
+                if table.standby
+                    && (error.is_transient() || matches!(error, SqlStoreError::LeaseLost(_))) =>
+            {
+                // A wrong host or port looks like an outage, so the operator must see each new cause.
+                if error.to_string() != last_outage {
+                    tracing::warn!(
+                        "waiting for the database; check `broker.store.url` if it is running: {error}"
+                    );
+                    last_outage = error.to_string();
+                }
+                last_outage.clone()
+            }
             result => return result,
         };
         standby.wait(&reason, table.lock_acquire_interval).await;

@@ -209,6 +209,16 @@ async fn open_store(
     };
     let description = format!("data directory {}", options.directory.display());
     loop {
+        // The master's directory may be in the middle of a swap. Creating it would hide all its messages.
+        if standby.entered.is_cancelled() && !options.directory.exists() {
+            let reason = format!(
+                "{description} has disappeared; restore it, or restart this broker to begin with an empty store"
+            );
+            tracing::warn!("{reason}");
+            while !options.directory.exists() {
+                standby.wait(&reason, table.lock_acquire_interval).await;
+            }
+        }
         let options = options.clone();
         // Journal recovery blocks.
         match tokio::task::spawn_blocking(move || JournalStore::open(Arc::new(Disk), options)).await {

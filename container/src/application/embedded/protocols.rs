@@ -2,6 +2,32 @@
 
 use corriere_net::Protocols;
 use corriere_openwire::acceptor::{AcceptorOptions, OpenWire};
+use corriere_openwire::negotiation::WireFormatOptions;
+
+use crate::config::EmbeddedBrokerConfig;
+
+/// Adds the defaults that depend on the store to a configured listen URL.
+///
+/// A standby can replace a frozen master after one database lease, but clients leave that master only when its
+/// silence exceeds the negotiated inactivity timeout. ActiveMQ's client needs up to two such periods to notice.
+pub(super) fn listen_url(configured: &str, table: &EmbeddedBrokerConfig) -> String {
+    let mut url = configured.to_owned();
+    let offers_openwire = matches!(url.split([':', '+']).next(), Some("tcp" | "ssl" | "nio" | "auto"));
+    if !offers_openwire || !table.standby || table.store.url.is_none() {
+        return url;
+    }
+    let (lease, default) = (table.store.lease_duration(), WireFormatOptions::default());
+    for (option, value) in [
+        ("wireFormat.maxInactivityDuration=", default.maximum_inactivity.unwrap_or(lease).min(lease / 2)),
+        ("wireFormat.maxInactivityDurationInitalDelay=", default.initial_delay.min(lease)),
+    ] {
+        if !configured.contains(option) {
+            let separator = if url.contains('?') { '&' } else { '?' };
+            url = format!("{url}{separator}{option}{}", value.as_millis());
+        }
+    }
+    url
+}
 
 pub(super) fn enabled() -> Protocols {
     let mut protocols = Protocols::default();

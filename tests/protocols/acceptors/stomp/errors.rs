@@ -60,9 +60,20 @@ async fn client_is_rejected_if_its_first_frame_is_late_or_is_not_connect() {
 async fn broker_sends_an_error_frame_with_the_reason_before_closing_a_connection() {
     let server = Server::start("stomp", "transport.defaultHeartBeat=100,0").await;
     Peer::stomp(server.url()).await.read().await.expect("ERROR", "missed its heart-beat");
-    let mut peer = Peer::stomp_with(server.url(), "heart-beat:0,0").await;
+}
+
+#[tokio::test]
+async fn connection_closes_without_an_error_frame_when_the_broker_or_its_listener_stops() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
     drop(server.listener);
-    peer.read().await.expect("ERROR", "the broker is stopping");
+    assert_eq!(peer.rest().await.trim(), "");
+
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp(server.url()).await;
+    server.broker.stop();
+    peer.write("SEND\ndestination:/queue/q\nreceipt:1\n\norder\0").await;
+    assert_eq!(peer.rest().await.trim(), "");
 }
 
 #[tokio::test]

@@ -37,6 +37,23 @@ async fn broker_sends_a_close_frame_on_shutdown_or_when_the_connection_limit_is_
 }
 
 #[tokio::test]
+async fn stopped_broker_closes_the_connection_instead_of_rejecting_a_pending_send() {
+    let server = Server::start("").await;
+    server.fill("bounded", 10, &data(1)).await;
+    let mut peer = Peer::open(&server).await;
+    peer.attach(sender(0, "bounded")).await;
+    peer.send(transfer(0, 0), &data(1)).await;
+    peer.attach(sender(1, "orders")).await;
+    server.broker.stop();
+    let close = peer.find(|it, _| match it {
+        Performative::Flow(_) => None,
+        other => Some(format!("{other:?}")),
+    });
+    let close = close.await;
+    assert!(close.starts_with("Close") && close.contains("ConnectionForced"), "{close}");
+}
+
+#[tokio::test]
 async fn idle_timeout_closes_a_connection_that_sends_a_frame_too_slowly() {
     let server = Server::start("?wireFormat.idleTimeout=3000").await;
     let mut peer = Peer::open_with(&server, Open { idle_time_out: Some(100), ..open() }).await;

@@ -25,7 +25,7 @@ pub(crate) const PROTOCOL_HEADER: &[u8] = b"AMQP\0\x01\0\0";
 
 /// A broker that allows two immediate redeliveries. Its queue `bounded` holds ten messages.
 pub(crate) struct Server {
-    broker: Arc<Broker>,
+    pub(crate) broker: Arc<Broker>,
     pub(crate) listener: Listener,
 }
 

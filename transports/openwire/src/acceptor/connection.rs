@@ -231,6 +231,9 @@ impl Connection {
             if let Err(close_reason) = step {
                 return close_reason;
             }
+            if self.is_output_closed {
+                return CloseReason::ProviderLost;
+            }
         }
     }
 
@@ -282,6 +285,7 @@ impl Connection {
 
     fn handle_event(&mut self, handle_event: ConnectionEvent) -> Result<(), CloseReason> {
         match handle_event {
+            ConnectionEvent::ProviderLost(error) if error.ends_connection() => Err(CloseReason::ProviderLost),
             ConnectionEvent::ProviderLost(error) => Err(CloseReason::Rejected(error.into())),
             ConnectionEvent::CreditReady { subscription } => {
                 self.forward_credit(subscription);
@@ -376,6 +380,12 @@ impl Connection {
             Ok(confirmation) => (confirmation, Ok(())),
             Err(error) => (Confirmation::Done, Err(error)),
         };
+        // See `CloseReason::ProviderLost`. A connection that the client has closed is lost on purpose.
+        match &outcome {
+            Err(ProviderError::ConnectionLost) if self.is_closed => {}
+            Err(error) if error.ends_connection() => self.close_output(),
+            _ => {}
+        }
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
             PendingAction::ProducerOpened { key, responder } => {

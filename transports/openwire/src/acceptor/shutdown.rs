@@ -38,6 +38,9 @@ pub(super) enum CloseReason {
     /// The broker evicted the connection. Either the client reconnected with the same connection id, or its
     /// user account was removed or assigned to different groups.
     Evicted,
+    /// The broker has stopped or failed, or has closed the connection. The client gets no error, because a
+    /// failover client passes errors to the application but hides a closed socket from it.
+    ProviderLost,
     /// The acceptor is stopping.
     Stopping,
 }
@@ -53,7 +56,7 @@ impl CloseReason {
 
     /// Returns whether sends that are blocked by flow control may keep waiting after the socket has closed.
     fn allows_orphaned_sends(&self) -> bool {
-        !matches!(self, Self::Evicted | Self::Stopping)
+        !matches!(self, Self::Evicted | Self::ProviderLost | Self::Stopping)
     }
 }
 
@@ -110,6 +113,11 @@ impl Connection {
                 rejection = Some(reason);
             }
             CloseReason::ConnectRejected => {}
+            CloseReason::ProviderLost => {
+                tracing::info!(%peer, "closing connection: the broker has stopped or has closed it");
+                // The rejected asynchronous sends among this input are logged as lost.
+                self.process_remaining_input(&mut reader, Instant::now()).await;
+            }
             CloseReason::Evicted => {
                 tracing::info!(%peer, "closing connection: the client has reconnected, or its user account was modified or removed");
                 self.process_remaining_input(&mut reader, Instant::now()).await;
@@ -161,7 +169,7 @@ impl Connection {
         }
     }
 
-    fn close_output(&mut self) {
+    pub(super) fn close_output(&mut self) {
         self.is_output_closed = true;
         self.deliveries.close();
     }

@@ -3,16 +3,6 @@
 use super::*;
 use crate::fs::{Disk, OpenMode};
 
-/// Makes the store check whether its files were deleted or replaced, by forcing either a checkpoint or a
-/// segment rollover.
-fn trigger_ownership_check(store: &TestStore, by_checkpoint: bool) {
-    if by_checkpoint {
-        store.store.checkpoint().unwrap_err();
-    } else {
-        (2..=30).find(|stored| store.run(send(*stored)).is_err()).expect("a send should fail");
-    }
-}
-
 /// Asserts that the store has failed and returns the error message.
 fn failure_message(store: &TestStore, events: &mpsc::Receiver<StoreEvent>) -> String {
     let Ok(StoreEvent::Failed(error)) = events.try_recv() else { panic!("expected a `Failed` event") };
@@ -21,84 +11,92 @@ fn failure_message(store: &TestStore, events: &mpsc::Receiver<StoreEvent>) -> St
     error.to_string()
 }
 
+/// The simulated file system cannot lock directories, like NFS between two machines.
 #[test]
-fn lock_is_reacquired_if_the_lock_file_is_removed() {
+fn deleting_the_lock_file_admits_no_second_writer_on_another_machine() {
     let store = TestStore::new();
-    let events = watch(&store.store);
     store.ok(send(1));
     store.files.remove_now(path("lock"));
-    store.store.checkpoint().unwrap();
     let second = TestStore::open(store.files.clone(), options()).map(drop);
     assert!(matches!(second, Err(OpenError::Locked { .. })), "{second:?}");
+    let files: Arc<dyn FileSystem> = Arc::new(store.files.clone());
+    let error = crate::journal::inspect::verify(&files, Path::new(DIRECTORY)).unwrap_err();
+    assert!(error.to_string().contains("is in use"), "{error}");
+    store.ok(send(2));
+    store.store.close().unwrap();
+    assert_eq!(stored_ids(&TestStore::with_files(store.files.clone()).store.recover()), [1, 2]);
+}
 
-    // Starting a segment also reacquires the lock.
-    store.files.remove_now(path("lock"));
-    let before = store.segments();
-    for stored in 2..=20 {
-        store.ok(send(stored));
-    }
-    assert!(store.segments() > before);
-    let second = TestStore::open(store.files.clone(), options()).map(drop);
-    assert!(matches!(second, Err(OpenError::Locked { .. })), "{second:?}");
-    assert!(events.try_recv().is_err());
-    let _ = store.store.close();
-    drop(store.store);
-    let next = TestStore::with_files(store.files);
-    assert_eq!(stored_ids(&next.store.recover()), (1..=20).collect::<Vec<_>>());
+/// Runs a shell command in the parent of a running store's directory, `broker`. Returns whether a second store
+/// can then open that path, and whether the first store still confirms a send.
+fn writers_after(command: &str, sync_on_write: bool) -> (bool, bool) {
+    let directory = tempfile::tempdir().unwrap();
+    let options = JournalOptions {
+        max_file_length: 64 << 10,
+        sync_on_write,
+        ..JournalOptions::new(directory.path().join("broker"))
+    };
+    let open = || JournalStore::open_stepwise(Arc::new(Disk), options.clone());
+    let first = open().unwrap();
+    let confirms = |stored| {
+        let (sender, result) = mpsc::channel();
+        first.write(send(stored).into(), Completion::new(move |it| sender.send(it).unwrap()));
+        first.step();
+        result.try_recv().unwrap().is_ok()
+    };
+    assert!(confirms(1));
+    // From now on, the store relies on the timestamps of the directories.
+    thread::sleep(Duration::from_millis(25));
+    assert!(confirms(2));
+    let shell = std::process::Command::new("sh").args(["-c", command]).current_dir(&directory).status();
+    assert!(shell.unwrap().success());
+    let second = open();
+    (second.is_ok(), confirms(3))
 }
 
 #[test]
-fn store_stops_writing_after_another_process_takes_the_directory_lock() {
-    for by_checkpoint in [true, false] {
-        let store = TestStore::new();
-        let events = watch(&store.store);
-        store.ok(send(1));
-        store.files.remove_now(path("lock"));
-        let second = TestStore::with_files(store.files.clone());
-        trigger_ownership_check(&store, by_checkpoint);
-        let error = failure_message(&store, &events);
-        let expected = "data/broker/lock was removed or replaced while in use: another process may be using";
-        assert!(error.contains(expected), "{error}");
-        let before = store.files.operations();
-        store.store.record_attempt(AttemptSlot(0), None);
-        store.store.housekeep();
-        let _ = store.store.close();
-        drop(store.store);
-        assert_eq!(
-            store.files.operations(),
-            before,
-            "the failed store should not modify any file: {:?}",
-            store.files.log()
-        );
-        if by_checkpoint {
-            second.ok(send(100));
-            assert_eq!(stored_ids(&second.crash(CrashMode::OnlySynced).store.recover()), [1, 100]);
+fn store_has_one_writer_whatever_is_deleted_or_replaced() {
+    let (first, second, neither) = ((false, true), (true, false), (false, false));
+    for (command, expected) in [
+        ("rm broker/lock", first),
+        ("cp broker/lock copy && mv copy broker/lock", first),
+        ("rm broker/attempts", first),
+        ("mv broker old && mkdir broker && mv old/journal old/kr-store broker", first),
+        ("mv broker old", second),
+        ("rm -r broker", second),
+        ("cp -R broker copy && mv broker old && mv copy broker", second),
+        ("rm -r broker/*", neither),
+        ("rm broker/journal/0*", neither),
+        ("cp broker/journal/0* copy && mv copy broker/journal/0*", neither),
+        ("cp -R broker/journal copy && rm -r broker/journal && mv copy broker/journal", neither),
+        ("rm broker/lock && cp broker/kr-store/state copy && mv copy broker/kr-store/state", neither),
+    ] {
+        for sync_on_write in [true, false] {
+            assert_eq!(writers_after(command, sync_on_write), expected, "{command}");
         }
     }
 }
 
 #[test]
-fn store_fails_if_a_required_file_is_removed() {
-    for (removed, by_checkpoint) in [
-        (vec!["journal/0000000000000000.journal"], true),
-        (vec!["kr-store/state"], true),
-        (vec![], true),
-        (vec![], false),
-    ] {
-        let store = TestStore::new();
-        let events = watch(&store.store);
-        store.ok(send(1));
-        let all = store.files.paths();
-        let removed: Vec<_> = removed.into_iter().map(path).collect();
-        let (removed, reported) = match removed.first().cloned() {
-            Some(reported) => (removed, reported),
-            None => (all, PathBuf::from(DIRECTORY)),
-        };
-        removed.iter().for_each(|path| store.files.remove_now(path));
-        trigger_ownership_check(&store, by_checkpoint);
-        let error = failure_message(&store, &events);
-        let expected = format!("{} was removed or replaced while in use: further writes", reported.display());
-        assert!(error.contains(&expected), "{error}");
+fn store_fails_and_modifies_no_file_if_a_required_file_is_removed() {
+    for removed in ["journal/0000000000000000.journal", "kr-store/state"].map(path) {
+        for by_checkpoint in [true, false] {
+            let store = TestStore::new();
+            let events = watch(&store.store);
+            store.ok(send(1));
+            store.files.remove_now(&removed);
+            let result = if by_checkpoint { store.store.checkpoint() } else { store.run(send(2)) };
+            result.unwrap_err();
+            let error = failure_message(&store, &events);
+            let expected = format!("{} was removed or replaced while in use", removed.display());
+            assert!(error.contains(&expected), "{error}");
+            let before = store.files.operations();
+            store.store.record_attempt(AttemptSlot(0), None);
+            store.store.housekeep();
+            store.store.close().unwrap_err();
+            drop(store.store);
+            assert_eq!(store.files.operations(), before, "{:?}", store.files.log());
+        }
     }
 }
 

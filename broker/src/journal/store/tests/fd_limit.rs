@@ -68,6 +68,11 @@ impl FileSystem for FdLimitedFs {
         self.take()?;
         self.files.lock_read_only(path)
     }
+
+    fn lock_directory(&self, directory: &Path) -> io::Result<Option<Box<dyn Lock>>> {
+        self.take()?;
+        self.files.lock_directory(directory)
+    }
 }
 
 const UNLIMITED: i64 = i64::MAX / 2;

@@ -18,7 +18,7 @@ use crate::connection::producer::{Producer, Target};
 use crate::connection::session::{LinkKey, LinkRole};
 use crate::connection::state::Connection;
 use crate::connection::terminus::{self, Filters, SHARED_SUBSCRIPTIONS};
-use crate::error::{Condition, Result};
+use crate::error::{Condition, Error, Result};
 
 /// Maximum length of a link name. Clients often build the name from their container id and the address.
 const MAX_NAME_BYTES: usize = 2_048;
@@ -39,6 +39,7 @@ impl Connection {
         } else {
             self.open_consumer(key, &mut attach).await
         };
+        let result = Error::unless_fatal(result)?;
         let wants_shared = has_symbol(attach.desired_capabilities.as_ref(), SHARED_SUBSCRIPTIONS);
         let response = Attach {
             role: if is_producer { Role::Receiver } else { Role::Sender },

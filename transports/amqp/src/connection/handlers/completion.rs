@@ -19,6 +19,7 @@ impl Connection {
     }
 
     pub(in crate::connection) fn complete(&mut self, operation: Operation, result: Result<()>) -> Result<()> {
+        let result = Error::unless_fatal(result)?;
         match operation {
             Operation::Send(delivery, _) => self.finish_incoming(delivery, result),
             Operation::Commit(delivery, transaction) => self.finish_commit(delivery, transaction, result),

@@ -42,7 +42,7 @@ impl Connection {
         }
         // A client that closes its link because of an error does not intend to discard its messages.
         let error = match unsubscribe.filter(|_| detach.closed && detach.error.is_none()) {
-            Some(command) => self.unsubscribe(command, role).await.err(),
+            Some(command) => Error::unless_fatal(self.unsubscribe(command, role).await)?.err(),
             None => None,
         };
         self.output.performative(channel, &Detach { error: error.map(Into::into), ..detach })

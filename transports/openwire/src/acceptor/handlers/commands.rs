@@ -131,6 +131,7 @@ impl Connection {
                     );
                     return self.open_default_session(responder);
                 }
+                Err(error) if error.ends_connection() => return Err(CloseReason::ProviderLost),
                 Err(error) => error.into(),
             }
         };
