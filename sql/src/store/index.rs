@@ -14,6 +14,7 @@ use corriere_core::{Destination, Message, Timestamp};
 
 use super::body;
 use super::changes::{Change, ChangeBuffer};
+use super::pages::Pages;
 use super::producers::Producers;
 use super::records::{Entry, Outcome, PART_BYTES, PreparedPart, Queue, QueueState, Staged, Subscription};
 use super::tables::{Row, Table};
@@ -29,6 +30,7 @@ const OPERATIONS_PER_PREPARED_ROW: usize = 16;
 pub(super) struct Index {
     pub(super) buffer: ChangeBuffer,
     pub(super) producers: Producers,
+    pub(super) pages: Pages,
     pub(super) transactions: HashMap<StoreTransaction, Transaction>,
     /// The ids of deleted queues and subscriptions that still have messages in the database.
     pub(super) removed_queues: BTreeSet<u64>,
@@ -249,7 +251,10 @@ impl Index {
 
     fn put(&mut self, entry: Entry, change: fn(Row) -> Change) {
         self.buffer.push(Table::Messages, entry.id(), change(entry.to_row()));
-        self.entries.insert(entry.id(), entry);
+        self.pages.add(&entry);
+        if let Some(replaced) = self.entries.insert(entry.id(), entry) {
+            self.pages.remove(&replaced);
+        }
     }
 
     /// Returns the entry for message `id`, unless the message is uncommitted or its queue no longer exists.
@@ -289,6 +294,10 @@ impl Index {
     /// Deletes the rows of a message without updating any statistics.
     pub(super) fn delete(&mut self, entry: &Entry) {
         self.entries.remove(&entry.id());
+        // The pages of a deleted queue remain until it is empty, so that a restart resumes the deletion.
+        if entry.message.sequence == 0 || self.queues.contains_key(&entry.queue) {
+            self.pages.remove(entry);
+        }
         self.buffer.push(Table::Messages, entry.id(), Change::Delete);
         entry.body_keys().for_each(|key| self.buffer.push(Table::Bodies, key, Change::Delete));
     }
@@ -316,7 +325,7 @@ impl Index {
                     if let Some((producer, sequence)) = message_id.filter(|_| is_sent) {
                         self.producers.record(&Arc::from(producer), sequence);
                     }
-                    if let Some(entry) = self.entries.remove(&id) {
+                    if let Some(entry) = self.entries.get(&id).cloned() {
                         self.enqueue(entry, is_sent, Change::Replace);
                     }
                 }
@@ -370,7 +379,7 @@ impl Index {
         self.last_row
     }
 
-    /// Completes the current revision and returns its number. The queue, producer and counter rows change
+    /// Completes the current revision and returns its number. The queue, producer, page and counter rows change
     /// with almost every operation, so they are encoded only here, once per revision.
     pub(super) fn end_revision(&mut self) -> u64 {
         for id in take(&mut self.changed_queues) {
@@ -378,6 +387,7 @@ impl Index {
             self.buffer.push(Table::Queues, id, change);
         }
         self.producers.write_changes(&mut self.buffer);
+        self.pages.write_changes(&mut self.buffer);
         if take(&mut self.are_counters_changed) {
             let row = Row::new(&[self.last_message, self.last_row], &[], Bytes::new());
             self.buffer.push(Table::Counters, 1, Change::Replace(row));

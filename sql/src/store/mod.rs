@@ -9,6 +9,7 @@ mod index;
 mod journal;
 mod lease;
 mod options;
+mod pages;
 mod pipeline;
 mod producers;
 mod reader;

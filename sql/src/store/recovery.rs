@@ -12,17 +12,15 @@ use corriere_core::{MessageId, Timestamp};
 use super::changes::Change;
 use super::error::Result;
 use super::index::Index;
+use super::pages::{IS_PAGED, Pages};
 use super::producers::Producers;
 use super::reader::Reader;
 use super::records::{Entry, PreparedPart, Queue, QueueState, Staged, deliveries, priority};
 use super::tables::{Row, Table};
 
 const ALL_ROWS: &str = "1 = 1";
-/// The number of sequence numbers that a [`PageSummary`] covers.
-const PAGE_SPAN: u64 = 1_024;
-/// The SQL condition that matches the messages that the broker loads on demand instead of at startup. These
-/// messages are committed and have no delivery state, such as a failure count or a delay.
-const IS_PAGED: &str = "seq > 0 AND failures = 0 AND flags = 0 AND delayed_at = 0 AND not_before IS NULL";
+/// The number of pages whose messages one query lists.
+const PAGES_PER_QUERY: usize = 64;
 
 /// Recovers the store. The writer must already be running, because it commits the changes made during
 /// recovery and renews the lease.
@@ -45,16 +43,28 @@ pub(super) async fn recover(mut reader: Reader<'_>) -> Result<Recovered> {
         .map(Staged::id)
         .collect();
     let in_doubt = reader.entries(staged).await?;
-    let listed = reader.session.select(Table::Messages, &format!("NOT ({IS_PAGED})")).await?;
-    let summarize = format!(
-        "SELECT queue_id, seq - (seq - 1) % {PAGE_SPAN}, priority, COUNT(*), MIN(expiration) \
-         FROM corriere_messages WHERE {IS_PAGED} GROUP BY 1, 2, 3 ORDER BY 1, 2, 3"
-    );
-    let pages = reader.session.query(&summarize).await?;
+    let listed = listed_messages(&mut reader).await?;
     reader.session.close().await;
-    let recovered = assemble(&mut pipeline.state.lock().index, &listed, &pages, &in_doubt);
+    let recovered = assemble(&mut pipeline.state.lock().index, &listed, &in_doubt);
     pipeline.checkpoint().await?;
     Ok(recovered)
+}
+
+/// Reads the messages that page summaries cannot describe, from only those pages that have any.
+async fn listed_messages(Reader { pipeline, session }: &mut Reader<'_>) -> Result<BTreeMap<u64, Row>> {
+    let mut ranges = Vec::new();
+    for (key, _) in pipeline.state.lock().index.pages.iter().filter(|(_, page)| page.listed > 0) {
+        let (first, last) = key.sequences().into_inner();
+        ranges.push(format!("(queue_id = {} AND seq BETWEEN {first} AND {last})", key.queue));
+    }
+    // The pages of different priorities cover the same range.
+    ranges.dedup();
+    let mut listed = BTreeMap::new();
+    for ranges in ranges.chunks(PAGES_PER_QUERY) {
+        let condition = format!("({}) AND NOT ({IS_PAGED})", ranges.join(" OR "));
+        listed.extend(session.select(Table::Messages, &condition).await?);
+    }
+    Ok(listed)
 }
 
 async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<()> {
@@ -62,12 +72,14 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
     let producers = session.select(Table::Producers, ALL_ROWS).await?;
     let queues = session.select(Table::Queues, ALL_ROWS).await?;
     let prepared = session.select(Table::Prepared, ALL_ROWS).await?;
+    let pages = session.select(Table::Pages, ALL_ROWS).await?;
     let invalid = |table: Table, id, error| {
         session.inconsistent(format!("has an invalid row with id {id} in table `{}`: {error}", table.name()))
     };
     let index = &mut pipeline.state.lock().index;
     [index.last_message, index.last_row] = counters.values().next().map_or([0; 2], Row::required);
     index.producers = Producers::from_rows(producers);
+    index.pages = Pages::from_rows(&pages);
     for (id, row) in queues {
         index.restore_queue(id, Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?);
     }
@@ -120,21 +132,15 @@ impl Backlog {
 
 /// Builds the recovered state that the store returns to the broker. Also deletes the messages of deleted
 /// queues and of transactions that were neither committed nor prepared.
-fn assemble(
-    index: &mut Index,
-    listed: &BTreeMap<u64, Row>,
-    pages: &[Row],
-    in_doubt: &BTreeMap<u64, Entry>,
-) -> Recovered {
+fn assemble(index: &mut Index, listed: &BTreeMap<u64, Row>, in_doubt: &BTreeMap<u64, Entry>) -> Recovered {
     let mut backlogs = BTreeMap::<u64, Backlog>::new();
-    for page in pages {
-        let ([queue, first, level, count], [expiration]) = (page.required(), page.nullable());
-        let last = index.queues().get(&queue).map_or(0, |queue| queue.state.last_sequence);
-        backlogs.entry(queue).or_default().pages.push(PageSummary {
-            priority: priority(level),
-            sequences: first..=last.min(first + PAGE_SPAN - 1),
-            count: count as u32,
-            earliest_expiration: expiration.map(Timestamp),
+    for (key, page) in index.pages.iter().filter(|(key, _)| key.first > 0) {
+        let last = index.queues().get(&key.queue).map_or(0, |queue| queue.state.last_sequence);
+        backlogs.entry(key.queue).or_default().pages.push(PageSummary {
+            priority: priority(key.priority),
+            sequences: key.first..=last.min(*key.sequences().end()),
+            count: page.paged as u32,
+            earliest_expiration: page.expiration.map(Timestamp),
         });
     }
     let settled = listed.iter().filter(|(id, _)| !in_doubt.contains_key(id));

@@ -34,6 +34,9 @@ pub(super) const SCHEMA: Schema = Schema {
          attempt BIGINT NOT NULL, low_bits BIGINT NOT NULL, high_bits BIGINT NOT NULL)",
         "CREATE TABLE IF NOT EXISTS corriere_counters (id BIGINT PRIMARY KEY, last_message_id BIGINT NOT NULL, \
          last_row_id BIGINT NOT NULL)",
+        "CREATE TABLE IF NOT EXISTS corriere_pages (id BIGINT PRIMARY KEY, queue_id BIGINT NOT NULL, \
+         first_seq BIGINT NOT NULL, priority BIGINT NOT NULL, paged BIGINT NOT NULL, listed BIGINT NOT NULL, \
+         expiration BIGINT)",
     ]],
 };
 
@@ -56,12 +59,14 @@ pub(super) enum Table {
     Deliveries,
     /// A single row with the highest ids that have been used.
     Counters,
+    /// The number of messages in each range of a queue.
+    Pages,
 }
 
 impl Table {
     /// All tables, in the order in which they are written. `Messages` precedes `Bodies`, because a body can
     /// be deleted only after the messages that refer to it.
-    pub(super) const ALL: [Self; 7] = [
+    pub(super) const ALL: [Self; 8] = [
         Self::Messages,
         Self::Bodies,
         Self::Queues,
@@ -69,6 +74,7 @@ impl Table {
         Self::Prepared,
         Self::Deliveries,
         Self::Counters,
+        Self::Pages,
     ];
 
     pub(super) fn name(self) -> &'static str {
@@ -80,6 +86,7 @@ impl Table {
             Self::Prepared => "corriere_prepared",
             Self::Deliveries => "corriere_deliveries",
             Self::Counters => "corriere_counters",
+            Self::Pages => "corriere_pages",
         }
     }
 
@@ -96,6 +103,7 @@ impl Table {
             Self::Prepared => "data",
             Self::Deliveries => "message_id, attempt, low_bits, high_bits",
             Self::Counters => "last_message_id, last_row_id",
+            Self::Pages => "queue_id, first_seq, priority, paged, listed, expiration",
         }
     }
 

@@ -23,8 +23,6 @@ use super::tables::SCHEMA;
 use super::writer::Writer;
 
 const READ_TIMEOUT: Duration = Duration::from_secs(60);
-/// The timeout for recovery queries. It is long because these queries summarize the whole backlog.
-const RECOVERY_TIMEOUT: Duration = Duration::from_secs(3_600);
 
 pub(super) struct Worker {
     pub(super) options: SqlStoreOptions,
@@ -63,7 +61,7 @@ impl Worker {
         let mut lease = Lease::acquire(options, pipeline.journal.as_ref()).await?;
         pipeline.state.lock().index.buffer.revision = lease.revision;
         let requests = async {
-            let recovered = recover(Reader::new(pipeline, source, RECOVERY_TIMEOUT)).await?;
+            let recovered = recover(Reader::new(pipeline, source, READ_TIMEOUT)).await?;
             _ = opened.take().map(|opened| opened.send(Ok((Arc::clone(pipeline), recovered))));
             Reader::new(pipeline, source, READ_TIMEOUT).run().await?;
             pipeline.drain().await

@@ -118,10 +118,15 @@ impl<'a> Writer<'a> {
     /// Marks up to `MAX_ROWS` messages from a deleted queue for deletion in the next database transaction.
     /// Deleting a long backlog with a single statement would stall all other writes.
     async fn purge(&mut self) -> Result<()> {
-        let Some(queue) = self.removed_queues.first() else { return Ok(()) };
+        let Some(&queue) = self.removed_queues.first() else { return Ok(()) };
         let condition = format!("queue_id = {queue} AND seq > 0 LIMIT {MAX_ROWS}");
         match self.lease.session.select(Table::Messages, &condition).await {
-            Ok(rows) if rows.is_empty() => _ = self.removed_queues.pop_first(),
+            Ok(rows) if rows.is_empty() => {
+                // The queue stays listed for one more transaction, which deletes its pages.
+                if !self.pipeline.state.lock().index.pages.clear(queue) {
+                    self.removed_queues.pop_first();
+                }
+            }
             Ok(rows) => {
                 let mut state = self.pipeline.state.lock();
                 rows.iter().for_each(|(id, row)| state.index.delete(&Entry::from_row(*id, row)));

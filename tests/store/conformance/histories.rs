@@ -49,7 +49,7 @@ pub(crate) fn matches_the_journal(backend: &Backend) {
         store.write((0..TRANSACTIONS).map(|number| StoreOperation::Rollback(transaction(number))));
         store.write(history.visible.into_iter().map(ack));
         let leaked = "SELECT id FROM corriere_messages UNION SELECT id FROM corriere_bodies \
-                      UNION SELECT id FROM corriere_prepared";
+                      UNION SELECT id FROM corriere_prepared UNION SELECT id FROM corriere_pages";
         wait_until(|| backend.query(leaked).is_empty());
     }
 }

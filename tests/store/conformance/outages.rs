@@ -3,7 +3,8 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use corriere_broker::store::StoreOperation::Commit;
+use corriere_broker::store::StoreOperation::{self, Commit};
+use corriere_broker::store::{DeliveryState, StoredId};
 use corriere_core::{Message, MessageId};
 use corriere_tests::databases::Database;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -95,6 +96,21 @@ fn store_fails_if_the_database_has_lost_a_commit() {
     let store = backend.open();
     backend.query("UPDATE corriere_store SET revision = revision - 1");
     assert_fails(store.try_write([send(1)]), "has lost committed transactions");
+}
+
+#[test]
+fn startup_reads_only_the_messages_of_pages_that_have_delivery_state() {
+    let backend = Backend::sqlite();
+    let store = backend.open();
+    store.write((1..=3_000).map(send));
+    let state = DeliveryState { failed_deliveries: 1, ..DeliveryState::default() };
+    store.write([StoreOperation::DeliveryState { stored: StoredId(2_000), state }]);
+    store.close();
+    // Startup would list these rows, or leave them out of the summaries, if it read them.
+    backend.query("UPDATE corriere_messages SET failures = 9 WHERE seq NOT BETWEEN 1025 AND 2048");
+    let queue = backend.open().opened.recovered.queues.remove(0);
+    assert_eq!(queue.pages.iter().map(|page| page.count).sum::<u32>(), 2_999);
+    assert_eq!(Vec::from_iter(queue.messages.iter().map(|message| message.stored.0)), [2_000]);
 }
 
 #[test]
