@@ -214,6 +214,27 @@ async fn idempotent_listener_handles_concurrent_duplicates_only_once(app: TestAp
     assert_eq!(text_of(&app.dead_letters("in").await[0]), "no key");
 }
 
+#[corriere::test]
+async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_that_id(app: TestApp) {
+    let app = app.listeners([deduplicated::DEF]).set("listeners.deduplicated.idempotent.key", "JMSMessageID");
+    let app = app.start().await;
+    let requests = [1, 2].map(|sequence| {
+        let mut request = json("order");
+        let headers = request.headers_mut();
+        headers.message_id = format!("ID:shop:{sequence}").parse().ok();
+        headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
+        request
+    });
+    let broker = app.broker();
+    broker.queue("in").unwrap().import(requests.into()).await.unwrap();
+    app.settled(deduplicated::DEF).await.acked().times(2);
+    let mut replies = broker.browse(&crate::support::queue("out"));
+    for _ in 0..2 {
+        let reply = replies.next().await.unwrap().unwrap();
+        assert_eq!(reply.headers().correlation_id.as_deref(), Some("ID:AMQP_ULONG:1"));
+    }
+}
+
 #[async_trait]
 impl KeyStore for Log {
     async fn contains(&self, _: &str, key: &str) -> Result<bool, ListenerError> {

@@ -36,7 +36,7 @@ class Amqp(proton.handlers.TransactionHandler):
             reply = replies.receive()
             assert reply.correlation_id == own and reply.id != own, reply
             assert reply.address == address, reply
-            print(reply.properties["seen"], reply.properties["count"], reply.body)
+            print(reply.properties["seen"], int(reply.properties["count"]), reply.body)
 
     def serve(self, count):
         requests = self.connection.create_receiver("requests.amqp")
