@@ -1,15 +1,20 @@
-//! Runs Debian's RabbitMQ on loopback, as a single node or as a cluster. The benchmarks include this file too.
+//! Runs RabbitMQ on loopback, as a single node or as a cluster. The benchmarks include this file too.
+//!
+//! The default is Debian's RabbitMQ. `CORRIERE_RABBITMQ4` selects another installation: a conda environment, or
+//! RabbitMQ's generic Unix package with a suitable Erlang on the `PATH`.
 
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
-use std::fs;
+use std::ffi::OsString;
 use std::hash::{BuildHasher, RandomState};
 use std::net::{TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
+use std::{env, fs};
 
-const SERVER: &str = "/usr/lib/rabbitmq/bin/rabbitmq-server";
+const DEBIAN_SCRIPTS: &str = "/usr/lib/rabbitmq/bin";
+const INSTALLATION_VARIABLE: &str = "CORRIERE_RABBITMQ4";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 /// Erlang VM flags. Each node gets one scheduler and does not busy-wait, so that several nodes can share a
 /// small machine.
@@ -22,8 +27,6 @@ pub struct RabbitMq {
     ports: Vec<u16>,
     nodes: Vec<Process>,
     epmd_port: u16,
-    /// The cluster's Erlang cookie, which is random so that other users of the machine cannot control the nodes.
-    cookie: String,
     _epmd: Process,
 }
 
@@ -34,14 +37,36 @@ impl RabbitMq {
     /// Panics if RabbitMQ is not installed or fails to start.
     #[must_use]
     pub fn start(count: usize, parent: &Path, config: &str) -> Self {
-        assert!(Path::new(SERVER).exists(), "RabbitMQ is missing: apt-get install rabbitmq-server");
+        Self::start_with_port_mappers(count, parent, config, |_, epmd_port| epmd_port)
+    }
+
+    /// Starts a cluster whose nodes look each other up through proxies. `port_mapper` takes a node's index and
+    /// the port of `epmd`, and returns the port that the node uses instead.
+    ///
+    /// # Panics
+    /// Panics if RabbitMQ is not installed or fails to start.
+    #[must_use]
+    pub fn start_with_port_mappers(
+        count: usize,
+        parent: &Path,
+        config: &str,
+        port_mapper: impl Fn(usize, u16) -> u16,
+    ) -> Self {
+        let server = script("rabbitmq-server");
         let epmd_port = free_port();
         let epmd = Process::spawn(parent, |command, _| {
-            command.args(["epmd", "-address", "127.0.0.1", "-port", &epmd_port.to_string()]);
+            command.env("PATH", search_path()).args([
+                "epmd",
+                "-address",
+                "127.0.0.1",
+                "-port",
+                &epmd_port.to_string(),
+            ]);
         });
         epmd.wait_for_port(epmd_port);
+        // The Erlang cookie is random, so that other users of the machine cannot control the nodes.
         let cookie = format!("c{:x}", RandomState::new().hash_one(epmd_port));
-        let mut cluster = Self { ports: Vec::new(), nodes: Vec::new(), epmd_port, cookie, _epmd: epmd };
+        let mut cluster = Self { ports: Vec::new(), nodes: Vec::new(), epmd_port, _epmd: epmd };
         for index in 0..count {
             let port = free_port();
             let node = Process::spawn(parent, |command, directory| {
@@ -52,9 +77,14 @@ impl RabbitMq {
                      cluster_formation.classic_config.nodes.1 = node0@localhost\n{config}\n"
                 );
                 fs::write(directory.join("rabbitmq.conf"), config).unwrap();
-                cluster.set_environment(command.arg(SERVER), index, directory);
-                // The second variable makes the start script replace itself with the Erlang VM.
+                // Erlang requires that only the owner can read the cookie, which holds for a temporary file.
+                let cookie_file = tempfile::NamedTempFile::new_in(directory).unwrap();
+                fs::write(&cookie_file, &cookie).unwrap();
+                cookie_file.persist(directory.join(".erlang.cookie")).unwrap();
+                cluster.set_environment(command.arg(&server), index, directory);
+                // The last variable makes the start script replace itself with the Erlang VM.
                 command
+                    .env("ERL_EPMD_PORT", port_mapper(index, epmd_port).to_string())
                     .env("RABBITMQ_DIST_PORT", free_port().to_string())
                     .env("RUNNING_UNDER_SYSTEMD", "true");
             });
@@ -82,7 +112,7 @@ impl RabbitMq {
     /// # Panics
     /// Panics if the command fails.
     pub fn control(&self, node: usize, arguments: &str) -> String {
-        let mut command = Command::new(Path::new(SERVER).with_file_name("rabbitmqctl"));
+        let mut command = Command::new(script("rabbitmqctl"));
         self.set_environment(&mut command, node, &self.nodes[node].directory);
         let output = command.arg("--silent").args(arguments.split(' ')).output().unwrap();
         assert!(output.status.success(), "rabbitmqctl {arguments}: {output:?}");
@@ -92,7 +122,9 @@ impl RabbitMq {
     fn set_environment(&self, command: &mut Command, node: usize, directory: &Path) {
         command
             .env("HOME", directory)
-            .env("ERL_FLAGS", format!("{ERLANG_FLAGS} -setcookie {}", self.cookie))
+            .env("PATH", search_path())
+            // The scripts of RabbitMQ 4 overwrite `ERL_FLAGS`.
+            .env("ERL_AFLAGS", ERLANG_FLAGS)
             .env("ERL_EPMD_ADDRESS", "127.0.0.1")
             .env("ERL_EPMD_PORT", self.epmd_port.to_string())
             .env("RABBITMQ_NODENAME", format!("node{node}@localhost"))
@@ -109,6 +141,26 @@ impl RabbitMq {
             command.env(format!("RABBITMQ_{name}"), directory.join(name.to_lowercase()));
         }
     }
+}
+
+/// Returns the path of one of RabbitMQ's scripts.
+fn script(name: &str) -> PathBuf {
+    let Some(installation) = env::var_os(INSTALLATION_VARIABLE).map(PathBuf::from) else {
+        let path = Path::new(DEBIAN_SCRIPTS).join(name);
+        assert!(path.exists(), "RabbitMQ is missing: apt-get install rabbitmq-server");
+        return path;
+    };
+    let paths = ["lib/rabbitmq/sbin", "sbin"].map(|directory| installation.join(directory).join(name));
+    let path = paths.iter().find(|path| path.is_absolute() && path.exists());
+    assert!(path.is_some(), "{INSTALLATION_VARIABLE} must be an absolute path; found none of {paths:?}");
+    path.unwrap().clone()
+}
+
+/// Returns a `PATH` that starts with the Erlang of the selected installation.
+fn search_path() -> OsString {
+    let erlang = env::var_os(INSTALLATION_VARIABLE).map(|installation| Path::new(&installation).join("bin"));
+    let inherited = env::var_os("PATH").unwrap_or_default();
+    env::join_paths(erlang.into_iter().chain(env::split_paths(&inherited))).unwrap()
 }
 
 /// Returns an unused port below the ephemeral range. RabbitMQ takes seconds to bind its ports, and another test

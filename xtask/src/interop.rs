@@ -3,6 +3,8 @@
 //!
 //! These tests are marked `#[ignore]` and start the programs themselves. They fail if a program is missing.
 
+use std::path::PathBuf;
+
 use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
@@ -55,17 +57,26 @@ const PACKAGES: &[(&str, &str)] = &[
 /// The directory whose `package.json` pins the Node.js packages that the interop tests need.
 const NODE_DIRECTORY: &str = "tests/interop/node";
 
+/// The variable that names an installation of RabbitMQ 4. If it is set, the tests use that installation instead
+/// of Debian's RabbitMQ 3.
+const RABBITMQ4_VARIABLE: &str = "CORRIERE_RABBITMQ4";
+const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
+
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
     build_connection_pool(workspace)?;
+    let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests are short here. `cargo xtask soak` runs them for longer.
-    Ok(workspace
+    workspace
         .cargo_test()
         .args(["--tests", "--", "--ignored"])
         .env(soak::CHAOS_SECONDS_VAR, "10")
-        .run()?)
+        .env_remove(RABBITMQ4_VARIABLE)
+        .run()?;
+    let provider_suite = workspace.cargo_test().args(["--test=remote", "--", "--ignored", "rabbitmq"]);
+    provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4).run().context("the provider suite failed on RabbitMQ 4")
 }
 
 /// Installs the JDK, ActiveMQ, Spring, PostgreSQL and RabbitMQ if they are missing.
@@ -124,6 +135,37 @@ fn build_connection_pool(workspace: &Workspace) -> Result<()> {
     cmd!(shell, "sh tests/interop/java/build-pool.sh {jar}").run().with_context(|| {
         format!("cannot build ActiveMQ's connection pool; copy version 5.17 of its jar to {jar}")
     })
+}
+
+/// Returns the directory of RabbitMQ 4. Debian does not package it, so the default comes from conda-forge.
+fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
+    let shell = &workspace.shell;
+    if let Some(directory) = shell.var_os(RABBITMQ4_VARIABLE) {
+        return std::fs::canonicalize(&directory)
+            .with_context(|| format!("cannot open {RABBITMQ4_VARIABLE}={}", directory.display()));
+    }
+    let directory = workspace.metadata.target_directory.join("rabbitmq4");
+    // The scripts of a conda environment contain its path, so a moved or incomplete one is created again.
+    let marker = directory.join("installed-at");
+    if shell.read_file(&marker).is_ok_and(|path| path == directory.as_str()) {
+        return Ok(directory.into());
+    }
+    ensure!(
+        succeeds(&cmd!(shell, "micromamba --version")),
+        "installing RabbitMQ 4 requires micromamba; get it from \
+         https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html, or set \
+         {RABBITMQ4_VARIABLE} to a conda environment with `{RABBITMQ4_PACKAGE}` or to RabbitMQ's unpacked generic \
+         Unix package"
+    );
+    shell.remove_path(&directory)?;
+    cmd!(
+        shell,
+        "micromamba create --yes --quiet --prefix {directory} --channel conda-forge {RABBITMQ4_PACKAGE}"
+    )
+    .run()
+    .with_context(|| format!("cannot install RabbitMQ 4; set {RABBITMQ4_VARIABLE} to an installation"))?;
+    shell.write_file(marker, directory.as_str())?;
+    Ok(directory.into())
 }
 
 fn succeeds(command: &Cmd<'_>) -> bool {

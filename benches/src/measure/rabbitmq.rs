@@ -21,8 +21,8 @@ use super::options::Load;
 use crate::driver::{self, Meter, Producer, Shape, Stamp};
 
 const QUEUE: &str = "lapin";
-/// The prefetch count of the hand-written `lapin` consumer. It equals the upper limit of the framework's
-/// adaptive prefetch.
+/// The prefetch count of the hand-written `lapin` consumer. It is larger than the framework's default, so that it
+/// never limits the baseline.
 const PREFETCH: u16 = 1_000;
 /// The minimum warm-up, which is needed because RabbitMQ loads its code lazily.
 const WARM_UP_SECONDS: f64 = 1.5;

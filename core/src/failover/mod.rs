@@ -55,6 +55,10 @@ impl Provider for FailoverProvider {
         self.providers().all(|provider| provider.has_atomic_transactions())
     }
 
+    fn fixed_prefetch(&self) -> Option<u32> {
+        self.providers().find_map(|provider| provider.fixed_prefetch())
+    }
+
     async fn connect(
         &self,
         options: ConnectOptions,

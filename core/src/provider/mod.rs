@@ -69,6 +69,11 @@ pub trait Provider: Debug + Send + Sync {
         true
     }
 
+    /// Returns the prefetch size that replaces adaptive prefetch, if the broker cannot resize a consumer.
+    fn fixed_prefetch(&self) -> Option<u32> {
+        None
+    }
+
     /// Opens a connection that delivers to `sink`. Dropping the future must not leak a connection.
     ///
     /// # Errors

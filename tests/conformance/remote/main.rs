@@ -30,6 +30,7 @@ mod prefetch;
 mod properties;
 mod pull;
 mod rabbitmq;
+mod rabbitmq_cluster;
 mod receive;
 mod reconnect;
 mod redelivery;

@@ -11,7 +11,8 @@ over_each_peer! {
     raising_prefetch_dispatches_more_messages,
     lowering_prefetch_loses_no_messages,
     adaptive_prefetch_grows_and_pipelined_acks_settle_every_message
-        as "Consumers: adaptive prefetch",
+        as "Consumers: adaptive prefetch"
+        except RabbitMq "left: 250",
 }
 
 async fn raising_prefetch_dispatches_more_messages(peer: &Peer) {

@@ -8,7 +8,7 @@ use corriere::ApplicationBuilder;
 use corriere::prelude::*;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::ProviderError;
-use corriere_core::{ConnectionFactory, Error, SendOptions};
+use corriere_core::{ConnectionFactory, Destination, Error, SendOptions};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::log_capture::LogCapture;
 use corriere_tests::rabbitmq::{RabbitMq, free_port};
@@ -40,6 +40,12 @@ async fn raw_channel(peer: &Peer) -> lapin::Channel {
     let connection =
         lapin::Connection::connect(&amqp_url(peer), lapin::ConnectionProperties::default()).await;
     connection.unwrap().create_channel().await.unwrap()
+}
+
+async fn declare_quorum_queue(peer: &Peer, queue: &Destination, mut arguments: FieldTable) {
+    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
+    let channel = raw_channel(peer).await;
+    channel.queue_declare(queue.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
 }
 
 #[tokio::test]
@@ -187,120 +193,136 @@ async fn deleting_a_queue_fails_its_consumer_and_the_next_send() {
     assert_eq!(peer.drain(&q, 1).await, first_deliveries(1..=1));
 }
 
-/// The provider replaces its AMQP consumer to change the prefetch count. A quorum queue does not requeue the
-/// messages of a cancelled consumer when that consumer's node fails.
+/// Unless its creator sets another limit, a quorum queue of RabbitMQ 4 discards a message after 20 requeues.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn messages_held_across_a_prefetch_change_are_redelivered_when_their_node_is_killed() {
-    const MESSAGES: usize = 40;
-    let mut cluster = RabbitMq::start(3, &std::env::temp_dir(), "");
-    let peer = Peer::on_rabbitmq(&cluster);
-    let mut consumers = Vec::new();
-    for (name, prefetch, new_prefetch, held) in [
-        ("pull", 0, None, 3),
-        ("transaction-larger-than-window", 2, None, 10),
-        ("raised", 2, Some(20), 10),
-        ("lowered", 20, Some(1), 1),
-    ] {
-        let q = peer.queue(name);
-        peer.send_numbered(&q, MESSAGES).await;
+async fn message_is_dead_lettered_before_an_existing_queue_reaches_its_default_delivery_limit() {
+    let peer = Peer::rabbitmq();
+    let q = peer.queue("q");
+    declare_quorum_queue(&peer, &q, FieldTable::default()).await;
+    peer.send_numbered(&q, 1).await;
+    for _ in 0..15 {
+        let client = crate::spi::Client::connect(&peer).await;
+        client.consume(1, &q).await.unwrap();
+        client.texts(1).await;
+    }
+    let _consumer = or_timeout(peer.session(Auto).await.create_consumer(&q)).await.unwrap();
+    let cause = peer.dead_letters(&q, 1).await[0].property::<String>("dlqDeliveryFailureCause").unwrap();
+    assert!(cause.as_ref().unwrap().contains("delivery limit"), "{cause:?}");
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn acks_are_sent_at_once_while_other_messages_are_held_beyond_the_window() {
+    let peer = Peer::rabbitmq();
+    let (q, session) = (peer.queue("q"), peer.session(Client).await);
+    peer.send_numbered(&q, 4).await;
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    let mut deliveries = Vec::new();
+    for _ in 0..3 {
+        deliveries.push(next_unacked(&consumer).await);
+    }
+    or_timeout(consumer.set_prefetch(10)).await.unwrap();
+    deliveries.push(next_unacked(&consumer).await);
+    or_timeout(deliveries.remove(0).acknowledge()).await.unwrap();
+    for delivery in deliveries {
+        or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+    }
+    or_timeout(session.connection().close()).await.unwrap();
+    assert_eq!(peer.drain(&q, 3).await, ["m2", "m3", "m4"].map(|text| nth(text, 2)));
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn consumer_keeps_receiving_while_more_messages_are_delayed_than_its_prefetch() {
+    let peer = Peer::rabbitmq();
+    let q = peer.queue("q");
+    let connection = peer.connect("jms.nonBlockingRedelivery=true").await;
+    let session = or_timeout(connection.create_session(Auto)).await.unwrap();
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
+    // The second round starts with a full window and an empty queue.
+    for _ in 0..2 {
+        peer.send_numbered(&q, 10).await;
+        for number in 1..=10 {
+            let delivery = next_unacked(&consumer).await;
+            assert_eq!(text(&delivery), format!("m{number}"));
+            or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
+        }
+    }
+}
+
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn transactions_larger_than_the_prefetch_window_keep_their_order() {
+    let peer = Peer::rabbitmq();
+    for (prefetch, is_single_active) in [(0, false), (2, false), (0, true), (2, true)] {
+        let q = peer.queue(&format!("{prefetch}.{is_single_active}"));
+        if is_single_active {
+            let mut arguments = FieldTable::default();
+            arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
+            declare_quorum_queue(&peer, &q, arguments).await;
+        }
+        peer.send_numbered(&q, 30).await;
         let session = peer.session(Transacted).await;
         let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
-        next(&consumer).await;
-        if let Some(prefetch) = new_prefetch {
-            or_timeout(consumer.set_prefetch(prefetch)).await.unwrap();
-        }
-        assert_eq!(receive_summaries(&consumer, held - 1).await, first_deliveries(2..=held), "{name}");
-        consumers.push((q, consumer));
-    }
-
-    cluster.kill(0);
-    let survivors = ConnectionFactory::from_url(&format!("failover:({},{})", cluster.url(1), cluster.url(2)));
-    let connection = or_timeout(survivors.unwrap().create_connection()).await.unwrap();
-    connection.start().unwrap();
-    let session = connection.create_session(Client).await.unwrap();
-    for (q, _) in &consumers {
-        println!("receiving from {q}");
-        let consumer = or_timeout(session.create_consumer(q)).await.unwrap();
-        let mut texts = HashSet::new();
-        while texts.len() < MESSAGES {
-            texts.insert(text(next(&consumer).await.message()).to_owned());
-        }
-    }
-}
-
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
-#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn withheld_ack_is_sent_after_a_timeout_and_on_close() {
-    let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
-    let peer = Peer::on_rabbitmq(&broker);
-    for case in ["timeout", "close", "close-during-redelivery-delay"] {
-        let (q, session) = (peer.queue(case), peer.session(Client).await);
-        peer.send_numbered(&q, 4).await;
-        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
-        let mut deliveries = Vec::new();
-        for _ in 0..3 {
-            deliveries.push(next_unacked(&consumer).await);
-        }
-        // Three messages fill the AMQP prefetch window, so this change retires the AMQP consumer.
-        or_timeout(consumer.set_prefetch(10)).await.unwrap();
-        deliveries.push(next_unacked(&consumer).await);
-        or_timeout(deliveries.remove(0).acknowledge()).await.unwrap();
-        if case == "timeout" {
-            let row = format!("{}\t3\n", q.name());
-            let has_ack = || broker.control(0, "list_queues name messages").contains(&row);
-            wait_until("RabbitMQ has received the ack", has_ack).await;
-        } else if case == "close-during-redelivery-delay" {
-            for delivery in deliveries.drain(..) {
-                or_timeout(delivery.release(redeliver(Some(Duration::from_secs(3_600))))).await.unwrap();
-            }
+        for start in [1, 11, 21] {
+            assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(start..=start + 9), "{q}");
+            or_timeout(session.commit()).await.unwrap();
         }
         or_timeout(session.connection().close()).await.unwrap();
-        assert_eq!(peer.drain(&q, 3).await, ["m2", "m3", "m4"].map(|text| nth(text, 2)), "{case}");
+        assert_eq!(peer.drain(&q, 0).await, [], "{q}");
     }
 }
 
-#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+/// Each added worker enlarges the window with another AMQP consumer, whose acks share a channel with the others.
+#[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn provider_cancels_oversized_and_excess_amqp_consumers() {
-    let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
-    let peer = Peer::on_rabbitmq(&broker);
-    let prefetch_counts = || broker.control(0, "list_consumers prefetch_count");
-
-    // A lower prefetch size takes effect even if the queue is empty.
-    let session = peer.session(Auto).await;
-    let consumer =
-        or_timeout(session.create_consumer_with_prefetch(&peer.queue("empty"), 100)).await.unwrap();
-    or_timeout(consumer.set_prefetch(1)).await.unwrap();
-    wait_until("the prefetch count is 1", || prefetch_counts() == "1\n").await;
-    or_timeout(session.close()).await.unwrap();
-
-    // Each receive without prefetch needs a new AMQP consumer, and at most 100 of them stay registered.
-    let (q, session) = (peer.queue("q"), peer.session(Transacted).await);
-    peer.send_numbered(&q, 110).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 0)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 110).await, first_deliveries(1..=110));
-    let is_at_limit =
-        || broker.control(0, "list_channels consumer_count").lines().any(|count| count == "100");
-    wait_until("the channel has 100 consumers", is_at_limit).await;
-    or_timeout(session.commit()).await.unwrap();
-    wait_until("all consumers are cancelled", || prefetch_counts().is_empty()).await;
+async fn workers_that_are_added_later_get_their_own_window_and_acknowledge_only_their_messages() {
+    let peer = Peer::rabbitmq();
+    let (q, connection) = (peer.queue("q"), peer.connect("").await);
+    peer.send_numbered(&q, 100).await;
+    let (mut workers, mut held) = (Vec::new(), Vec::new());
+    for _ in 0..4 {
+        let session = or_timeout(connection.create_session(Auto)).await.unwrap();
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 5)).await.unwrap();
+        wait_until("the worker's window is full", || consumer.buffered() == 5).await;
+        held.push(next_unacked(&consumer).await);
+        workers.push(consumer);
+    }
+    let mut texts = HashSet::new();
+    for consumer in workers.iter().cycle().take(60) {
+        texts.insert(text(next(consumer).await.message()).to_owned());
+    }
+    or_timeout(connection.close()).await.unwrap();
+    texts.extend(peer.drain(&q, 40).await.into_iter().map(|summary| summary.text));
+    assert_eq!(texts.len(), 100);
 }
 
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
-async fn transaction_larger_than_the_prefetch_window_completes_on_a_single_active_consumer_queue() {
+async fn closed_consumer_releases_its_prefetched_messages_while_its_transaction_stays_open() {
     let peer = Peer::rabbitmq();
     let (q, session) = (peer.queue("q"), peer.session(Transacted).await);
-    let mut arguments = FieldTable::default();
-    arguments.insert("x-queue-type".into(), AMQPValue::LongString("quorum".into()));
-    arguments.insert("x-single-active-consumer".into(), AMQPValue::Boolean(true));
-    let channel = raw_channel(&peer).await;
-    channel.queue_declare(q.name().into(), QueueDeclareOptions::durable(), arguments).await.unwrap();
-    peer.send_numbered(&q, 10).await;
-    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 2)).await.unwrap();
-    assert_eq!(receive_summaries(&consumer, 10).await, first_deliveries(1..=10));
+    peer.send_numbered(&q, 5).await;
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&q, 10)).await.unwrap();
+    next(&consumer).await;
+    or_timeout(consumer.close()).await.unwrap();
+    peer.assert_requeued(peer.drain(&q, 4).await, &first_deliveries(2..=5));
     or_timeout(session.commit()).await.unwrap();
+    or_timeout(session.connection().close()).await.unwrap();
+    assert_eq!(peer.drain(&q, 0).await, []);
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn idle_window_shrinks_to_the_prefetch_size() {
+    let broker = RabbitMq::start(1, &std::env::temp_dir(), "");
+    let peer = Peer::on_rabbitmq(&broker);
+    let session = peer.session(Auto).await;
+    let consumer = or_timeout(session.create_consumer_with_prefetch(&peer.queue("q"), 100)).await.unwrap();
+    or_timeout(consumer.set_prefetch(1)).await.unwrap();
+    wait_until("the prefetch count is 1", || broker.control(0, "list_consumers prefetch_count") == "1\n")
+        .await;
 }
 
 /// These checks share one test because they need a dedicated node, which takes several seconds to start.

@@ -35,6 +35,10 @@ use corriere_core::{Destination, Selector};
 use self::connection::RabbitConnection;
 use self::endpoint::{Endpoint, SCHEME, TLS_SCHEME};
 
+/// The prefetch size of a listener's worker, which is also Spring AMQP's default. A quorum queue replicates each
+/// ack before it refills the window, so a much smaller size would limit the throughput of fast handlers.
+const DEFAULT_PREFETCH: u32 = 250;
+
 inventory::submit! { ProviderScheme { scheme: SCHEME, open: |address| open(SCHEME, address) } }
 inventory::submit! { ProviderScheme { scheme: TLS_SCHEME, open: |address| open(TLS_SCHEME, address) } }
 
@@ -60,6 +64,10 @@ impl Provider for RabbitProvider {
 
     fn has_atomic_transactions(&self) -> bool {
         false
+    }
+
+    fn fixed_prefetch(&self) -> Option<u32> {
+        Some(DEFAULT_PREFETCH)
     }
 
     async fn connect(

@@ -246,6 +246,8 @@ impl Task {
         Outcome { destination, id, is_transaction, confirm, .. }: Outcome,
     ) -> Result<(), ProviderError> {
         let Some(confirm) = confirm else {
+            // In a partition, a channel of RabbitMQ 3 can keep waiting for the queue's former leader.
+            self.channel = None;
             let reason =
                 "RabbitMQ did not confirm the message within the send timeout, but may still deliver it";
             return Err(exhausted(&destination, id.as_ref(), reason));

@@ -1,6 +1,6 @@
 //! Declares and deletes RabbitMQ queues.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -29,38 +29,50 @@ const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 /// value.
 const TOPIC_ARGUMENT: &str = "x-dead-letter-routing-key";
 
+/// Whose arguments a queue has.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Origin {
+    Provider,
+    /// The queue has other arguments, or the user may not declare it. It can have any delivery limit.
+    Foreign,
+}
+
 /// An AMQP connection with a separate channel for declarations, because a failed declaration closes its channel.
 #[derive(Debug)]
 pub(crate) struct Topology {
     pub(crate) connection: Arc<Connection>,
     channel: Option<Channel>,
-    declared: HashSet<ShortString>,
+    declared: HashMap<ShortString, Origin>,
 }
 
 impl Topology {
     pub(crate) fn new(connection: Connection) -> Self {
-        Self { connection: Arc::new(connection), channel: None, declared: HashSet::new() }
+        Self { connection: Arc::new(connection), channel: None, declared: HashMap::new() }
     }
 
     /// Creates a quorum queue unless the queue exists. An existing queue keeps its type and arguments.
-    pub(crate) async fn ensure_queue(&mut self, queue: &ShortString) -> Result<()> {
-        if self.declared.contains(queue) {
-            return Ok(());
+    pub(crate) async fn ensure_queue(&mut self, queue: &ShortString) -> Result<Origin> {
+        if let Some(origin) = self.declared.get(queue) {
+            return Ok(*origin);
         }
-        if let Err(error) = self.declare_quorum(queue, FieldTable::default()).await {
-            match reply(&error) {
+        let origin = match self.declare_quorum(queue, FieldTable::default()).await {
+            Ok(()) => Origin::Provider,
+            Err(error) => match reply(&error) {
                 // The queue is the exclusive reply queue of a third-party client.
-                Some((RESOURCE_LOCKED, _)) => {}
+                Some((RESOURCE_LOCKED, _)) => Origin::Foreign,
                 Some((PRECONDITION_FAILED | ACCESS_REFUSED, _))
-                    if self.consumer_count(queue).await?.is_some() => {}
+                    if self.consumer_count(queue).await?.is_some() =>
+                {
+                    Origin::Foreign
+                }
                 _ => return Err(error),
-            }
-        }
+            },
+        };
         if self.declared.len() == MAX_DECLARED_QUEUES {
             self.declared.clear();
         }
-        self.declared.insert(queue.clone());
-        Ok(())
+        self.declared.insert(queue.clone(), origin);
+        Ok(origin)
     }
 
     /// Forgets that `queue` has been declared, so that the next call to [`Self::ensure_queue`] declares it

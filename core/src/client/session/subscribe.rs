@@ -33,7 +33,8 @@ pub struct ConsumerOptions {
     /// Whether the consumer adjusts its prefetch size automatically. The consumer aims to buffer as many
     /// messages as the application processes in 100 ms, from 1 to 1,000 messages. The connection factory's
     /// `jms.prefetchPolicy.*` option, if set, caps the size. Ignored if `prefetch` or a destination option
-    /// sets a fixed size. Default: `false`.
+    /// sets a fixed size. RabbitMQ cannot resize a consumer, so there the size is fixed at the connection
+    /// factory's option, or at 250. Default: `false`.
     pub adaptive_prefetch: bool,
     /// Whether to skip messages published on the consumer's own connection (`noLocal`). Ignored for queues.
     pub no_local: bool,
@@ -177,8 +178,14 @@ impl Session {
         requirements.into_iter().flatten().try_for_each(|capability| self.check_supported(capability))?;
         let factory = inner.connection.factory();
         let is_durable = kind.is_durable();
-        let configured = options.prefetch.or(destination.consumer_prefetch());
+        let mut configured = options.prefetch.or(destination.consumer_prefetch());
         let limit = factory.configured_prefetch(destination, is_durable);
+        if options.adaptive_prefetch
+            && configured.is_none()
+            && let Some(fixed) = factory.provider()?.fixed_prefetch()
+        {
+            configured = Some(limit.unwrap_or(fixed));
+        }
         let adaptive = (options.adaptive_prefetch && configured.is_none() && limit != Some(0)).then(|| {
             let holds_failed_messages =
                 options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)

@@ -15,8 +15,8 @@ use crate::context::Context;
 use crate::error::{RESOURCE_LOCKED, invalid_destination, reply};
 use crate::names::{self, internal_queue, routing_key};
 use crate::publisher::Publisher;
-use crate::source::{QueueChannel, Source, SourceConfig};
-use crate::topology::Topology;
+use crate::source::{QueueReader, Source, SourceConfig};
+use crate::topology::{Origin, Topology};
 
 pub(super) struct Subscriptions {
     context: Arc<Context>,
@@ -89,22 +89,21 @@ impl Subscriptions {
         let source = if let Some(source) = source {
             source
         } else {
-            if !self.declare(&queue, subscribe).await.map_err(|error| self.context.report(&error))? {
+            let declared = self.declare(&queue, subscribe).await;
+            let Some(origin) = declared.map_err(|error| self.context.report(&error))? else {
                 return Err(self.in_use(kind, holder));
-            }
-            let channel = QueueChannel::open(Arc::clone(&self.topology.connection), queue.clone())
-                .await
-                .map_err(|error| self.context.report(&error))?;
+            };
             let config = SourceConfig {
                 context: Arc::clone(&self.context),
                 publisher: publisher.clone(),
                 finished: self.finished_sender.clone(),
                 destination: destination.clone(),
                 no_local: subscribe.no_local && destination.is_topic(),
+                origin,
                 is_private,
                 expires: matches!(kind, SubscriptionKind::Shared(_)),
             };
-            Source::start(config, channel)
+            Source::start(config, QueueReader::new(&self.topology.connection, &queue))
         };
         let route = Route {
             session: *session,
@@ -117,15 +116,15 @@ impl Subscriptions {
         Ok(source)
     }
 
-    /// Declares `queue` and, for a topic subscription, binds it to the topic. Returns `false` if the
+    /// Declares `queue` and, for a topic subscription, binds it to the topic. Returns `None` if the
     /// subscription already exists for a different topic and cannot be replaced because it has consumers.
-    async fn declare(&mut self, queue: &ShortString, subscribe: &Subscribe) -> lapin::Result<bool> {
+    async fn declare(&mut self, queue: &ShortString, subscribe: &Subscribe) -> lapin::Result<Option<Origin>> {
         let (topology, Subscribe { destination, kind, .. }) = (&mut self.topology, subscribe);
         if !destination.is_topic() {
-            if !destination.is_temporary() {
-                topology.ensure_queue(queue).await?;
+            if destination.is_temporary() {
+                return Ok(Some(Origin::Provider));
             }
-            return Ok(true);
+            return topology.ensure_queue(queue).await.map(Some);
         }
         if kind.name().is_none() {
             topology.declare_exclusive(queue).await?;
@@ -133,10 +132,10 @@ impl Subscriptions {
             let is_replaced = topology.delete_if_unused(queue).await?
                 && topology.declare_subscription(queue, destination, kind.is_durable()).await?;
             if !is_replaced {
-                return Ok(false);
+                return Ok(None);
             }
         }
-        topology.bind(queue, destination).await.map(|()| true)
+        topology.bind(queue, destination).await.map(|()| Some(Origin::Provider))
     }
 
     pub(super) fn source(&self, subscription: SubscriptionId) -> Option<&Source> {

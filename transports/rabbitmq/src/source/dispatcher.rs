@@ -10,23 +10,21 @@ use corriere_core::{Message, RedeliveryPolicy, SessionId, SubscriptionId};
 use lapin::BasicProperties;
 use tokio::time::Instant;
 
+use super::reader::Tag;
+
 /// How far a message's requeue count may exceed the redelivery limit before the message is assumed to be
 /// crashing its consumers. The margin is needed because RabbitMQ also counts the requeues of messages that
 /// were only prefetched.
 const REQUEUE_MARGIN: u32 = 20;
 /// The number of messages awaiting redelivery at which the dispatcher stops requesting more from RabbitMQ.
 const MAX_DELAYED_MESSAGES: usize = 1_000;
-/// The dispatcher has buffered too many messages if the number that are ready for delivery exceeds this
-/// multiple of the consumers' total prefetch.
-const SURPLUS_FACTOR: usize = 8;
 /// The maximum redelivery delay, which keeps the due time from overflowing.
 const MAX_DELAY: Duration = Duration::from_secs(365 * 24 * 3_600);
 
 /// A message that RabbitMQ has delivered and that the provider has not acknowledged.
 #[derive(Debug)]
 pub(super) struct Entry {
-    /// The AMQP delivery tag, which also determines the dispatch order.
-    pub(super) tag: u64,
+    pub(super) tag: Tag,
     pub(super) message: Arc<Message>,
     pub(super) properties: Box<BasicProperties>,
     /// The number of failed attempts, including the times that RabbitMQ requeued the message.
@@ -37,7 +35,7 @@ pub(super) struct Entry {
 }
 
 impl Entry {
-    pub(super) fn new(tag: u64, message: Message, properties: BasicProperties, failures: u32) -> Self {
+    pub(super) fn new(tag: Tag, message: Message, properties: BasicProperties, failures: u32) -> Self {
         let (message, properties) = (Arc::new(message), Box::new(properties));
         Self { tag, message, properties, failures, is_redelivered: false, has_failed_conversion: false }
     }
@@ -87,7 +85,7 @@ impl Consumer {
             Credit::Window { prefetch, extension } => {
                 prefetch.saturating_add(extension.unwrap_or(prefetch.div_ceil(2))) as usize
             }
-            Credit::Explicit => self.has_credit().into(),
+            Credit::Explicit => 0,
         }
     }
 
@@ -107,7 +105,7 @@ impl Consumer {
         self.delivered.extend(self.prefetched.drain(..count));
     }
 
-    fn recall(&mut self, ready: &mut BTreeMap<u64, Entry>) {
+    fn recall(&mut self, ready: &mut BTreeMap<Tag, Entry>) {
         self.granted += self.prefetched.len();
         ready.extend(self.prefetched.drain(..).map(|(_, entry)| (entry.tag, entry)));
     }
@@ -118,12 +116,12 @@ impl Consumer {
 #[derive(Debug, Default)]
 pub(super) struct Dispatcher {
     consumers: BTreeMap<SubscriptionId, Consumer>,
-    /// The messages that can be dispatched, by delivery tag.
-    ready: BTreeMap<u64, Entry>,
-    /// The messages that await redelivery, by due time and delivery tag.
+    /// The messages that can be dispatched, in order of arrival.
+    ready: BTreeMap<Tag, Entry>,
+    /// The messages that await redelivery, by due time and arrival.
     delayed: BTreeMap<(Instant, u64), Entry>,
     /// The delivery tags to acknowledge.
-    pub(super) acks: Vec<u64>,
+    pub(super) acks: Vec<Tag>,
     pub(super) dead_letters: Vec<(Entry, Cause)>,
 }
 
@@ -216,7 +214,7 @@ impl Dispatcher {
                     if !consumer.policy.non_blocking {
                         consumer.blocked_until = consumer.blocked_until.max(Some(due));
                     }
-                    self.delayed.insert((due, entry.tag), entry);
+                    self.delayed.insert((due, entry.tag.arrival), entry);
                 }
             }
             // These acks settle nothing, and an unused `extract_if` iterator removes nothing.
@@ -227,7 +225,7 @@ impl Dispatcher {
     /// Assigns each ready message to the consumer that has credit and the fewest unsettled messages.
     pub(super) fn dispatch(&mut self, now: Instant) -> Vec<Dispatch> {
         let due = self.delayed.extract_if(..=(now, u64::MAX), |_, _| true);
-        self.ready.extend(due.map(|((_, tag), entry)| (tag, entry)));
+        self.ready.extend(due.map(|(_, entry)| (entry.tag, entry)));
         for consumer in self.consumers.values_mut() {
             consumer.blocked_until.take_if(|until| *until <= now);
         }
@@ -273,29 +271,21 @@ impl Dispatcher {
         windows.sum::<usize>().try_into().unwrap_or(u16::MAX)
     }
 
-    pub(super) fn is_pull(&self, subscription: SubscriptionId) -> bool {
-        self.consumers.get(&subscription).is_some_and(|consumer| consumer.credit == Credit::Explicit)
+    /// Returns `true` if more than one open consumer prefetches, in which case no order is guaranteed.
+    pub(super) fn has_competing_consumers(&self) -> bool {
+        self.consumers.values().filter(|consumer| consumer.is_open && consumer.window() > 0).count() > 1
     }
 
     pub(super) fn subscriptions(&self) -> impl Iterator<Item = SubscriptionId> {
         self.consumers.keys().copied()
     }
 
-    /// Returns `true` if far more messages are ready than the consumers can take, so the surplus should be
-    /// returned to RabbitMQ. Always `false` for a single prefetching consumer, because requeueing would
-    /// reorder its messages.
-    pub(super) fn has_surplus(&self) -> bool {
-        if self.prefetch() == 0 {
-            return !self.ready.is_empty();
-        }
-        // Closed consumers are included, because a busy worker closes its consumer and later opens a new one.
-        self.consumers.len() > 1
-            && self.ready.len()
-                > SURPLUS_FACTOR * self.consumers.values().map(Consumer::window).sum::<usize>()
+    pub(super) fn has_ready(&self) -> bool {
+        !self.ready.is_empty()
     }
 
     /// Removes the ready messages and returns their delivery tags.
-    pub(super) fn take_ready(&mut self) -> Vec<u64> {
+    pub(super) fn take_ready(&mut self) -> Vec<Tag> {
         std::mem::take(&mut self.ready).into_keys().collect()
     }
 
@@ -326,7 +316,7 @@ fn record_failure(entry: &mut Entry, kind: CauseKind, policy: &RedeliveryPolicy)
         CauseKind::Conversion | CauseKind::Failure => {
             entry.failures = entry.failures.saturating_add(1);
             (!policy.is_exhausted(entry.failures))
-                .then(|| policy.delay_with_jitter(entry.failures, entry.tag))
+                .then(|| policy.delay_with_jitter(entry.failures, entry.tag.arrival))
         }
     }
 }

@@ -1,16 +1,13 @@
 //! Consumes one RabbitMQ queue on behalf of all local consumers of that queue.
 //!
 //! RabbitMQ counts every requeue as a delivery, even if the message was only prefetched. The local consumers
-//! therefore share one AMQP consumer, so that messages move between the workers of a listener without a requeue.
-//!
-//! The prefetch count of an AMQP consumer is fixed, so the source replaces the consumer to change the count. A
-//! quorum queue requeues the messages that are in transit to a cancelled consumer. To avoid that, the source
-//! withholds its acks until the consumer's window is full or the queue is empty, and only then stops the consumer.
-//! The [`channel`] module explains why a consumer with a full window is retired instead of cancelled.
+//! therefore share one [`QueueReader`], so that messages move between the workers of a listener without a requeue.
 
 mod channel;
 mod dispatcher;
+mod reader;
 
+use std::future::ready;
 use std::mem::take;
 use std::sync::Arc;
 use std::time::Duration;
@@ -23,28 +20,22 @@ use lapin::message::Delivery;
 use lapin::types::ShortString;
 use tokio::sync::{mpsc, oneshot};
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until};
 
-pub(crate) use self::channel::QueueChannel;
 use self::dispatcher::{Dispatcher, Entry};
+pub(crate) use self::reader::QueueReader;
+use self::reader::{Fetched, TRANSIT_TIMEOUT, Tag};
 use crate::context::Context;
 use crate::publisher::{Batch, Publisher};
+use crate::topology::Origin;
 use crate::{error, message};
 
-/// How long the client keeps prefetched messages that its consumers have no capacity for, before it requeues
-/// them to RabbitMQ.
-const SURPLUS_LINGER: Duration = Duration::from_secs(1);
-/// The time limit for `Task::fill`. The limit is needed because a non-empty queue may be reserved for another
-/// consumer, in which case no messages arrive.
-const FILL_TIMEOUT: Duration = Duration::from_secs(5);
-const FILL_POLL_INTERVAL: Duration = Duration::from_millis(10);
-/// The minimum number of deliveries between attempts to change the prefetch count.
-const RESIZE_CHECK_DELIVERIES: u64 = 64;
-/// The AMQP prefetch count is reduced once it exceeds the local consumers' total prefetch by this factor.
-const SHRINK_FACTOR: u16 = 3;
-/// The interval at which the source checks an AMQP consumer that has too large a prefetch count, or that has
-/// received nothing since it replaced a retired consumer.
-const CONSUMER_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+/// How long the source keeps AMQP consumers and messages that no local consumer needs. The delay lets a closed
+/// consumer's handler finish, and lets a worker reopen its consumer without a requeue.
+const SURPLUS_LINGER: Duration = Duration::from_secs(5);
+/// The number of requeues at which a message of a foreign queue is dead-lettered. By default, RabbitMQ 4 discards
+/// a message after 20. The difference allows for deliveries to processes that stop before they can act.
+const MAX_FOREIGN_REQUEUES: u32 = 15;
 const DEAD_LETTER_RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// A handle to the task that consumes one RabbitMQ queue. The task ends when all handles have been dropped
@@ -59,6 +50,7 @@ pub(crate) struct SourceConfig {
     pub(crate) finished: mpsc::UnboundedSender<SubscriptionId>,
     pub(crate) destination: Destination,
     pub(crate) no_local: bool,
+    pub(crate) origin: Origin,
     /// Whether the queue belongs to one non-durable subscriber and is deleted when the source ends.
     pub(crate) is_private: bool,
     /// Whether RabbitMQ deletes the queue after a period without an AMQP consumer.
@@ -66,19 +58,16 @@ pub(crate) struct SourceConfig {
 }
 
 impl Source {
-    pub(crate) fn start(config: SourceConfig, channel: QueueChannel) -> Self {
+    pub(crate) fn start(config: SourceConfig, reader: QueueReader) -> Self {
         let (sender, mut commands) = mpsc::unbounded_channel();
         let context = Arc::clone(&config.context);
         let mut task = Task {
-            can_retire: !config.is_private && !config.destination.is_temporary(),
             config,
-            channel,
+            reader,
             dispatcher: Dispatcher::default(),
             confirmers: Vec::new(),
             dead_letters: JoinSet::new(),
-            requeue_at: None,
-            next_resize_check: 0,
-            check_at: None,
+            release_at: None,
         };
         context.spawn(async move {
             if let Err(error) = Box::pin(task.run(&mut commands)).await {
@@ -94,24 +83,24 @@ impl Source {
     }
 }
 
+/// What a request has revealed about the queue.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Supply {
+    /// A message has arrived, or a consumer will receive the next one.
+    More,
+    Empty,
+}
+
 struct Task {
     config: SourceConfig,
-    channel: QueueChannel,
+    reader: QueueReader,
     dispatcher: Dispatcher,
     /// The confirmers of the commands that will take effect at the next `flush`.
     confirmers: Vec<Confirmer>,
     /// The tasks that publish dead letters. A task that succeeds returns the delivery tag to acknowledge.
-    dead_letters: JoinSet<Option<u64>>,
-    /// The time at which to return the ready messages to RabbitMQ. Set only while far more messages are ready
-    /// than the consumers can take (see `Dispatcher::has_surplus`).
-    requeue_at: Option<Instant>,
-    /// The value of `channel.received()` at which the source may next try to change the prefetch count.
-    next_resize_check: u64,
-    /// The time of the next check of the AMQP consumer (see [`CONSUMER_CHECK_INTERVAL`]).
-    check_at: Option<Instant>,
-    /// Whether a replaced AMQP consumer is retired instead of cancelled. `false` for an exclusive queue, which
-    /// does not survive its node, and for a queue that appears to have `x-single-active-consumer` set.
-    can_retire: bool,
+    dead_letters: JoinSet<Option<Tag>>,
+    /// The time at which to release the surplus. Set only while there is one (see [`Self::has_surplus`]).
+    release_at: Option<Instant>,
 }
 
 impl Task {
@@ -119,18 +108,22 @@ impl Task {
         let closing = self.config.context.closing.clone();
         let mut is_open = true;
         loop {
-            let wakeup = self.dispatcher.next_redelivery().into_iter().chain(self.requeue_at).min();
+            let wakeup = self.dispatcher.next_redelivery().into_iter().chain(self.release_at).min();
             let holds_messages = wakeup.is_some() && !self.config.is_private && !closing.is_cancelled();
             if !is_open && !holds_messages && self.dead_letters.is_empty() {
-                return self.channel.close(self.config.is_private).await;
+                self.reader.close().await?;
+                if self.config.is_private {
+                    self.reader.delete_queue(&self.config.destination).await?;
+                }
+                return Ok(());
             }
-            let wakeup = [wakeup, self.check_at, self.channel.ack_deadline()].into_iter().flatten().min();
             tokio::select! {
                 request = commands.recv(), if is_open => match request {
                     Some(request) => self.execute(request).await?,
                     None => is_open = false,
                 },
-                delivery = self.channel.next() => self.accept(delivery?),
+                delivery = self.reader.next() => self.accept(delivery?),
+                () = ready(()), if self.needs_request() || !self.dispatcher.acks.is_empty() => {}
                 Some(tag) = self.dead_letters.join_next() => self.dispatcher.acks.extend(tag.ok().flatten()),
                 () = sleep_until(wakeup.unwrap_or_else(Instant::now)), if wakeup.is_some() => {}
                 () = closing.cancelled(), if !is_open && holds_messages => {}
@@ -150,7 +143,7 @@ impl Task {
         mut commands: mpsc::UnboundedReceiver<(Command, Confirmer)>,
     ) {
         let (SourceConfig { context, finished, .. }, error) = (&self.config, error::convert(cause));
-        if error.ends_connection() || self.channel.received() > 0 {
+        if error.ends_connection() || self.reader.received() > 0 {
             // RabbitMQ has requeued the channel's messages, so the client must discard its deliveries.
             return context.fail(&cause.to_string());
         }
@@ -170,129 +163,123 @@ impl Task {
 
     async fn execute(&mut self, (command, confirmer): (Command, Confirmer)) -> Result<()> {
         self.confirmers.push(confirmer);
-        if let Command::Drain { subscription } = command {
-            self.flush().await?;
-            if self.dispatcher.has_demand() {
-                self.fill().await?;
-            }
-            if self.dispatcher.is_pull(subscription) && self.dispatcher.prefetch() <= 1 {
-                // Stop before the credit is revoked, so that a message in transit still reaches the consumer.
-                self.stop_consumer().await?;
-            }
+        if matches!(command, Command::Drain { .. }) {
+            self.fill().await?;
         }
         self.dispatcher.apply(command, Instant::now());
         Ok(())
     }
 
-    /// Dispatches messages and sends the pending acks. Also starts, stops or replaces the AMQP consumer to
-    /// match the demand of the local consumers.
+    /// Sends the pending acks and dispatches messages. Then releases what the local consumers no longer need, or
+    /// asks RabbitMQ for more.
     async fn flush(&mut self) -> Result<()> {
-        self.receive_buffered()?;
-        self.stop_if_resized().await?;
-        self.channel.ack(take(&mut self.dispatcher.acks)).await?;
-        if self.channel.is_full() && self.dispatcher.has_demand() {
-            // The window is occupied by messages that a transaction holds or that await redelivery.
-            self.stop_consumer().await?;
+        self.settle().await?;
+        if !self.dispatcher.has_demand() {
+            self.reader.stop_waiting().await?;
         }
         let finished = self.dispatcher.take_finished();
         let now = Instant::now();
-        self.requeue_at =
-            self.dispatcher.has_surplus().then(|| self.requeue_at.unwrap_or(now + SURPLUS_LINGER));
+        self.release_at = self.has_surplus().then(|| self.release_at.unwrap_or(now + SURPLUS_LINGER));
         let is_unused = self.dispatcher.subscriptions().next().is_none();
-        if self.requeue_at.take_if(|due| *due <= now || is_unused).is_some() {
-            self.channel.requeue(self.dispatcher.take_ready()).await?;
-        } else if is_unused {
-            // A retired consumer would block a queue that has `x-single-active-consumer` set.
-            self.channel.cancel_retired().await?;
+        if self.release_at.take_if(|due| *due <= now || is_unused).is_some() {
+            self.reader.release(self.dispatcher.take_ready()).await?;
         }
         for subscription in finished {
             // The router no longer listens if the connection is closing.
             let _ = self.config.finished.send(subscription);
         }
-        let prevents_expiry = self.config.expires && self.dispatcher.prefetch() > 0;
-        if self.channel.prefetch() == 0 && (self.dispatcher.has_demand() || prevents_expiry) {
-            self.channel.consume(self.dispatcher.prefetch()).await?;
+        let prefetch = self.dispatcher.prefetch();
+        if self.config.expires && prefetch > 0 && self.reader.prefetch() == 0 {
+            // A paused listener has no demand, but its subscription must not expire.
+            self.reader.add_consumer(prefetch).await?;
         }
-        let needs_check = self.is_prefetch_too_large() || self.channel.is_replacement_idle();
-        self.check_at = needs_check.then(|| self.check_at.unwrap_or(now + CONSUMER_CHECK_INTERVAL));
-        Ok(())
-    }
-
-    fn is_prefetch_too_large(&self) -> bool {
-        self.channel.prefetch() > self.dispatcher.prefetch().saturating_mul(SHRINK_FACTOR)
-    }
-
-    /// Stops the AMQP consumer if its prefetch count is far too large or too small, so that it can be
-    /// replaced. The prefetch count of an existing AMQP consumer cannot be changed.
-    async fn stop_if_resized(&mut self) -> Result<()> {
-        let (current, target) = (self.channel.prefetch(), self.dispatcher.prefetch());
-        if current == 0 {
-            return Ok(());
-        }
-        let needs_resize = self.is_prefetch_too_large() || current < target - target / 3;
-        let is_check_due = self.check_at.take_if(|due| *due <= Instant::now()).is_some();
-        if target == 0 || is_check_due || (needs_resize && self.channel.received() >= self.next_resize_check)
-        {
-            self.fill().await?;
-            self.next_resize_check =
-                self.channel.received() + RESIZE_CHECK_DELIVERIES.max(4 * u64::from(current));
-        }
-        let is_due = if self.channel.is_full() {
-            needs_resize
-        } else if target == 0 {
-            // Requeueing a surplus also stops the consumer, and keeps the order of messages that are still arriving.
-            !self.dispatcher.has_surplus() || self.config.destination.is_temporary()
-        } else {
-            // The consumer cannot be retired, because its window is not full, and a node failure would not requeue
-            // its messages after a cancel. Wait for the periodic check, because the target often rises again.
-            is_check_due && self.is_prefetch_too_large()
-        };
-        if is_due {
-            self.stop_consumer().await?;
+        if self.needs_request() && self.request().await? == Supply::Empty {
+            self.reader.wait_for_message().await?;
         }
         Ok(())
     }
 
-    /// Receives messages until the window of the AMQP consumer is full or the queue is empty. If a replacement
-    /// consumer receives nothing from a non-empty queue, cancels the retired consumers, which may be blocking it.
-    async fn fill(&mut self) -> Result<()> {
-        let mut deadline = Instant::now() + FILL_TIMEOUT;
-        while !self.channel.is_full() && !self.channel.is_queue_empty().await? {
-            if let Ok(delivery) = timeout(FILL_POLL_INTERVAL, self.channel.next()).await {
-                self.accept(delivery?);
-            }
-            self.receive_buffered()?;
-            if Instant::now() >= deadline {
-                if !self.channel.is_replacement_idle() {
-                    break;
-                }
-                tracing::info!(
-                    destination = %self.config.destination,
-                    "new RabbitMQ consumer received no messages; assuming that `x-single-active-consumer` is set"
-                );
-                self.can_retire = false;
-                self.channel.cancel_retired().await?;
-                deadline = Instant::now() + FILL_TIMEOUT;
-            }
-        }
-        self.receive_buffered()
-    }
-
-    /// Retires the AMQP consumer if possible, and cancels it otherwise.
-    async fn stop_consumer(&mut self) -> Result<()> {
-        let is_retired = self.can_retire && self.channel.try_retire();
-        if !is_retired {
-            for delivery in self.channel.cancel().await? {
+    /// Dispatches the messages that have arrived, and sends the pending acks.
+    async fn settle(&mut self) -> Result<()> {
+        self.receive_buffered()?;
+        let prefetch = self.dispatcher.prefetch();
+        self.reader.ack(&take(&mut self.dispatcher.acks), prefetch).await?;
+        if prefetch == 0 && self.config.destination.is_temporary() {
+            // The queue may be deleted next. It does not survive its node, so a cancel cannot strand messages.
+            for delivery in self.reader.cancel_consumers().await? {
                 self.accept(delivery);
             }
         }
-        self.receive_buffered()
+        Ok(())
+    }
+
+    /// Returns `true` if no local consumer prefetches although the reader does or has messages ready, or if the
+    /// reader's window is idle and too large.
+    fn has_surplus(&self) -> bool {
+        let prefetch = self.dispatcher.prefetch();
+        if prefetch == 0 {
+            self.reader.prefetch() > 0 || self.dispatcher.has_ready()
+        } else {
+            self.reader.prefetch() > prefetch && self.reader.is_idle()
+        }
+    }
+
+    /// Returns `true` if a local consumer could take a message, but RabbitMQ will send none unless asked.
+    fn needs_request(&self) -> bool {
+        self.reader.is_full() && self.dispatcher.has_demand()
+    }
+
+    /// Starts an AMQP consumer or, if the prefetch window is full, fetches one message from beyond it.
+    async fn request(&mut self) -> Result<Supply> {
+        let prefetch = self.dispatcher.prefetch();
+        if self.reader.prefetch() == 0 && prefetch > 0 {
+            return self.reader.add_consumer(prefetch).await.map(|()| Supply::More);
+        }
+        let mut supply = Supply::More;
+        match self.reader.get().await? {
+            Fetched::Message(delivery) => self.accept(*delivery),
+            Fetched::Empty => supply = Supply::Empty,
+            Fetched::SingleActiveConsumer => {
+                // Only a replacement of the full consumer can receive more. A node failure does requeue the
+                // messages of such a queue's cancelled consumers.
+                for delivery in self.reader.cancel_consumers().await? {
+                    self.accept(delivery);
+                }
+                match prefetch {
+                    0 => self.reader.wait_for_message().await?,
+                    _ => self.reader.add_consumer(prefetch).await?,
+                }
+            }
+        }
+        // Workers have been added. A single local consumer gets no second AMQP consumer, because the deliveries to
+        // the two would be out of order.
+        if prefetch > self.reader.prefetch() && self.dispatcher.has_competing_consumers() {
+            self.reader.add_consumer(prefetch - self.reader.prefetch()).await?;
+            supply = Supply::More;
+        }
+        self.receive_buffered().map(|()| supply)
+    }
+
+    /// Receives messages until the local consumers have no credit left or the queue is empty.
+    async fn fill(&mut self) -> Result<()> {
+        let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        self.settle().await?;
+        while self.dispatcher.has_demand() && Instant::now() < deadline {
+            if !self.reader.is_full() {
+                let Some(delivery) = self.reader.next_in_transit(deadline).await? else { break };
+                self.accept(delivery);
+            } else if self.request().await? == Supply::Empty {
+                break;
+            }
+            self.receive_buffered()?;
+        }
+        Ok(())
     }
 
     /// Takes the deliveries that have already arrived from RabbitMQ, then dispatches messages to local
     /// consumers.
     fn receive_buffered(&mut self) -> Result<()> {
-        while let Some(delivery) = self.channel.next().now_or_never() {
+        while let Some(delivery) = self.reader.next().now_or_never() {
             self.accept(delivery?);
         }
         self.config.context.deliver(self.dispatcher.dispatch(Instant::now()));
@@ -301,37 +288,48 @@ impl Task {
                 let SourceConfig { context, publisher, .. } = &self.config;
                 self.dead_letters.spawn(dead_letter(Arc::clone(context), publisher.clone(), entry, cause));
             } else {
+                tracing::warn!(
+                    destination = %self.config.destination,
+                    cause = %cause.text,
+                    "discarding a failed message that is non-persistent or belongs to a temporary destination"
+                );
                 self.dispatcher.acks.push(entry.tag);
             }
         }
         Ok(())
     }
 
-    fn accept(
-        &mut self,
-        Delivery { delivery_tag, routing_key, redelivered, properties, data, .. }: Delivery,
-    ) {
-        let SourceConfig { context, destination, no_local, .. } = &self.config;
+    fn accept(&mut self, (tag, delivery): (Tag, Delivery)) {
+        let Delivery { routing_key, redelivered, properties, data, .. } = delivery;
+        let SourceConfig { context, destination, no_local, origin, .. } = &self.config;
         let is_local = |id: &ShortString| {
             id.as_str()
                 .strip_prefix(context.options.connection.as_str())
                 .is_some_and(|rest| rest.starts_with(':'))
         };
         if *no_local && properties.message_id().as_ref().is_some_and(is_local) {
-            return self.dispatcher.acks.push(delivery_tag);
+            return self.dispatcher.acks.push(tag);
         }
         let topic =
             destination.is_wildcard().then(|| Destination::topic(routing_key.as_str()).ok()).flatten();
         let message = message::decode(topic.unwrap_or_else(|| destination.clone()), &properties, data);
         let requeues = if redelivered { message::requeue_count(&properties) } else { 0 };
-        self.dispatcher.push(Entry::new(delivery_tag, message, properties, requeues));
+        let entry = Entry::new(tag, message, properties, requeues);
+        if *origin == Origin::Foreign && requeues >= MAX_FOREIGN_REQUEUES {
+            let cause = format!(
+                "RabbitMQ requeued the message {requeues} times, and may discard it at the queue's delivery limit"
+            );
+            self.dispatcher.dead_letters.push((entry, Cause::failure(cause)));
+        } else {
+            self.dispatcher.push(entry);
+        }
     }
 }
 
 /// Publishes a copy of `entry` to its dead-letter queue, retrying on failure. Returns the original's delivery
 /// tag once RabbitMQ has confirmed the copy. Returns `None` if the connection closes first, in which case
 /// RabbitMQ requeues the original.
-async fn dead_letter(context: Arc<Context>, publisher: Publisher, entry: Entry, cause: Cause) -> Option<u64> {
+async fn dead_letter(context: Arc<Context>, publisher: Publisher, entry: Entry, cause: Cause) -> Option<Tag> {
     loop {
         let result = match message::dead_letter(&entry.message, &entry.properties, &cause, entry.failures) {
             Ok(letter) => {

@@ -1,0 +1,303 @@
+//! Receives the messages of one queue, within a fixed prefetch window and beyond it.
+//!
+//! When a node fails, a quorum queue requeues the messages of that node's consumers, except for consumers that
+//! had been cancelled. Their messages stay unavailable until the node returns. The reader therefore never cancels
+//! a consumer to change its prefetch count while messages are being processed. It uses two channels instead:
+//!
+//! - The *window* channel has consumers with a fixed prefetch count. Closing it stops them.
+//! - The *pull* channel fetches single messages with `basic.get`, for pull consumers and when the window is full
+//!   of uncommitted or delayed messages. If the queue is empty, a consumer with a prefetch count of 1 waits for
+//!   the next message. That consumer is cancelled just before its message is settled.
+
+use std::collections::HashMap;
+use std::future::poll_fn;
+use std::io;
+use std::mem::take;
+use std::sync::Arc;
+use std::task::Poll;
+use std::time::Duration;
+
+use corriere_core::Destination;
+use futures_util::{FutureExt, StreamExt};
+use lapin::message::Delivery;
+use lapin::types::ShortString;
+use lapin::{Connection, Consumer, Result};
+use tokio::time::{Instant, timeout};
+
+use super::channel::QueueChannel;
+use crate::error::{RESOURCE_LOCKED, reply};
+
+/// How long to wait for the messages that are in transit.
+pub(super) const TRANSIT_TIMEOUT: Duration = Duration::from_secs(5);
+const TRANSIT_POLL_INTERVAL: Duration = Duration::from_millis(10);
+
+/// The identity of an unacknowledged delivery. Tags are ordered by arrival.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Tag {
+    pub(super) arrival: u64,
+    is_pulled: bool,
+    delivery_tag: u64,
+}
+
+/// The result of [`QueueReader::get`].
+pub(super) enum Fetched {
+    Message(Box<(Tag, Delivery)>),
+    Empty,
+    /// The queue is a quorum queue with `x-single-active-consumer`, which does not support `basic.get`.
+    SingleActiveConsumer,
+}
+
+pub(crate) struct QueueReader {
+    window_channel: QueueChannel,
+    window: Window,
+    pull_channel: QueueChannel,
+    /// The consumer on the pull channel that waits for one message.
+    waiting: Option<Consumer>,
+    /// The consumers on the pull channel that have received their message, by its delivery tag.
+    served: HashMap<u64, Consumer>,
+    is_single_active: bool,
+    received: u64,
+}
+
+/// The consumers of the window channel.
+#[derive(Default)]
+struct Window {
+    consumers: Vec<Consumer>,
+    /// The sum of the consumers' prefetch counts.
+    prefetch: u16,
+    /// The number of messages that have been read from the consumers and not acknowledged.
+    unacked: usize,
+    /// The last delivery tag that belongs to an earlier, cancelled consumer.
+    start: u64,
+}
+
+impl QueueReader {
+    pub(crate) fn new(connection: &Arc<Connection>, queue: &ShortString) -> Self {
+        Self {
+            window_channel: QueueChannel::new(Arc::clone(connection), queue.clone()),
+            window: Window::default(),
+            pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone()),
+            waiting: None,
+            served: HashMap::new(),
+            is_single_active: false,
+            received: 0,
+        }
+    }
+
+    /// Returns the size of the prefetch window, or 0 if there is none.
+    pub(super) fn prefetch(&self) -> u16 {
+        self.window.prefetch
+    }
+
+    /// Returns `true` if no consumer has room for a message, so that none can be on its way from RabbitMQ.
+    pub(super) fn is_full(&self) -> bool {
+        self.waiting.is_none() && self.window.unacked >= self.window.prefetch.into()
+    }
+
+    /// Returns `true` if every message has been settled.
+    pub(super) fn is_idle(&self) -> bool {
+        self.window_channel.unacked() + self.pull_channel.unacked() == 0
+    }
+
+    /// Returns the number of messages that the reader has received.
+    pub(super) fn received(&self) -> u64 {
+        self.received
+    }
+
+    /// Waits for the next delivery to a consumer. Cancel safe.
+    pub(super) async fn next(&mut self) -> Result<(Tag, Delivery)> {
+        let (is_pulled, delivery) = poll_fn(|context| {
+            let waiting = self.waiting.iter_mut().map(|consumer| (true, consumer));
+            for (is_pulled, consumer) in waiting.chain(self.window.consumers.iter_mut().map(|it| (false, it)))
+            {
+                if let Poll::Ready(delivery) = consumer.poll_next_unpin(context) {
+                    return Poll::Ready((is_pulled, delivery));
+                }
+            }
+            Poll::Pending
+        })
+        .await;
+        let Some(delivery) = delivery.transpose()? else {
+            let queue = &self.window_channel.queue;
+            return Err(io::Error::other(format!("queue `{queue}` was deleted or is unavailable")).into());
+        };
+        if is_pulled {
+            self.pull_channel.record(&delivery);
+            self.served.extend(self.waiting.take().map(|consumer| (delivery.delivery_tag, consumer)));
+        } else {
+            self.window_channel.record(&delivery);
+            self.window.unacked += 1;
+        }
+        Ok(self.tag(is_pulled, delivery))
+    }
+
+    fn tag(&mut self, is_pulled: bool, delivery: Delivery) -> (Tag, Delivery) {
+        self.received += 1;
+        (Tag { arrival: self.received, is_pulled, delivery_tag: delivery.delivery_tag }, delivery)
+    }
+
+    /// Enlarges the prefetch window by `prefetch` messages.
+    pub(super) async fn add_consumer(&mut self, prefetch: u16) -> Result<()> {
+        self.stop_waiting().await?;
+        if self.window.consumers.is_empty() {
+            self.window.start = self.window_channel.last_tag();
+        }
+        self.window.consumers.push(self.window_channel.consume(prefetch).await?);
+        self.window.prefetch += prefetch;
+        Ok(())
+    }
+
+    /// Fetches one message regardless of the prefetch window.
+    pub(super) async fn get(&mut self) -> Result<Fetched> {
+        if !self.is_single_active {
+            match self.pull_channel.get().await {
+                Ok(Some(delivery)) => return Ok(Fetched::Message(Box::new(self.tag(true, delivery)))),
+                Ok(None) => return Ok(Fetched::Empty),
+                Err(error) if !matches!(reply(&error), Some((RESOURCE_LOCKED, _))) => return Err(error),
+                // RabbitMQ has closed the channel. It had no messages, because this was its first request.
+                Err(_) => self.pull_channel.close().await?,
+            }
+            self.is_single_active = true;
+        }
+        Ok(Fetched::SingleActiveConsumer)
+    }
+
+    /// Asks RabbitMQ to send one message, regardless of the prefetch window, as soon as it has one.
+    pub(super) async fn wait_for_message(&mut self) -> Result<()> {
+        self.waiting = Some(self.pull_channel.consume(1).await?);
+        Ok(())
+    }
+
+    /// Withdraws the request of [`Self::wait_for_message`], and requeues its message if that is in transit.
+    pub(super) async fn stop_waiting(&mut self) -> Result<()> {
+        match self.waiting.take() {
+            Some(consumer) => cancel_and_requeue_unread(&mut self.pull_channel, consumer).await,
+            None => Ok(()),
+        }
+    }
+
+    /// Waits for the next delivery that is in transit to a consumer. Returns `None` if the consumers are full, if
+    /// the queue is empty, or at `deadline`. A non-empty queue may be reserved for another process's consumer.
+    pub(super) async fn next_in_transit(&mut self, deadline: Instant) -> Result<Option<(Tag, Delivery)>> {
+        let mut is_queue_empty = false;
+        loop {
+            if let Some(delivery) = self.next().now_or_never() {
+                return delivery.map(Some);
+            }
+            if is_queue_empty || self.is_full() || Instant::now() >= deadline {
+                return Ok(None);
+            }
+            let channel =
+                if self.waiting.is_some() { &mut self.pull_channel } else { &mut self.window_channel };
+            is_queue_empty = channel.is_queue_empty().await?;
+            if !is_queue_empty && let Ok(delivery) = timeout(TRANSIT_POLL_INTERVAL, self.next()).await {
+                return delivery.map(Some);
+            }
+        }
+    }
+
+    /// Acknowledges `tags`. If that empties a window whose size is not `prefetch`, ends the window instead of
+    /// letting RabbitMQ refill it.
+    pub(super) async fn ack(&mut self, tags: &[Tag], prefetch: u16) -> Result<()> {
+        let (pulled, prefetched) = split(tags);
+        self.cancel_served(&pulled).await?;
+        self.pull_channel.ack(pulled).await?;
+        if prefetched.is_empty() {
+            return Ok(());
+        }
+        // A waiting consumer would compete with the window, and their deliveries could be out of order.
+        self.stop_waiting().await?;
+        let is_obsolete = prefetch == 0 || (prefetch != self.window.prefetch && self.is_full());
+        if is_obsolete && prefetched.len() == self.window_channel.unacked() {
+            for consumer in take(&mut self.window).consumers {
+                cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
+            }
+        } else {
+            let freed = prefetched.iter().filter(|tag| **tag > self.window.start).count();
+            // The count is 0 if the window has been cancelled and not replaced.
+            self.window.unacked = self.window.unacked.saturating_sub(freed);
+        }
+        self.window_channel.ack(prefetched).await
+    }
+
+    /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of arrival.
+    pub(super) async fn release(&mut self, mut tags: Vec<Tag>) -> Result<()> {
+        if tags.len() == self.window_channel.unacked() && !tags.iter().any(|tag| tag.is_pulled) {
+            self.window_channel.close().await?;
+            self.window = Window::default();
+            return Ok(());
+        }
+        // Closing the channel would requeue messages that the application holds, or put them ahead of pulled
+        // messages. A cancel requeues the messages in transit first, so wait for them.
+        let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        self.stop_waiting().await?;
+        while let Some((tag, _)) = self.next_in_transit(deadline).await? {
+            tags.push(tag);
+        }
+        tags.extend(self.cancel_window().await?.into_iter().map(|(tag, _)| tag));
+        for run in tags.chunk_by(|one, other| one.is_pulled == other.is_pulled) {
+            let (pulled, prefetched) = split(run);
+            self.cancel_served(&pulled).await?;
+            self.pull_channel.nack(pulled).await?;
+            self.window_channel.nack(prefetched).await?;
+        }
+        Ok(())
+    }
+
+    /// Cancels the window's consumers and the served consumers, and returns the window's unread deliveries.
+    pub(super) async fn cancel_consumers(&mut self) -> Result<Vec<(Tag, Delivery)>> {
+        self.cancel_served(&self.served.keys().copied().collect::<Vec<_>>()).await?;
+        self.cancel_window().await
+    }
+
+    /// Cancels the window's consumers and returns their unread deliveries.
+    async fn cancel_window(&mut self) -> Result<Vec<(Tag, Delivery)>> {
+        let mut unread = Vec::new();
+        for consumer in take(&mut self.window).consumers {
+            unread.extend(self.window_channel.cancel(consumer).await?);
+        }
+        Ok(unread.into_iter().map(|delivery| self.tag(false, delivery)).collect())
+    }
+
+    /// Cancels the consumers that received `tags`, so that settling these messages does not fetch more.
+    async fn cancel_served(&mut self, tags: &[u64]) -> Result<()> {
+        for tag in tags {
+            if let Some(consumer) = self.served.remove(tag) {
+                cancel_and_requeue_unread(&mut self.pull_channel, consumer).await?;
+            }
+        }
+        Ok(())
+    }
+
+    /// Closes the channels, which requeues the unacknowledged messages.
+    pub(super) async fn close(&mut self) -> Result<()> {
+        self.window_channel.close().await?;
+        self.pull_channel.close().await
+    }
+
+    /// Deletes the queue of a subscription to `topic`. The reader must have been closed.
+    pub(super) async fn delete_queue(&mut self, topic: &Destination) -> Result<()> {
+        self.window_channel.delete_queue(topic).await?;
+        self.window_channel.close().await
+    }
+}
+
+/// Returns the delivery tags of the pull channel and those of the window channel.
+fn split(tags: &[Tag]) -> (Vec<u64>, Vec<u64>) {
+    let (mut pulled, mut prefetched) = (Vec::new(), Vec::new());
+    for tag in tags {
+        if tag.is_pulled {
+            pulled.push(tag.delivery_tag);
+        } else {
+            prefetched.push(tag.delivery_tag);
+        }
+    }
+    (pulled, prefetched)
+}
+
+/// Cancels `consumer`. Its unread deliveries are not handed to the application, because a node failure would not
+/// requeue them.
+async fn cancel_and_requeue_unread(channel: &mut QueueChannel, consumer: Consumer) -> Result<()> {
+    let unread = channel.cancel(consumer).await?;
+    channel.nack(unread.iter().map(|delivery| delivery.delivery_tag).collect()).await
+}
