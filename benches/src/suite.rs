@@ -23,6 +23,8 @@ pub(crate) struct Section {
     pub(crate) quick: bool,
     pub(crate) rows: Vec<Row>,
     pub(crate) charts: Vec<Chart>,
+    /// A command whose result is a table of operations and their ratios, which replaces the rows.
+    pub(crate) ratios: Option<String>,
 }
 
 /// A row of the benchmark report, which compares Corriere with a baseline in one scenario.
@@ -86,7 +88,7 @@ impl Section {
         let rows = self.rows.iter().flat_map(|row| [&row.ours].into_iter().chain(&row.baselines)).cloned();
         let charts =
             self.charts.iter().flat_map(|chart| chart.lines.iter().flat_map(|line| chart.commands(line)));
-        rows.chain(charts).collect()
+        rows.chain(charts).chain(self.ratios.clone()).collect()
     }
 }
 

@@ -15,11 +15,16 @@ use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
 use crate::stats::DestinationStats;
-use crate::status::{BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, Resolution};
+use crate::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
+};
 use crate::store::{LifetimeStats, MessageStore, Recipient, StoreError, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 use crate::validation::InvalidSetting;
 use crate::vm::VmConnection;
+
+/// The number of destinations that [`Broker::status`] describes each time it holds the broker lock.
+const DESTINATIONS_PER_QUERY: usize = 256;
 
 /// A handle to a running broker, which is reachable in this process at `vm://<name>`.
 ///
@@ -67,12 +72,28 @@ impl Broker {
         self.0.name()
     }
 
-    /// Returns a snapshot of the broker and its destinations. The cost does not depend on the number of pending
+    /// Returns the state of the broker and its destinations. The cost does not depend on the number of pending
     /// messages.
+    ///
+    /// Clients keep running during the call, so two destinations may be described at slightly different times.
     #[must_use]
     pub fn status(&self) -> BrokerStatus {
+        let (mut status, blocked) = self.0.query(|machine| (machine.summary(), machine.blocked_sends()));
+        for chunk in self.destinations().chunks(DESTINATIONS_PER_QUERY) {
+            let now = self.0.now();
+            self.0.query(|machine| {
+                let describe = |destination| machine.destination_status(destination, &blocked, now);
+                status.destinations.extend(chunk.iter().filter_map(describe));
+            });
+        }
+        status
+    }
+
+    /// Returns the state of one destination, or `None` if it does not exist.
+    #[must_use]
+    pub fn destination_status(&self, destination: &Destination) -> Option<DestinationStatus> {
         let now = self.0.now();
-        self.0.query(|machine| machine.status(now))
+        self.0.query(|machine| machine.destination_status(destination, &machine.blocked_sends(), now))
     }
 
     /// Returns the open connections, oldest first.
@@ -144,7 +165,9 @@ impl Broker {
     /// Returns all destinations, queues first, sorted by name.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
-        self.0.query(crate::machine::Machine::destinations)
+        let mut all = self.0.query(crate::machine::Machine::unsorted_destinations);
+        all.sort();
+        all
     }
 
     /// Returns all durable subscriptions, sorted by client id and name.

@@ -101,7 +101,8 @@ pub(super) async fn delete_subscription(
 
 fn get(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<Json<DestinationInfo>> {
     let destination = caller.destination(kind, name, &[])?;
-    let status = caller.status().destinations.into_iter().find(|it| it.destination == destination);
+    let status =
+        if caller.may_see(&destination) { caller.broker().destination_status(&destination) } else { None };
     Ok(Json(describe(&caller.context, &status.ok_or_else(|| missing(&destination))?)))
 }
 

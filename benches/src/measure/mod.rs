@@ -8,6 +8,7 @@ mod options;
 mod outbox;
 mod programs;
 mod rabbitmq;
+mod scaling;
 mod scheduled;
 mod server;
 mod start;
@@ -55,6 +56,12 @@ pub(crate) enum Workload {
     Backlog { messages: u32 },
     /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are delivered.
     Scheduled { messages: u64 },
+    /// Measure how the cost of each operation grows with the backlog and with the number of destinations.
+    Scaling {
+        /// Use 20,000 messages and 1,000 destinations instead of 1 million and 10,000.
+        #[arg(long)]
+        small: bool,
+    },
     /// Measure a consumer whose selector matches none of the messages in a backlog.
     Selective { backlog: u32 },
     /// Measure publishing to a broker with many wildcard subscriptions, of which one matches.
@@ -113,6 +120,7 @@ impl Workload {
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,
+            Self::Scaling { small } => scaling::measure(directory, small).await,
             Self::Selective { backlog } => backlog::selective(directory, backlog).await,
             Self::Wildcards { bindings, shape } => wildcards::measure(&shape, directory, bindings).await,
             Self::QueueAlone => backlog::isolation(directory, false).await,

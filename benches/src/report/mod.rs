@@ -28,6 +28,10 @@ pub(crate) fn write(directory: &Path, sections: &[Section], results: &Results) -
     let mut text = String::new();
     for section in sections {
         writeln!(text, "\n## {}\n\n{}\n", section.title, section.text)?;
+        if let Some(command) = &section.ratios {
+            text += &ratio_table(command, results)?;
+            continue;
+        }
         writeln!(
             text,
             "| Scenario | Corriere | Baseline | Score (range) | Rounds | Target |\n|{}",
@@ -65,6 +69,25 @@ fn cells(row: &Row, results: &Results) -> Vec<String> {
             _ => String::new(),
         },
     ]
+}
+
+/// Formats the result of the scaling benchmark. Each cell is the median over the rounds.
+fn ratio_table(command: &str, results: &Results) -> Result<String> {
+    let records = results.0.iter().filter(|record| record.scenario == command);
+    let rounds: Vec<_> = records.filter_map(|record| record.fields["ratios"].as_array()).collect();
+    let Some(first) = rounds.first() else { return Ok("Not measured.\n".to_owned()) };
+    let mut text =
+        "| Operation | CPU time | Long backlog | Many destinations |\n| --- | ---: | ---: | ---: |\n"
+            .to_owned();
+    for (index, row) in first.iter().enumerate() {
+        let [cpu, backlog, destinations] = ["cpu_us", "backlog", "destinations"].map(|field| {
+            let values = rounds.iter().filter_map(|round| round.get(index)?[field].as_f64());
+            Spread::of(values).map(|spread| number(spread.median)).unwrap_or_default()
+        });
+        let operation = row["operation"].as_str().unwrap_or_default();
+        writeln!(text, "| {operation} | {cpu} µs | {backlog}× | {destinations}× |")?;
+    }
+    Ok(text)
 }
 
 fn chart_with_table(directory: &Path, chart: &Chart, results: &Results) -> Result<String> {

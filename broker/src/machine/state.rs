@@ -3,7 +3,7 @@
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, MessageId, Timestamp};
 
-use super::admission::{Admission, DuplicateDetector, DuplicateIds};
+use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
 use super::advisories::Advisories;
 use super::attempts::AttemptTracker;
 use super::cache::MessageCache;
@@ -66,6 +66,8 @@ pub struct Machine {
     pub(super) admission: Admission,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
+    /// `None` unless the duplicate ids are still being loaded after a restart.
+    pub(super) held: Option<HeldInputs>,
     pub(super) scheduler: Scheduler,
     pub(super) cache: MessageCache,
     pub(super) pager: Pager,
@@ -92,6 +94,7 @@ impl Machine {
             admission: Admission::new(config.send_timeout),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
+            held: None,
             scheduler: Scheduler::new(&config),
             cache: MessageCache::new(config.memory_limit),
             pager: Pager::new(false, &config),
@@ -136,9 +139,16 @@ impl Machine {
         self.context.dispatch_passes()
     }
 
-    /// Returns all destinations, sorted by kind and name.
+    /// Returns all destinations sorted by kind and name.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {
+        let mut all = self.unsorted_destinations();
+        all.sort();
+        all
+    }
+
+    /// Returns all destinations, for a caller that sorts them after releasing the broker lock.
+    pub(crate) fn unsorted_destinations(&self) -> Vec<Destination> {
         self.destinations.list()
     }
 

@@ -91,8 +91,8 @@ impl BrokerRuntime {
         let spill = start_spill_store(&mut config);
         let send_timeout = config.send_timeout;
         let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
-        if let Some(records) = records {
-            duplicate_ids::recover(&*store, &records, &mut machine)?;
+        if records.is_some() {
+            machine.await_duplicate_ids();
         }
         let records_deliveries = opened.attempts.is_some() || opened.dispatches.is_some();
         let (io_wakeup, io_wakeups) = mpsc::sync_channel(1);
@@ -125,6 +125,9 @@ impl BrokerRuntime {
         drop(target);
         // This first step also expires messages whose expiration passed while the broker was down.
         runtime.post(Input::StartCleanup);
+        if let Some(records) = records {
+            runtime.spawn(duplicate_ids::load(Arc::downgrade(&runtime), records));
+        }
         Ok(runtime)
     }
 

@@ -488,6 +488,10 @@ impl DeliveryState {
     /// parked if it exhausts its redeliveries while it is already in a dead-letter queue.
     pub const PARKED: Timestamp = Timestamp(u64::MAX);
 
+    /// The `not_before` value of a message in a last-value queue that a newer value replaced while the message was
+    /// in flight. Recovery discards such a message, even if the newer value has been consumed.
+    pub(crate) const SUPERSEDED: Timestamp = Timestamp(u64::MAX - 1);
+
     /// Returns the message's earliest delivery time, or `None` if the message is not delayed. The broker
     /// calls this during recovery, with the current time as `now`.
     ///
@@ -495,6 +499,9 @@ impl DeliveryState {
     /// system clock has been set back, so the delay is measured from `now` instead.
     #[must_use]
     pub fn not_before_from(&self, now: Timestamp) -> Option<Timestamp> {
+        if self.not_before == Some(Self::SUPERSEDED) {
+            return None;
+        }
         let clock_went_back = self.since > now && self.not_before != Some(Self::PARKED);
         self.not_before.map(|not_before| {
             if clock_went_back { now.saturating_add(not_before.since(self.since)) } else { not_before }

@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 mod conformance;
+mod duplicate_ids;
 mod effects;
 mod events;
 mod executor;

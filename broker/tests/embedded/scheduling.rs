@@ -1,15 +1,11 @@
 //! Tests the delivery and cancellation of scheduled messages in a paged-out backlog.
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{
-    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
-    StoredId, WriteBatch,
-};
 use corriere_broker::{Broker, BrokerConfig, all};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
@@ -18,39 +14,7 @@ use corriere_core::{
     SendOptions, Session,
 };
 
-use crate::support::{orders, with_timeout};
-
-/// A journal that counts the messages and the index entries that the broker asks for.
-#[derive(Debug)]
-struct CountingStore {
-    journal: JournalStore,
-    loaded: AtomicU64,
-    scanned: AtomicU64,
-}
-
-impl MessageStore for CountingStore {
-    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        MessageStore::open(&self.journal, watcher)
-    }
-
-    fn write(&self, batch: WriteBatch, completion: Completion) {
-        MessageStore::write(&self.journal, batch, completion);
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        self.loaded.fetch_add(ids.len() as u64, Ordering::Relaxed);
-        MessageStore::load(&self.journal, ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        self.scanned.fetch_add(range.sequences.clone().count() as u64, Ordering::Relaxed);
-        MessageStore::scan(&self.journal, range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        MessageStore::close(&self.journal)
-    }
-}
+use crate::support::{CountingStore, orders, with_timeout};
 
 /// A broker that keeps few messages and few index entries in memory.
 struct PagingBroker {
@@ -61,10 +25,7 @@ struct PagingBroker {
 
 impl PagingBroker {
     async fn start(name: &str, files: &SimFileSystem, clock: &Clock) -> Self {
-        let mut options = JournalOptions::new("data");
-        (options.resident_messages, options.max_file_length) = (32, 4 << 20);
-        let journal = JournalStore::open(Arc::new(files.clone()), options).unwrap();
-        let store = Arc::new(CountingStore { journal, loaded: 0.into(), scanned: 0.into() });
+        let store = CountingStore::open(files);
         let config =
             BrokerConfig { memory_limit: 256 << 10, index_cache_size: 256, ..BrokerConfig::default() };
         let broker = Broker::start(name, config, Arc::clone(&store) as _, clock.clone()).unwrap();

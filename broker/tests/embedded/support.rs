@@ -5,6 +5,8 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::Duration;
 
+use corriere_broker::fs::SimFileSystem;
+use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{
     Completion, LoadCallback, MemoryStore, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
     StoreWatcher, StoredId, WriteBatch,
@@ -234,5 +236,47 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
         kind: SubscriptionKind::Unnamed,
         is_retroactive: false,
         redelivery: None,
+    }
+}
+
+/// A journal that counts the messages and the index entries that the broker asks for.
+#[derive(Debug)]
+pub(crate) struct CountingStore {
+    journal: JournalStore,
+    pub(crate) loaded: AtomicU64,
+    pub(crate) scanned: AtomicU64,
+}
+
+impl CountingStore {
+    /// Opens a journal that keeps few index entries in memory.
+    pub(crate) fn open(files: &SimFileSystem) -> Arc<Self> {
+        let mut options = JournalOptions::new("data");
+        (options.resident_messages, options.max_file_length) = (32, 4 << 20);
+        let journal = JournalStore::open(Arc::new(files.clone()), options).unwrap();
+        Arc::new(Self { journal, loaded: 0.into(), scanned: 0.into() })
+    }
+}
+
+impl MessageStore for CountingStore {
+    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
+        MessageStore::open(&self.journal, watcher)
+    }
+
+    fn write(&self, batch: WriteBatch, completion: Completion) {
+        MessageStore::write(&self.journal, batch, completion);
+    }
+
+    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
+        self.loaded.fetch_add(ids.len() as u64, Ordering::Relaxed);
+        MessageStore::load(&self.journal, ids, completion);
+    }
+
+    fn scan(&self, range: ScanRange, completion: ScanCallback) {
+        self.scanned.fetch_add(range.sequences.clone().count() as u64, Ordering::Relaxed);
+        MessageStore::scan(&self.journal, range, completion);
+    }
+
+    fn close(&self) -> Result<(), StoreError> {
+        MessageStore::close(&self.journal)
     }
 }

@@ -55,6 +55,7 @@ impl Model {
             Input::Tick
             | Input::Scanned { .. }
             | Input::Spilled { .. }
+            | Input::DuplicateIdsLoaded { .. }
             | Input::StartCleanup
             | Input::DeleteDestination { .. } => {}
             Input::SetPrefetch { queue, prefetch } => self.set_prefetch(queue, *prefetch),

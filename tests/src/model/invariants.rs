@@ -44,6 +44,7 @@ impl Model {
             Input::Connect { .. } => true,
             Input::Disconnected { .. }
             | Input::Spilled { .. }
+            | Input::DuplicateIdsLoaded { .. }
             | Input::StartCleanup
             | Input::DeleteDestination { .. }
             | Input::Tick

@@ -60,6 +60,23 @@ async fn superseded_last_value_message_is_discarded_instead_of_redelivered() {
     }
 }
 
+#[tokio::test]
+async fn outdated_value_in_flight_during_a_crash_is_not_redelivered_after_its_replacement_was_consumed() {
+    let (mut env, q) = (TestEnv::simulated(), queue("q"));
+    env.config.policies = vec![last_value(DestinationPattern::queue("q").unwrap())];
+    let broker = env.start();
+    let (session, slow) = (broker.session(Auto).await, broker.session(Client).await);
+    let slow = slow.create_consumer_with_prefetch(&q, 0).await.unwrap();
+    send_value(&session, &q, 7, 1).await;
+    assert_eq!(receive_summaries(&slow, 1).await, [first("m1")]);
+    send_value(&session, &q, 7, 2).await;
+    assert_eq!(broker.drain(&q).await, [first("m2")]);
+    send_value(&session, &q, 8, 3).await;
+    let broker = env.restart(broker, Shutdown::Kill);
+    assert_eq!(broker.drain(&q).await, [first("m3")]);
+    assert_eq!(broker.counts(&q).pending, 0);
+}
+
 fn dead_letter_to(pattern: &str, name: &str) -> DestinationPolicy {
     DestinationPolicy {
         dead_letter_queue: Some(name.to_owned()),

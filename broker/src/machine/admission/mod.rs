@@ -11,6 +11,7 @@
 mod blocked_sends;
 mod dedup;
 mod duplicate_ids;
+mod held_inputs;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -23,6 +24,7 @@ use blocked_sends::BlockedSends;
 pub(crate) use blocked_sends::{BlockedSend, Demand, Lane, Resource, SendRequest};
 pub(crate) use dedup::{DuplicateDetector, Original};
 pub(crate) use duplicate_ids::{Claim, DuplicateIds, DuplicateKey};
+pub(crate) use held_inputs::HeldInputs;
 
 use super::ids::{ConnectionKey, RequestId};
 

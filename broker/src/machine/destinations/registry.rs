@@ -1,6 +1,7 @@
 //! The registry that owns all queues and topics and resolves their names.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
+use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
@@ -36,6 +37,8 @@ pub(crate) struct Destinations {
     /// The distinct policies, which the destinations share. The configuration limits their number.
     policies: Vec<Weak<Policy>>,
     queue_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
+    /// The keys of `queue_names` in order, so that a wildcard is compared only with the names that share its prefix.
+    sorted_queue_names: BTreeSet<Arc<str>>,
     topic_names: HashMap<Arc<str>, Target, DefaultHashBuilder>,
     temporaries: Temporaries,
     pub(super) bindings: Bindings,
@@ -128,7 +131,10 @@ impl Destinations {
         let plain = if is_topic { Destination::topic(name) } else { Destination::queue(name) }.ok()?;
         let (name, target) = (plain.shared_name(), self.add(plain));
         let names = if is_topic { &mut self.topic_names } else { &mut self.queue_names };
-        names.insert(name, target);
+        names.insert(Arc::clone(&name), target);
+        if !is_topic && !is_internal(destination) {
+            self.sorted_queue_names.insert(name);
+        }
         if let Some(source) = forwarded_from(destination) {
             let binding = Binding::Forward(self.name(target)?.clone());
             self.bindings.insert(&source, &binding);
@@ -143,11 +149,26 @@ impl Destinations {
         self.new_queues.pop()
     }
 
-    pub(super) fn matching_queues(&self, pattern: &Destination) -> impl Iterator<Item = QueueKey> {
-        self.queues
-            .values()
-            .filter(|queue| pattern.includes(queue.destination()) && !is_internal(queue.destination()))
-            .map(Queue::key)
+    /// Returns the existing queues that a wildcard or composite destination includes.
+    pub(super) fn matching_queues(&self, pattern: &Destination) -> BTreeSet<QueueKey> {
+        let mut keys = BTreeSet::new();
+        for member in pattern.members().filter(|member| !member.is_topic() && !is_internal(member)) {
+            if member.is_physical() {
+                keys.extend(self.find_queue(&member).map(Queue::key));
+                continue;
+            }
+            // `a.>` also matches `a`, so the prefix does not include the dot.
+            let prefix = member.name().split(['*', '>']).next().unwrap_or_default().trim_end_matches('.');
+            let names = self.sorted_queue_names.range::<str, _>((Bound::Included(prefix), Bound::Unbounded));
+            for name in names.take_while(|name| name.starts_with(prefix)) {
+                if let Some(&Target::Queue(key)) = self.queue_names.get(name).expected()
+                    && self.queue(key).is_some_and(|queue| member.includes(queue.destination()))
+                {
+                    keys.insert(key);
+                }
+            }
+        }
+        keys
     }
 
     /// Creates the backing queue for a subscription to `topic`, which can be a wildcard or composite. Returns
@@ -411,8 +432,10 @@ impl Destinations {
     pub(crate) fn remove(&mut self, destination: &Destination) {
         self.changes.extend(self.find(destination).map(|_| (destination.clone(), false)));
         let names = if destination.is_topic() { &mut self.topic_names } else { &mut self.queue_names };
-        if let Some(Target::Topic(topic)) = names.remove(destination.name()) {
-            self.topics.remove(&topic);
+        match names.remove(destination.name()) {
+            Some(Target::Topic(topic)) => _ = self.topics.remove(&topic),
+            Some(Target::Queue(_)) => _ = self.sorted_queue_names.remove(destination.name()),
+            None => {}
         }
         if let Some(source) = forwarded_from(destination) {
             self.bindings.remove(&source, &Binding::Forward(destination.clone()));
@@ -456,7 +479,7 @@ impl Destinations {
         self.queues_of(target).max_by_key(|queue| queue.backlog().len())
     }
 
-    /// Returns all queues and topics in sorted order. The internal queues that back topic subscriptions are
+    /// Returns all queues and topics in creation order. The internal queues that back topic subscriptions are
     /// not included.
     pub(crate) fn list(&self) -> Vec<Destination> {
         let queues = self
@@ -464,9 +487,7 @@ impl Destinations {
             .values()
             .map(Queue::destination)
             .filter(|name| !name.is_topic() && !is_internal(name));
-        let mut all: Vec<_> = queues.chain(self.topics.values().map(|it| &it.destination)).cloned().collect();
-        all.sort();
-        all
+        queues.chain(self.topics.values().map(|it| &it.destination)).cloned().collect()
     }
 
     /// Returns the queues that hold a destination's messages: one for a queue destination, or one per

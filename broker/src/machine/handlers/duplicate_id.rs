@@ -3,13 +3,15 @@
 //! A send *claims* its id until its outcome is known. Once the send is stored or committed, the broker
 //! remembers the id. If the send fails, the broker releases the claim, so that the application can retry.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 use corriere_core::{Message, Timestamp};
 
-use crate::machine::admission::{Claim, DuplicateKey, SendRequest};
+use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;
+use crate::machine::errors::Expected;
 use crate::machine::ids::{TransactionKey, transaction_key};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -83,9 +85,23 @@ impl Machine {
         }
     }
 
-    /// Restores a duplicate id from `record`, the internal message in which the id was stored. Call this
-    /// method during recovery, before the state machine's first step, and pass the records in queue order.
-    pub(crate) fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
+    /// Holds back the sends that have a duplicate id until the last `Input::DuplicateIdsLoaded`. Call this method
+    /// before the first step.
+    pub(crate) fn await_duplicate_ids(&mut self) {
+        self.held = Some(HeldInputs::default());
+    }
+
+    pub(super) fn on_duplicate_ids_loaded(&mut self, records: Vec<(StoredId, Arc<Message>)>, is_last: bool) {
+        for (stored, record) in records {
+            self.recover_duplicate_id(stored, &record);
+        }
+        if is_last && let Some(held) = self.held.take().expected() {
+            self.apply(self.context.now(), held.into_inputs());
+        }
+    }
+
+    /// Restores a duplicate id from `record`, the internal message in which the id was stored.
+    fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
         if let Some(key) = record.headers().message_id.as_ref().and_then(DuplicateKey::from_record) {
             self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));
         }

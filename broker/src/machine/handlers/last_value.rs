@@ -21,6 +21,9 @@ impl Machine {
             if self.destinations.entry(at).is_some_and(Entry::is_waiting) {
                 self.delete(at, RemoveReason::Discarded);
                 self.admission.recheck();
+            } else if self.destinations.entry(at).is_some() {
+                // After a crash, the newer value may no longer be there to replace this one.
+                self.store_delivery_state(at);
             }
         }
         let Some(backlog) = self.destinations.backlog(key) else { return true };

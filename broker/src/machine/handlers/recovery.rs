@@ -20,7 +20,8 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::transactions::{TransactedAck, Work};
 use crate::store::{
-    LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage, StoredId,
+    DeliveryState, LifetimeStats, PageSummary, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
+    StoredId,
 };
 
 /// The queue entries of messages acknowledged in prepared XA transactions, keyed by stored id. A value is
@@ -106,6 +107,11 @@ impl Machine {
             if let Some(not_before) = message.state.not_before_from(now) {
                 queue.backlog_mut().set_state(position, EntryState::Delayed);
                 self.timers.insert(not_before, Timer::Redelivery(at));
+            }
+            if message.state.not_before == Some(DeliveryState::SUPERSEDED)
+                && let Some(index) = queue.backlog_mut().last_values_mut()
+            {
+                index.recover_superseded(position);
             }
             if let Some(ack) = acks.get_mut(&message.stored) {
                 queue.backlog_mut().set_state(position, EntryState::InFlight);

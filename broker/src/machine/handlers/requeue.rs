@@ -10,7 +10,7 @@ use crate::machine::queue::{Backlog, EntryState, Failure};
 use crate::machine::state::Machine;
 use crate::machine::transfers::RemovedEntry;
 use crate::machine::usage::UsageToken;
-use crate::store::RemoveReason;
+use crate::store::{DeliveryState, RemoveReason, StoreOperation};
 
 impl Machine {
     /// Returns the redelivery policy for a message that was dispatched to the consumer `key`.
@@ -115,10 +115,13 @@ impl Machine {
     }
 
     pub(super) fn store_delivery_state(&mut self, at: EntryKey) {
-        let queue = self.destinations.queue(at.queue).expected();
-        if let Some(entry) = queue.and_then(|queue| queue.stored_entry(at.position)) {
-            self.writes.record(entry.delivery_state_operation(self.context.now()));
+        let Some(queue) = self.destinations.queue(at.queue).expected() else { return };
+        let Some(entry) = queue.stored_entry(at.position) else { return };
+        let mut state = entry.delivery_state(self.context.now());
+        if queue.backlog().is_superseded(at.position) {
+            state.not_before = Some(DeliveryState::SUPERSEDED);
         }
+        self.writes.record(StoreOperation::DeliveryState { stored: entry.message().id(), state });
     }
 
     /// Cancels the pending redelivery of a message to the consumer `reserved_for`. This can unblock the

@@ -1,16 +1,18 @@
 //! Monitoring queries.
 //!
 //! These queries run under the broker lock every few seconds. Their cost depends on the number of
-//! destinations, clients and blocked sends, and must never depend on the length of a backlog.
+//! destinations, clients and blocked sends, and must never depend on the length of a backlog. The destinations are
+//! described one at a time, so that the caller can release the lock in between.
 
 use std::collections::BTreeMap;
 use std::mem::discriminant;
 
 use corriere_core::{Destination, Timestamp};
 
+use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
-use crate::machine::ids::{QueueKey, Target};
+use crate::machine::ids::Target;
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::status::{
@@ -18,53 +20,65 @@ use crate::status::{
 };
 
 impl Machine {
-    /// Returns a snapshot of the broker and its destinations.
-    #[must_use]
-    pub fn status(&self, now: Timestamp) -> BrokerStatus {
-        let mut consumers: BTreeMap<QueueKey, Vec<&Consumer>> = BTreeMap::new();
-        for consumer in self.clients.all_open_consumers() {
-            consumer.queues().for_each(|queue| consumers.entry(queue).or_default().push(consumer));
-        }
-        let mut blocked: BTreeMap<Destination, usize> = BTreeMap::new();
-        for send in self.admission.blocked_sends() {
-            for recipient in self.destinations.recipients(&send.demand.destination) {
-                *blocked.entry(recipient).or_default() += 1;
-            }
-        }
-        let describe = |destination: Destination| {
-            let target = self.destinations.find(&destination)?;
-            let mut status = DestinationStatus {
-                stats: self.destinations.stats(target),
-                is_dead_letter_queue: false,
-                consumers: 0,
-                memory_used: self.cache.used_by(target),
-                blocked_sends: blocked.get(&destination).copied().unwrap_or(0),
-                wait_reasons: Vec::new(),
-                destination,
-            };
-            for queue in self.destinations.queues_of(target) {
-                let consumers = consumers.get(&queue.key()).map(Vec::as_slice).unwrap_or_default();
-                status.consumers += consumers.len();
-                status.is_dead_letter_queue = queue.policy().is_dlq;
-                for reason in wait_reasons(queue, consumers, now) {
-                    if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
-                        status.wait_reasons.push(reason);
-                    }
-                }
-            }
-            if status.blocked_sends > 0 {
-                let limit = self.blocking_limit(&status.destination, target);
-                status.wait_reasons.push(WaitReason::FlowControl { limit });
-            }
-            Some(status)
-        };
+    /// Returns the state of the broker, without its destinations.
+    pub(crate) fn summary(&self) -> BrokerStatus {
         BrokerStatus {
             memory_used: self.cache.used(),
             memory_limit: self.cache.limit(),
             store_full: self.admission.store_full_reason().map(str::to_owned),
             connections: self.clients.connection_count(),
-            destinations: self.destinations.list().into_iter().filter_map(describe).collect(),
+            destinations: Vec::new(),
         }
+    }
+
+    /// Returns the number of blocked sends for each destination that has any.
+    pub(crate) fn blocked_sends(&self) -> BTreeMap<Destination, usize> {
+        let mut blocked = BTreeMap::new();
+        for send in self.admission.blocked_sends() {
+            for recipient in self.destinations.recipients(&send.demand.destination) {
+                *blocked.entry(recipient).or_default() += 1;
+            }
+        }
+        blocked
+    }
+
+    /// Returns the state of a destination, or `None` if it does not exist. `blocked` is the result of
+    /// [`Machine::blocked_sends`].
+    pub(crate) fn destination_status(
+        &self,
+        destination: &Destination,
+        blocked: &BTreeMap<Destination, usize>,
+        now: Timestamp,
+    ) -> Option<DestinationStatus> {
+        if is_internal(destination) {
+            return None;
+        }
+        let target = self.destinations.find(destination)?;
+        let mut status = DestinationStatus {
+            destination: self.destinations.name(target)?.clone(),
+            stats: self.destinations.stats(target),
+            is_dead_letter_queue: false,
+            consumers: 0,
+            memory_used: self.cache.used_by(target),
+            blocked_sends: blocked.get(destination).copied().unwrap_or(0),
+            wait_reasons: Vec::new(),
+        };
+        for queue in self.destinations.queues_of(target) {
+            let consumers = queue.dispatcher().consumers().filter_map(|key| self.clients.consumer(key));
+            let consumers: Vec<_> = consumers.filter(|consumer| !consumer.is_closed()).collect();
+            status.consumers += consumers.len();
+            status.is_dead_letter_queue = queue.policy().is_dlq;
+            for reason in wait_reasons(queue, &consumers, now) {
+                if status.wait_reasons.iter().all(|known| discriminant(known) != discriminant(&reason)) {
+                    status.wait_reasons.push(reason);
+                }
+            }
+        }
+        if status.blocked_sends > 0 {
+            let limit = self.blocking_limit(destination, target);
+            status.wait_reasons.push(WaitReason::FlowControl { limit });
+        }
+        Some(status)
     }
 
     /// Describes the limit that blocks sends to a destination.

@@ -53,13 +53,18 @@ impl Machine {
         confirmations.pop_if(|(id, outcome)| *id == request_id && outcome.is_ok())?.1.ok()
     }
 
-    fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
+    pub(super) fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
         self.context.advance_to(now);
         if self.fire_timers() || self.context.has_due_work() {
             self.run_until_idle();
         }
         let mut follows_completion = false;
         for input in inputs {
+            let input = match &mut self.held {
+                Some(held) => held.hold(input),
+                None => Some(input),
+            };
+            let Some(input) = input else { continue };
             let is_completion = matches!(input, Input::Stored { .. });
             if is_completion {
                 // Consecutive completions, as from a group commit, share one dispatch pass.
@@ -144,6 +149,7 @@ impl Machine {
             Input::Stored { batch, outcome } => self.on_stored(batch, &outcome),
             Input::Loaded { messages } => self.on_loaded(messages),
             Input::Scanned { page, result } => self.on_scanned(page, result),
+            Input::DuplicateIdsLoaded { records, is_last } => self.on_duplicate_ids_loaded(records, is_last),
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),

@@ -11,7 +11,7 @@ use crate::machine::cache::{MessageCache, MessageRef, SpillState};
 use crate::machine::ids::{EntryKey, Target};
 use crate::machine::timers::{Timer, Timers};
 use crate::status::MessageState;
-use crate::store::{Attempt, DeliveryState, RecoveredMessage, StoreOperation};
+use crate::store::{Attempt, DeliveryState, RecoveredMessage};
 
 /// The minimum delay before a message is dispatched again after an `AckKind::Undeliverable` ack, for example
 /// because it could not be encoded for the consumer.
@@ -287,17 +287,16 @@ impl Entry {
         !std::mem::replace(&mut self.was_deferred, true)
     }
 
-    /// Returns the operation that persists the failure count and the redelivery time.
-    pub(crate) fn delivery_state_operation(&self, now: Timestamp) -> StoreOperation {
+    /// Returns the failure count and the redelivery time in the form in which they are persisted.
+    pub(crate) fn delivery_state(&self, now: Timestamp) -> DeliveryState {
         let not_before = (!self.is_due(now)).then_some(self.not_before);
-        let state = DeliveryState {
+        DeliveryState {
             failed_deliveries: self.failed_deliveries,
             not_before,
             since: not_before.map_or(Timestamp(0), |_| now),
             conversion_failed: self.conversion_failed,
             possibly_delivered: self.possibly_delivered,
-        };
-        StoreOperation::DeliveryState { stored: self.message.id(), state }
+        }
     }
 
     pub(crate) fn start_redelivery_timer(&self, at: EntryKey, timers: &mut Timers, now: Timestamp) {

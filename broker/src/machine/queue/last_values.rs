@@ -65,6 +65,13 @@ impl LastValues {
         }
     }
 
+    /// Records that a recovered message had been replaced before the restart. Its key no longer matters.
+    pub(crate) fn recover_superseded(&mut self, position: Position) {
+        self.unknown.remove(&position);
+        self.keys.insert(position, Arc::default());
+        self.superseded.push(position);
+    }
+
     pub(super) fn clear(&mut self) {
         *self = Self::new(std::mem::take(&mut self.property));
     }
