@@ -28,6 +28,8 @@ use crate::message::{Message, Properties, Value};
 pub const TOPIC_PREFIX: &str = "ActiveMQ.Advisory.";
 /// The name of the topic that reports opened and closed connections.
 pub const CONNECTION_TOPIC: &str = "ActiveMQ.Advisory.Connection";
+/// The wildcard topic that reports all opened and closed consumers, and all deleted durable subscriptions.
+pub const CONSUMER_TOPICS: &str = "ActiveMQ.Advisory.Consumer.>";
 /// The `JMSType` of an advisory message.
 pub const MESSAGE_TYPE: &str = "Advisory";
 
@@ -49,7 +51,7 @@ pub fn is_advisory_topic(destination: &Destination) -> bool {
 pub enum AdvisoryTopic {
     /// A destination was created or deleted. All destinations of the same kind share one advisory topic.
     Destination,
-    /// A consumer was opened or closed.
+    /// A consumer was opened or closed, or a durable subscription was deleted.
     Consumer,
     /// A producer was opened or closed.
     Producer,
@@ -129,6 +131,13 @@ pub enum Advisory {
     ConsumerClosed {
         /// The [id](ConsumerDetails::id) of the consumer.
         id: Arc<str>,
+    },
+    /// A durable subscription was deleted.
+    SubscriptionDeleted {
+        /// The client id of the subscription's owner.
+        client_id: Arc<str>,
+        /// The subscription name.
+        name: Arc<str>,
     },
     /// A producer was opened. The `producerCount` property holds the destination's new producer count.
     ProducerOpened {
@@ -238,6 +247,9 @@ impl Advisory {
             "DestinationDeleted" => Self::DestinationDeleted(destination()?),
             "ConsumerOpened" => Self::ConsumerOpened(consumer()?),
             "ConsumerClosed" => Self::ConsumerClosed { id: text("consumerId")? },
+            "SubscriptionDeleted" => {
+                Self::SubscriptionDeleted { client_id: text("clientId")?, name: text("subscriptionName")? }
+            }
             "ProducerOpened" => Self::ProducerOpened { id: text("producerId")?, destination: destination()? },
             "ProducerClosed" => Self::ProducerClosed { id: text("producerId")? },
             "Expired" => Self::Expired { destination: destination()?, message_id: message_id() },
@@ -279,6 +291,10 @@ impl Advisory {
                 set("consumerIsNetwork", consumer.is_network.then_some(true).into());
             }
             Self::ConsumerClosed { id } => set("consumerId", id.into()),
+            Self::SubscriptionDeleted { client_id, name } => {
+                set("clientId", client_id.into());
+                set("subscriptionName", name.into());
+            }
             Self::ProducerOpened { id, destination } => {
                 set("producerId", id.into());
                 set(DESTINATION, destination.to_string().into());
@@ -303,6 +319,7 @@ impl Advisory {
             Self::DestinationDeleted(_) => "DestinationDeleted",
             Self::ConsumerOpened(_) => "ConsumerOpened",
             Self::ConsumerClosed { .. } => "ConsumerClosed",
+            Self::SubscriptionDeleted { .. } => "SubscriptionDeleted",
             Self::ProducerOpened { .. } => "ProducerOpened",
             Self::ProducerClosed { .. } => "ProducerClosed",
             Self::Expired { .. } => "Expired",

@@ -63,7 +63,15 @@ impl Sampler {
                 "corriere_bridge_up",
                 "Whether the bridge is connected and all of its routes work."
             );
-            gauge!("corriere_bridge_up", "bridge" => name).set(f64::from(bridge.problem().is_none()));
+            gauge!("corriere_bridge_up", "bridge" => name.clone()).set(f64::from(bridge.problem().is_none()));
+            metrics::describe_counter!(
+                "corriere_bridge_not_forwarded_total",
+                "Messages that the bridge skipped, dead-lettered or had to send again."
+            );
+            for (reason, count) in bridge.not_forwarded() {
+                metrics::counter!("corriere_bridge_not_forwarded_total", "bridge" => name.clone(), "reason" => reason)
+                    .absolute(count);
+            }
         }
         #[cfg(feature = "embedded")]
         if let Some(broker) = &components.broker {

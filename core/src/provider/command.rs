@@ -260,6 +260,12 @@ pub enum Command {
         /// The subscription name.
         name: Arc<str>,
     },
+    /// Lists the durable subscriptions of all clients, including those without a consumer. Completes with
+    /// [`Confirmation::Subscriptions`](super::Confirmation::Subscriptions). Corriere also lists the consumer
+    /// queues of virtual topics. ActiveMQ does not, and logs a warning if a connection asks more than once.
+    ///
+    /// Requires permission to read the consumer advisories.
+    ListSubscriptions,
     /// Subscribes to [`Event::DestinationChanged`](super::Event::DestinationChanged) for all temporary
     /// destinations. The provider sends an event for each existing temporary destination before this command
     /// completes.

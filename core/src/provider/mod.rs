@@ -35,7 +35,7 @@ pub use error::{MemoryHolder, ProviderError};
 pub use event::{Dispatch, Event};
 pub use receipt::{Confirmation, Confirmer, Receipt};
 pub use scheme::{ProviderScheme, provider_for};
-pub use subscription_kind::{SHARED_CLIENT_ID, SubscriptionKind};
+pub use subscription_kind::{ListedSubscription, SHARED_CLIENT_ID, SubscriptionKind};
 
 use crate::destination::Destination;
 use crate::selector::Selector;

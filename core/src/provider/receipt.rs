@@ -6,7 +6,7 @@ use std::task::{Context, Poll};
 
 use tokio::sync::oneshot;
 
-use super::ProviderError;
+use super::{ListedSubscription, ProviderError};
 use crate::destination::Destination;
 use crate::id::Xid;
 
@@ -26,6 +26,8 @@ pub enum Confirmation {
     Recovered(Vec<Xid>),
     /// The temporary destination that was created, with the name assigned by the provider.
     Created(Destination),
+    /// The complete result of `Command::ListSubscriptions`.
+    Subscriptions(Vec<ListedSubscription>),
 }
 
 /// A future that resolves to the result of a command. Dropping it does not cancel the command.

@@ -2,6 +2,8 @@
 
 use std::sync::Arc;
 
+use crate::destination::Destination;
+
 /// The reserved client id under which a broker stores and lists shared durable subscriptions.
 pub const SHARED_CLIENT_ID: &str = "@shared";
 
@@ -55,4 +57,17 @@ impl SubscriptionKind {
     pub fn is_shared(&self) -> bool {
         matches!(self, Self::Shared(_) | Self::SharedDurable(_))
     }
+}
+
+/// A durable subscription, or the consumer queue of a virtual topic, as reported by
+/// [`Command::ListSubscriptions`](super::Command::ListSubscriptions).
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ListedSubscription {
+    /// The client id of the owner. `None` for a subscription of the requesting connection, and for a consumer
+    /// queue.
+    pub client_id: Option<Arc<str>>,
+    /// The subscription name. Empty for a consumer queue.
+    pub name: Arc<str>,
+    /// The subscribed topic, which can be a wildcard or composite, or else the consumer queue.
+    pub destination: Destination,
 }

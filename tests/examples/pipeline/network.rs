@@ -4,11 +4,14 @@
 use std::collections::HashSet;
 use std::fmt::Write;
 use std::fs;
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere::config::Document;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
+use corriere_core::provider::{Command, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination};
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
@@ -21,6 +24,8 @@ use crate::program::Program;
 const NAMES: [&str; 3] = ["rome", "milan", "turin"];
 const ROUNDS: usize = 9;
 const MESSAGES_PER_ROUND: usize = 150;
+/// Every message with a multiple of this number is also published to a topic.
+const AUDIT_INTERVAL: usize = 5;
 
 /// A full mesh of three brokers: each broker has a bridge to the other two.
 struct Network {
@@ -62,8 +67,12 @@ impl Network {
     }
 
     async fn session(&self, index: usize) -> Session {
+        self.session_with(index, "").await
+    }
+
+    async fn session_with(&self, index: usize, more_options: &str) -> Session {
         let options = "maxReconnectDelay=50&jms.redeliveryPolicy.maximumRedeliveries=-1";
-        session(&format!("failover:({})?{options}", self.proxies[index][index].url())).await
+        session(&format!("failover:({})?{options}{more_options}", self.proxies[index][index].url())).await
     }
 }
 
@@ -91,17 +100,42 @@ impl Received {
 }
 
 /// In each round, the consumer moves to the next broker and leaves a backlog behind. While messages are in
-/// transit, one bridge to the consumer's broker is cut and one broker is killed.
+/// transit, one bridge to the consumer's broker is cut and one broker is killed. A durable subscriber is
+/// offline throughout.
 #[tokio::test(flavor = "multi_thread")]
 async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() {
     let (mut network, mut received) = (Network::start().await, Received::default());
+    let (audit, auditor) =
+        (Destination::topic("audit").unwrap(), network.session_with(0, "&jms.clientID=auditor").await);
+    auditor.create_durable_consumer(&audit, "audit").await.unwrap().close().await.unwrap();
+    for index in 1..3 {
+        // Wait until the demand has reached this broker.
+        let (session, subscriber) =
+            (network.session(index).await, auditor.create_durable_consumer(&audit, "audit").await.unwrap());
+        or_timeout(async {
+            loop {
+                send_text(&session, &audit, NAMES[index]).await;
+                let received = subscriber.receive_timeout(Duration::from_millis(100)).await.unwrap();
+                if received.is_some_and(|message| text(&message) == NAMES[index]) {
+                    break;
+                }
+            }
+        })
+        .await;
+        subscriber.close().await.unwrap();
+    }
+    auditor.connection().close().await.unwrap();
     for round in 0..ROUNDS {
         let (consuming, producing, killed) = (round % 3, (round + 1) % 3, round / 3);
         let consumer = network.session(consuming).await.create_consumer(&queue("work")).await.unwrap();
         let session = network.session(producing).await;
         let sent = round * MESSAGES_PER_ROUND;
+        let audit = audit.clone();
         let producer = tokio::spawn(async move {
             for number in sent..sent + MESSAGES_PER_ROUND {
+                if number % AUDIT_INTERVAL == 0 {
+                    send_text(&session, &audit, &number.to_string()).await;
+                }
                 send_text(&session, &queue("work"), &number.to_string()).await;
             }
         });
@@ -118,6 +152,15 @@ async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() 
     println!("{} duplicates, at most {} hops", received.duplicates, received.max_hops);
     // A message needs up to two hops whenever the consumer moves. A looping message would reach the limit of 64.
     assert!((2..=32).contains(&received.max_hops), "a message crossed {} bridges", received.max_hops);
+
+    let auditor = network.session_with(0, "&jms.clientID=auditor").await;
+    let subscriber = auditor.create_durable_consumer(&audit, "audit").await.unwrap();
+    let mut audited = HashSet::new();
+    while audited.len() < ROUNDS * MESSAGES_PER_ROUND / AUDIT_INTERVAL {
+        if let Ok(number) = text(&*next(&subscriber).await).parse::<usize>() {
+            assert!(audited.insert(number), "{number} was delivered twice");
+        }
+    }
 }
 
 async fn application(config: &str) -> Application {
@@ -145,6 +188,159 @@ async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation()
     proxy.cut_after_receiving(usize::MAX);
     wait_until("the second message is forwarded", || pending(&source) == 0).await;
     assert_eq!(pending(&target), 2);
+}
+
+async fn wait_for_bridges(app: &Application) {
+    wait_until("the bridges are up", || app.health().liveness().status == HealthStatus::Up).await;
+}
+
+async fn publish(session: &Session, topic: &Destination, numbers: Range<usize>) {
+    for number in numbers {
+        send_text(session, topic, &number.to_string()).await;
+    }
+}
+
+async fn expect(consumer: &Consumer, numbers: Range<usize>) {
+    for number in numbers {
+        assert_eq!(text(&*next(consumer).await), number.to_string());
+    }
+}
+
+/// The bridge runs on the publisher's broker or on the subscriber's, which has users in the first case.
+#[tokio::test(flavor = "multi_thread")]
+async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a_broker_restarts() {
+    let topic = Destination::topic("prices").unwrap();
+    for (direction, host, other) in [("outbound", 0, 1), ("inbound", 1, 0)] {
+        let (data, proxy) =
+            (tempfile::tempdir().unwrap(), FaultProxy::with_target(BrokerAddress::default()).await);
+        let names = ["near", "far"];
+        let start = async |index: usize| {
+            let mut config =
+                format!("[broker]\nname = '{}'\ndata_directory = {:?}\n", names[index], data.path());
+            if index == host {
+                let url = format!("{}?jms.userName=link&jms.password=secret-of-the-link", proxy.url());
+                writeln!(config, "bridges.{} = {{ url = '{url}', direction = '{direction}' }}", names[other])
+                    .unwrap();
+            } else {
+                config.push_str("listen = ['tcp://127.0.0.1:0']\nusers.link.password = 'secret-of-the-link'");
+            }
+            application(&config).await
+        };
+        let subscriber = async || {
+            session("vm://far?jms.clientID=trader")
+                .await
+                .create_durable_consumer(&topic, "prices")
+                .await
+                .unwrap()
+        };
+        let mut apps = vec![start(0).await, start(1).await];
+        subscriber().await.session().connection().close().await.unwrap();
+        proxy.set_target(&apps[other].listen_urls()[0]);
+        wait_for_bridges(&apps[host]).await;
+
+        // The link is cut while messages are in transit.
+        let (publisher, consumer) = (session("vm://near").await, subscriber().await);
+        publish(&publisher, &topic, 0..50).await;
+        proxy.go_offline();
+        publish(&publisher, &topic, 50..100).await;
+        proxy.set_target(&apps[other].listen_urls()[0]);
+        expect(&consumer, 0..100).await;
+        consumer.session().connection().close().await.unwrap();
+        publish(&publisher, &topic, 100..150).await;
+
+        proxy.go_offline();
+        apps.pop().unwrap().stop().await;
+        apps.pop().unwrap().stop().await;
+        apps.push(start(0).await);
+        publish(&session("vm://near").await, &topic, 150..200).await;
+        apps.push(start(1).await);
+        proxy.set_target(&apps[other].listen_urls()[0]);
+        let consumer = subscriber().await;
+        expect(&consumer, 100..200).await;
+
+        consumer.close().await.unwrap();
+        consumer.session().unsubscribe("prices").await.unwrap();
+        wait_until("the demand ends", || apps[0].broker().unwrap().durable_subscriptions().is_empty()).await;
+        join_all(apps.into_iter().map(Application::stop)).await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn remote_broker_lists_all_subscriptions_but_only_for_a_user_who_may_read_consumer_advisories() {
+    const SUBSCRIPTIONS: usize = 1_100;
+    let far = application(
+        "[broker]\nname = 'crowded'\nlisten = ['tcp://127.0.0.1:0']
+         users.link = { password = 'secret-of-the-link', groups = ['links'] }
+         users.guest.password = 'secret-of-the-link'
+         permissions.advisories = { topic = 'ActiveMQ.Advisory.>', read = ['links'] }",
+    )
+    .await;
+    let subscriber = session("vm://crowded?jms.clientID=trader").await;
+    for name in (0..SUBSCRIPTIONS).map(|number| format!("share{number}")) {
+        let topic = Destination::topic(&name).unwrap();
+        subscriber.create_durable_consumer(&topic, &name).await.unwrap().close().await.unwrap();
+    }
+    let url = |user| format!("{}?jms.userName={user}&jms.password=secret-of-the-link", far.listen_urls()[0]);
+    let near =
+        application(&format!("[broker]\nname = 'quiet'\nbridges.crowded.url = '{}'", url("link"))).await;
+    wait_for_bridges(&near).await;
+    assert_eq!(near.broker().unwrap().durable_subscriptions().len(), SUBSCRIPTIONS);
+
+    let factory = ConnectionFactory::from_url(&url("guest")).unwrap();
+    let guest =
+        factory.provider().unwrap().connect(factory.connect_options(), Arc::new(NoDeliveries)).await.unwrap();
+    let denied = guest.submit(Command::ListSubscriptions).await;
+    assert!(matches!(denied, Err(ProviderError::Security { .. })), "{denied:?}");
+}
+
+#[derive(Debug)]
+struct NoDeliveries;
+
+impl DeliverySink for NoDeliveries {
+    fn deliver(&self, _: Vec<Dispatch>) {}
+
+    fn notify(&self, _: Event) {}
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
+    let (activemq, topic) = (ActiveMq::start(), |name: &str| Destination::topic(name).unwrap());
+    let address = activemq.url().replace("localhost", "127.0.0.1");
+    let proxy = FaultProxy::with_target(BrokerAddress::default()).await;
+    let bridge = format!("url = '{}'\ndirection = 'both'", proxy.url());
+    let app = application(&format!("[broker]\nname = 'modern'\n[broker.bridges.classic]\n{bridge}")).await;
+    let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
+    let modern = session("vm://modern?jms.clientID=trader").await;
+    let directions = [("outbound", &modern, &classic), ("inbound", &classic, &modern)];
+    let subscribe = async |session: &Session, name: &str| {
+        session.create_durable_consumer(&topic(&format!("{name}.>")), name).await.unwrap()
+    };
+    let consumer_queue = |name: &str| queue(&format!("Consumer.billing.VirtualTopic.{name}"));
+    for (name, _, to) in directions {
+        subscribe(to, name).await.close().await.unwrap();
+        to.create_consumer(&consumer_queue(name)).await.unwrap().close().await.unwrap();
+    }
+    proxy.set_target(&address);
+    wait_for_bridges(&app).await;
+
+    proxy.go_offline();
+    for (name, from, _) in directions {
+        publish(from, &topic(&format!("{name}.news")), 0..150).await;
+        publish(from, &topic(&format!("VirtualTopic.{name}")), 0..5).await;
+    }
+    proxy.set_target(&address);
+    for (name, _, to) in directions {
+        expect(&to.create_consumer(&consumer_queue(name)).await.unwrap(), 0..5).await;
+        let subscriber = subscribe(to, name).await;
+        expect(&subscriber, 0..150).await;
+        subscriber.close().await.unwrap();
+        to.unsubscribe(name).await.unwrap();
+    }
+    let collects = |it: &corriere::broker::DurableSubscription| it.name.starts_with("messages-");
+    wait_until("the demand ends", || !app.broker().unwrap().durable_subscriptions().iter().any(collects))
+        .await;
+    app.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

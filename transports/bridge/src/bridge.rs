@@ -8,9 +8,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
+use crate::counters::Counters;
 use crate::link::Link;
 use crate::options::{BridgeOptions, Peer, Settings};
 
+const CONNECTING: &str = "connecting";
 const INITIAL_RECONNECT_DELAY: Duration = Duration::from_millis(50);
 const MAX_RECONNECT_DELAY: Duration = Duration::from_secs(2);
 
@@ -25,14 +27,26 @@ pub struct Bridge {
 
 /// A cloneable handle for checking the health of a [`Bridge`].
 #[derive(Clone, Debug)]
-pub struct BridgeStatus(Arc<Mutex<Option<String>>>);
+pub struct BridgeStatus {
+    problem: Arc<Mutex<Option<String>>>,
+    counters: Arc<Counters>,
+}
 
 impl BridgeStatus {
     /// Returns the reason why the bridge is disconnected, or why it is retrying a rejected subscription or
-    /// send. Returns `None` if the bridge is healthy.
+    /// send. Returns `None` if the bridge is healthy, in which case the source collects messages for the target's
+    /// durable subscribers.
     #[must_use]
     pub fn problem(&self) -> Option<String> {
-        self.0.lock().clone()
+        self.problem.lock().clone()
+    }
+
+    /// Returns how often the bridge has not forwarded a message since it started, by reason. The reasons are
+    /// `excluded`, `hop_limit`, `already_visited`, `other_route`, `requester_gone`, `dead_lettered` and
+    /// `retried`.
+    #[must_use]
+    pub fn not_forwarded(&self) -> Vec<(&'static str, u64)> {
+        self.counters.snapshot()
     }
 }
 
@@ -45,9 +59,12 @@ impl Bridge {
     #[must_use]
     pub fn start(source: Peer, target: Peer, options: BridgeOptions) -> Self {
         let span = tracing::warn_span!("bridge", from = source.name, to = target.name);
-        let status = BridgeStatus(Arc::new(Mutex::new(Some("connecting".to_owned()))));
+        let status = BridgeStatus {
+            problem: Arc::new(Mutex::new(Some(CONNECTING.to_owned()))),
+            counters: Arc::default(),
+        };
         let stop = CancellationToken::new();
-        let task = run(Settings { source, target, options }, status.clone(), stop.clone());
+        let task = run(Settings::new(source, target, options), status.clone(), stop.clone());
         Self { status, stop, task: AbortOnDropHandle::new(tokio::spawn(task.instrument(span))) }
     }
 
@@ -69,19 +86,20 @@ impl Bridge {
 
 async fn run(settings: Settings, status: BridgeStatus, stop: CancellationToken) {
     let mut delay = INITIAL_RECONNECT_DELAY;
-    while let Some(opened) = stop.run_until_cancelled(Link::open(&settings)).await {
+    for attempt in 1.. {
+        let Some(opened) = stop.run_until_cancelled(Link::open(&settings, attempt)).await else { return };
         let opened_at = Instant::now();
         let result = match opened {
             Ok(link) => {
-                *status.0.lock() = None;
+                *status.problem.lock() = Some(CONNECTING.to_owned());
                 tracing::info!("bridge connected");
-                link.run(&stop, |problem| *status.0.lock() = problem).await
+                link.run(&stop, &status.counters, |problem| *status.problem.lock() = problem).await
             }
             Err(error) => Err(error),
         };
         let Err(error) = result else { return };
         // A long outage is logged once.
-        if status.0.lock().replace(error.to_string()) != Some(error.to_string()) {
+        if status.problem.lock().replace(error.to_string()) != Some(error.to_string()) {
             tracing::warn!(%error, "bridge is disconnected; retrying");
         }
         delay = if opened_at.elapsed() > delay {

@@ -36,8 +36,14 @@ pub(crate) struct Route {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) enum RouteKind {
+    /// The route forwards a queue regardless of consumers.
     Static,
+    /// The route exists while the target has a consumer.
     Dynamic,
+    /// The route forwards a topic through a [durable subscription](crate::durable).
+    Durable,
+    /// The route forwards nothing. Its durable subscription tells other bridges about demand.
+    Marker,
     /// The route carries replies from a temporary queue on the target broker to the given destination on the
     /// source broker.
     Reply(Destination),
@@ -49,7 +55,7 @@ impl Route {
     }
 
     pub(crate) fn is_durable(&self) -> bool {
-        self.kind == RouteKind::Static && self.destination.is_topic()
+        matches!(self.kind, RouteKind::Durable | RouteKind::Marker)
     }
 }
 
@@ -67,7 +73,10 @@ type Interest<'a> = (Destination, Option<&'a str>);
 impl Consumers {
     pub(crate) fn apply(&mut self, advisory: Advisory, now: Instant) {
         match advisory {
-            Advisory::ConsumerOpened(consumer) if !consumer.is_browser => {
+            // Durable demand does not depend on consumers.
+            Advisory::ConsumerOpened(consumer)
+                if !consumer.is_browser && consumer.subscription_name.is_none() =>
+            {
                 self.open.insert(Arc::clone(&consumer.id), consumer);
             }
             Advisory::ConsumerClosed { id } => {
@@ -107,12 +116,11 @@ impl Consumers {
     }
 }
 
-pub(crate) fn static_routes(settings: &Settings) -> impl Iterator<Item = Route> {
-    settings.options.static_destinations.iter().flat_map(Destination::members).map(|destination| {
-        // The bridge itself filters topics, because a changed selector would empty the durable subscription.
-        let selector = (!destination.is_topic())
-            .then(|| provenance::may_visit_selector(&settings.target.name, settings.options.max_hops));
-        Route { destination, selector, distance: 1, kind: RouteKind::Static }
+pub(crate) fn static_queue_routes(settings: &Settings) -> impl Iterator<Item = Route> {
+    let destinations = settings.options.static_destinations.iter().flat_map(Destination::members);
+    destinations.filter(|it| !it.is_topic()).map(|destination| {
+        let selector = provenance::may_visit_selector(&settings.target.name, settings.options.max_hops);
+        Route { destination, selector: Some(selector), distance: 1, kind: RouteKind::Static }
     })
 }
 
@@ -167,7 +175,7 @@ mod tests {
     #[test]
     fn forwarded_messages_are_forwarded_again_only_after_the_replay_delay() {
         let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
-        let settings = Settings { source: peer("a"), target: peer("b"), options: BridgeOptions::default() };
+        let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
         let opened = Advisory::ConsumerOpened(ConsumerDetails {
             id: "ID:client:1:1".into(),
             connection_id: "ID:client".into(),

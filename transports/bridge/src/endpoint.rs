@@ -1,22 +1,26 @@
 //! A bridge's connection to one of its brokers.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, AckKind, Command, ConnectOptions, Credit, DeliverySink, Dispatch, Event, ProviderConnection,
-    Receipt, SendMessage, Subscribe, SubscriptionKind,
+    Ack, AckKind, Capability, Command, ConnectOptions, Credit, DeliverySink, Dispatch, Event,
+    ProviderConnection, ProviderError, Receipt, SendMessage, Subscribe, SubscriptionKind,
 };
 use corriere_core::{
     AcknowledgeMode, ConnectionId, Destination, DestinationKind, Error, Message, MessageId, ProducerId,
     RedeliveryOverrides, Selector, SessionId, SubscriptionId,
 };
-use tokio::sync::mpsc::UnboundedSender;
+use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
-use crate::demand::{Route, static_routes};
-use crate::options::Settings;
+use crate::demand::{Route, RouteKind};
+use crate::options::{Peer, Settings};
 use crate::provenance;
 
-const SESSION: SessionId = SessionId(1);
+const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
+/// The time that ActiveMQ gets to fill a prefetch window. It dispatches asynchronously, so a response does not
+/// prove that it has done so.
+const ACTIVEMQ_DISPATCH_TIME: Duration = Duration::from_secs(1);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Side {
@@ -28,6 +32,23 @@ pub(crate) enum Side {
 pub(crate) enum Input {
     Deliveries(Side, Vec<Dispatch>),
     Event(Event),
+    /// The end of [`Endpoint::drain`]. It is an input so that it follows the deliveries that it promises.
+    Drained {
+        subscription: SubscriptionId,
+        is_confirmed: bool,
+    },
+}
+
+/// Returns an error if `event` means that the bridge must discard both of its connections and reconnect.
+pub(crate) fn check_event(event: Event) -> Result<(), ProviderError> {
+    match event {
+        Event::ConnectionLost { error }
+        | Event::SubscriptionEnded { error, .. }
+        | Event::CommandFailed { error } => Err(error),
+        // A failover connection would resume, but it misses the advisories of the outage.
+        Event::Interrupted { .. } => Err(ProviderError::ConnectionLost),
+        _ => Ok(()),
+    }
 }
 
 #[derive(Debug)]
@@ -48,6 +69,9 @@ impl DeliverySink for Sink {
 pub(crate) struct Endpoint {
     connection: Arc<dyn ProviderConnection>,
     id: ConnectionId,
+    session: SessionId,
+    pub(crate) side: Side,
+    inputs: WeakUnboundedSender<Input>,
 }
 
 /// A producer on one of the bridge's brokers. It remembers the last message id in order to assign the next.
@@ -58,21 +82,49 @@ pub(crate) struct Producer {
 }
 
 impl Endpoint {
+    /// Opens a connection without a client id.
     pub(crate) async fn connect(
-        settings: &Settings,
+        peer: &Peer,
         side: Side,
         inputs: UnboundedSender<Input>,
     ) -> Result<Self, Error> {
-        let Settings { source, target, .. } = settings;
-        let factory = if side == Side::Source { &source.factory } else { &target.factory };
-        let id = provenance::connection_id(&target.name);
-        let needs_client_id = side == Side::Source && static_routes(settings).any(|route| route.is_durable());
-        let client_id = needs_client_id.then(|| format!("bridge-{}-to-{}", source.name, target.name).into());
-        let options = ConnectOptions { connection: id.clone(), client_id, ..factory.connect_options() };
-        let connection = factory.provider()?.connect(options, Arc::new(Sink(side, inputs))).await?;
-        let endpoint = Self { connection, id };
-        endpoint.submit(Command::OpenSession { session: SESSION, mode: AcknowledgeMode::Individual }).await?;
+        let connection = provenance::connection_id(&peer.name);
+        let options = ConnectOptions { connection, client_id: None, ..peer.factory.connect_options() };
+        Self::open(peer, options, SessionId(1), side, inputs).await
+    }
+
+    /// Opens the connection that owns the bridge's durable subscriptions. Its id never changes, so only a new
+    /// `session` keeps the ids of its messages unique.
+    pub(crate) async fn connect_source(
+        settings: &Settings,
+        session: SessionId,
+        inputs: UnboundedSender<Input>,
+    ) -> Result<Self, Error> {
+        let Settings { source, target, source_connection, .. } = settings;
+        let options = ConnectOptions {
+            connection: source_connection.clone(),
+            client_id: Some(provenance::client_id(&source.name, &target.name)),
+            ..source.factory.connect_options()
+        };
+        Self::open(source, options, session, Side::Source, inputs).await
+    }
+
+    async fn open(
+        peer: &Peer,
+        options: ConnectOptions,
+        session: SessionId,
+        side: Side,
+        inputs: UnboundedSender<Input>,
+    ) -> Result<Self, Error> {
+        let (id, weak_inputs) = (options.connection.clone(), inputs.downgrade());
+        let connection = peer.factory.provider()?.connect(options, Arc::new(Sink(side, inputs))).await?;
+        let endpoint = Self { connection, id, session, side, inputs: weak_inputs };
+        endpoint.submit(Command::OpenSession { session, mode: AcknowledgeMode::Individual }).await?;
         Ok(endpoint)
+    }
+
+    pub(crate) fn is_corriere(&self) -> bool {
+        self.connection.capabilities().has(Capability::BrokerRedelivery)
     }
 
     pub(crate) fn submit(&self, command: Command) -> Receipt {
@@ -85,15 +137,15 @@ impl Endpoint {
         route: &Route,
         credit: Credit,
     ) -> Result<Receipt, Error> {
-        let kind = if route.is_durable() {
-            SubscriptionKind::Durable(route.destination.name().into())
-        } else {
-            SubscriptionKind::Unnamed
+        let (kind, destination) = match route.subscription_name(subscription) {
+            // The marker of a consumer queue subscribes to the queue's topic.
+            Some(name) => (SubscriptionKind::Durable(name.into()), route.destination.virtual_topic()),
+            None => (SubscriptionKind::Unnamed, None),
         };
         Ok(self.submit(Command::OpenSubscription(Box::new(Subscribe {
             subscription,
-            session: SESSION,
-            destination: route.destination.clone(),
+            session: self.session,
+            destination: destination.unwrap_or_else(|| route.destination.clone()),
             credit,
             is_default_credit: false,
             selector: route.selector.as_deref().map(Selector::parse).transpose()?,
@@ -110,6 +162,42 @@ impl Endpoint {
         }))))
     }
 
+    /// Subscribes to advisory `topics`.
+    pub(crate) async fn watch(&self, subscription: SubscriptionId, topics: &str) -> Result<(), Error> {
+        let destination = Destination::topic(topics)?;
+        let route = Route { destination, selector: None, distance: 0, kind: RouteKind::Dynamic };
+        self.subscribe(subscription, &route, ADVISORY_CREDIT)?.await?;
+        Ok(())
+    }
+
+    /// Creates a route's durable subscription or queue by briefly opening a consumer. Submits its first command
+    /// before it returns.
+    pub(crate) fn create<'a>(
+        &'a self,
+        subscription: SubscriptionId,
+        route: &Route,
+    ) -> impl Future<Output = Result<(), Error>> + use<'a> {
+        let opened = self.subscribe(subscription, route, Credit::Explicit);
+        async move {
+            opened?.await?;
+            self.submit(Command::CloseSubscription { subscription, last_delivered: 0 }).await?;
+            Ok(())
+        }
+    }
+
+    /// Lets the broker fill a subscription's prefetch window, and then reports [`Input::Drained`].
+    pub(crate) async fn drain(&self, subscription: SubscriptionId) {
+        let drain = || self.submit(Command::Drain { subscription });
+        let mut is_confirmed = drain().await.is_ok();
+        if !self.is_corriere() {
+            tokio::time::sleep(ACTIVEMQ_DISPATCH_TIME).await;
+            is_confirmed &= drain().await.is_ok();
+        }
+        if let Some(inputs) = self.inputs.upgrade() {
+            _ = inputs.send(Input::Drained { subscription, is_confirmed });
+        }
+    }
+
     pub(crate) fn settle(&self, subscription: SubscriptionId, number: u64, kind: AckKind) {
         let ack = Ack { subscription, first: number, last: number, kind, transaction: None };
         self.connection.submit_oneway(Command::Acknowledge(ack));
@@ -117,11 +205,11 @@ impl Endpoint {
 
     /// Opens an anonymous producer without waiting for the broker. A failure surfaces on the first send.
     pub(crate) fn open_producer(&self, id: ProducerId) -> Producer {
-        let identity: Arc<str> = format!("{}:{SESSION}:{id}", self.id).into();
+        let identity: Arc<str> = format!("{}:{}:{id}", self.id, self.session).into();
         let last_message = MessageId { producer: Arc::clone(&identity), sequence: 0 };
         drop(self.submit(Command::OpenProducer {
             producer: id,
-            session: SESSION,
+            session: self.session,
             identity,
             destination: None,
         }));
@@ -140,13 +228,11 @@ impl Endpoint {
         }))
     }
 
-    /// Creates a temporary queue whose name ends with `number`. Does not wait for the broker's response: if
-    /// the creation fails, subscribing to the queue fails later.
-    pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<Destination, Error> {
+    /// Creates a temporary queue whose name ends with `number`.
+    pub(crate) fn create_temporary_queue(&self, number: u64) -> Result<(Destination, Receipt), Error> {
         let queue =
             Destination::temporary(DestinationKind::TemporaryQueue, &format!("{}:{number}", self.id))?;
-        drop(self.submit(Command::CreateTemporary { destination: queue.clone() }));
-        Ok(queue)
+        Ok((queue.clone(), self.submit(Command::CreateTemporary { destination: queue })))
     }
 }
 

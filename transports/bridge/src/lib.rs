@@ -20,10 +20,13 @@
 //! ```
 
 mod bridge;
+mod counters;
 mod demand;
+mod durable;
 mod endpoint;
 mod forwarder;
 mod link;
+mod listing;
 mod options;
 mod provenance;
 

@@ -1,7 +1,10 @@
 //! The settings of a bridge.
 
 use corriere_core::advisory::is_advisory_topic;
-use corriere_core::{ConnectionFactory, Destination, DestinationPattern};
+use corriere_core::{ConnectionFactory, ConnectionId, Destination, DestinationPattern};
+
+use crate::endpoint::Side;
+use crate::provenance;
 
 /// A broker at one end of a bridge.
 #[derive(Clone, Debug)]
@@ -33,8 +36,8 @@ impl Peer {
 /// Selects the messages that a bridge forwards. All destinations may contain wildcards.
 #[derive(Clone, Debug)]
 pub struct BridgeOptions {
-    /// The destinations that are forwarded while the target has a consumer for them. Default: all queues and
-    /// topics.
+    /// The destinations that are forwarded while the target has a consumer or a durable subscription for them.
+    /// Default: all queues and topics.
     pub destinations: Vec<Destination>,
     /// The destinations that are not forwarded even though they match `destinations`. Default: none.
     pub excluded_destinations: Vec<Destination>,
@@ -76,21 +79,54 @@ impl BridgeOptions {
         is_allowed && !is_advisory_topic(destination) && !self.is_static(destination)
     }
 
-    /// Returns whether a static route carries the messages of `destination`. A static route for a virtual
-    /// topic also covers its consumer queues, because the target copies forwarded messages to them.
-    fn is_static(&self, destination: &Destination) -> bool {
-        let topic = destination.virtual_topic().filter(|_| destination.name().starts_with("Consumer."));
-        patterns(&self.static_destinations).any(|pattern| {
-            pattern.matches(destination) || topic.as_ref().is_some_and(|topic| pattern.matches(topic))
-        })
+    /// Returns whether the filters allow messages of the physical `destination` to be forwarded from it.
+    pub(crate) fn forwards(&self, destination: &Destination) -> bool {
+        self.is_dynamic(destination) || self.is_listed_as_static(destination)
     }
 
-    /// Returns whether `destination` is a virtual topic whose consumer queues are all forwarded on demand.
-    pub(crate) fn forwards_consumer_queues(&self, destination: &Destination) -> bool {
-        destination.is_topic()
-            && destination.name().starts_with("VirtualTopic.")
-            && Destination::queue(&format!("Consumer.*.{}", destination.name()))
-                .is_ok_and(|queues| self.is_dynamic(&queues))
+    fn is_listed_as_static(&self, destination: &Destination) -> bool {
+        patterns(&self.static_destinations).any(|pattern| pattern.matches(destination))
+    }
+
+    /// Returns whether a static route carries the messages of `destination`. A static route for a virtual
+    /// topic normally covers its consumer queues too, because the target copies forwarded messages to them.
+    fn is_static(&self, destination: &Destination) -> bool {
+        if self.is_listed_as_static(destination) {
+            return true;
+        }
+        destination.name().starts_with("Consumer.")
+            && destination.virtual_topic().is_some_and(|topic| {
+                self.is_listed_as_static(&topic) && !self.forwards_consumer_queues(&topic)
+            })
+    }
+
+    /// Returns whether `topic` is a virtual topic whose messages cross the bridge in its consumer queues. The
+    /// target must then not fill those queues from the topic, even if the filters allow only some of them.
+    pub(crate) fn forwards_consumer_queues(&self, topic: &Destination) -> bool {
+        if !topic.is_topic() || !topic.name().starts_with("VirtualTopic.") {
+            return false;
+        }
+        let Ok(queues) = Destination::queue(&format!("Consumer.*.{}", topic.name())) else { return false };
+        if patterns(&self.static_destinations).any(|pattern| pattern.overlaps(&queues)) {
+            return true;
+        }
+        !self.is_listed_as_static(topic)
+            && patterns(&self.destinations).any(|pattern| pattern.overlaps(&queues))
+            && !patterns(&self.excluded_destinations).any(|pattern| pattern.matches(&queues))
+    }
+
+    /// Returns the destination in which the source must collect messages for a durable subscription to the
+    /// topic `wanted`, or for the consumer queue `wanted`. Returns `None` if the filters allow none, or if a
+    /// static topic already collects the messages.
+    pub(crate) fn durable_source(&self, wanted: &Destination) -> Option<Destination> {
+        let Some(topic) = wanted.virtual_topic() else {
+            return self.is_dynamic(wanted).then(|| wanted.clone());
+        };
+        if self.forwards_consumer_queues(&topic) {
+            self.forwards(wanted).then(|| wanted.clone())
+        } else {
+            self.is_dynamic(&topic).then_some(topic)
+        }
     }
 }
 
@@ -107,4 +143,17 @@ pub(crate) struct Settings {
     pub(crate) source: Peer,
     pub(crate) target: Peer,
     pub(crate) options: BridgeOptions,
+    /// The id of every connection to the source. A broker closes an older connection with the same id, which
+    /// would otherwise hold the bridge's client id until the broker notices that the link has failed.
+    pub(crate) source_connection: ConnectionId,
+}
+
+impl Settings {
+    pub(crate) fn new(source: Peer, target: Peer, options: BridgeOptions) -> Self {
+        Self { source_connection: provenance::connection_id(&target.name), source, target, options }
+    }
+
+    pub(crate) fn peer(&self, side: Side) -> &Peer {
+        if side == Side::Source { &self.source } else { &self.target }
+    }
 }

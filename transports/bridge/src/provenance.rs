@@ -1,7 +1,8 @@
 //! Records the brokers that a forwarded message has visited, and builds the selectors that prevent loops.
 //!
-//! A forwarded message gets a new id, because brokers detect resends by the producer sequence number in the
-//! id. With its old id, a message would be discarded if it returned to a broker or arrived out of order.
+//! Each transfer is a new send with its own producer and sequence number, because brokers detect resends by
+//! those. With its old ones, a message would be discarded if it returned to a broker or arrived out of order. On a
+//! Corriere broker, the message keeps its `JMSMessageID` as its preserved id.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -11,8 +12,12 @@ use corriere_core::message::{
 };
 use corriere_core::{ConnectionId, Message, Value};
 
+use crate::counters::Reason;
+
 /// The property with the number of bridges that the message has crossed.
 const HOPS: &str = "bridgeHops";
+/// The property with the `JMSMessageID` that the producer knows. It restores that id after a hop through ActiveMQ.
+const MESSAGE_ID: &str = "bridgeMessageId";
 /// The property that lists the brokers from which the message was forwarded, in the form `,rome,milan,`.
 const PATH: &str = "bridgePath";
 
@@ -26,10 +31,15 @@ pub(crate) fn connection_id(target: &str) -> ConnectionId {
     ConnectionId::from_peer(&format!("{}{BRIDGE_MARKER}{target}", ConnectionId::unique()))
 }
 
-/// Returns the name of the broker to which a bridge's connection forwards messages, or `None` if the
-/// connection does not belong to a bridge.
-pub(crate) fn next_broker(connection_id: &str) -> Option<&str> {
-    connection_id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
+/// Returns the client id that owns a bridge's durable subscriptions.
+pub(crate) fn client_id(source: &str, target: &str) -> Arc<str> {
+    format!("{source}{BRIDGE_MARKER}{target}").into()
+}
+
+/// Returns the name of the broker to which a bridge forwards messages, given its connection id or client id.
+/// Returns `None` if the id does not belong to a bridge.
+pub(crate) fn next_broker(id: &str) -> Option<&str> {
+    id.split_once(BRIDGE_MARKER).map(|(_, name)| name)
 }
 
 /// Returns the value of the bridge property `name`, or `None` if the property is missing or the message was
@@ -43,32 +53,37 @@ fn hops(path: &str) -> usize {
     path.split(',').filter(|name| !name.is_empty()).count()
 }
 
-/// Returns the id used to detect that a queue message was forwarded twice. Several copies of one message can
-/// reach the same dead-letter queue. To tell them apart, a dead letter's id includes a hash of its failure
-/// properties.
+/// Returns the id used to detect that a message was forwarded twice from this broker. It includes the sender,
+/// because two users can choose the same message id. Several copies of one message can reach the same dead-letter
+/// queue. To tell them apart, a dead letter's id includes a hash of its failure properties.
 fn transfer_id(message: &Message) -> Option<Arc<str>> {
     let id = message.headers().message_id.as_ref()?;
-    let failure = ["dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
-        .map(|name| message.property::<String>(name).ok().flatten());
-    if failure.iter().all(Option::is_none) {
+    let context =
+        ["JMSXUserID", "dlqOriginalDestination", "dlqListener", "dlqTime", "dlqDeliveryFailureCause"]
+            .map(|name| message.property::<String>(name).ok().flatten());
+    if context.iter().all(Option::is_none) {
         return Some(id.to_string().into());
     }
     let mut hasher = DefaultHasher::new();
-    failure.hash(&mut hasher);
+    context.hash(&mut hasher);
     Some(format!("{id}/{:x}", hasher.finish()).into())
 }
 
 /// Returns a copy of `message` for forwarding, with the broker `source` appended to the path that the message
-/// has travelled. The caller assigns the new message id.
-pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Message {
+/// has travelled. The caller assigns the id of the transfer.
+///
+/// `preserves_id` must be `false` for ActiveMQ, which would use the preserved id to detect duplicates.
+pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserves_id: bool) -> Message {
+    let jms_id = property(message, MESSAGE_ID).or_else(|| message.headers().jms_message_id().map(Arc::from));
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
     let mut copy = message.clone();
     let headers = copy.headers_mut();
     headers.delivery_count = 0;
+    headers.preserved_id = if preserves_id { jms_id.clone() } else { None };
     // A requester that sets no correlation id expects its message id in the reply.
     if headers.reply_to.is_some() && headers.correlation_id.is_none() {
-        headers.correlation_id.clone_from(&original_id);
+        headers.correlation_id.clone_from(&jms_id);
     }
     let properties = copy.properties_mut_unchecked();
     // The filters of an earlier bridge do not apply to this transfer.
@@ -77,32 +92,40 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool) -> Mess
     for name in message.properties().names().filter(|name| name.starts_with("AMQ_SCHEDULED_")) {
         properties.remove(name);
     }
-    // A broker needs a topic message once, whichever way it arrives. A queue message may return to a broker,
-    // so only a repetition of the same transfer is a duplicate.
-    let duplicate_id = if is_topic { original_id.clone() } else { transfer_id(message) };
+    // A broker needs a publication once, whichever way it arrives. A queue message may return to a broker, so
+    // only a repetition of the same transfer is a duplicate. Both ids name a send, never a `JMSMessageID`.
+    let first_transfer = if is_topic { property(message, BRIDGE_DUPLICATE_ID) } else { None };
+    let duplicate_id = first_transfer.or_else(|| transfer_id(message));
     properties.set_unchecked(BRIDGE_DUPLICATE_ID, duplicate_id.into());
     properties.set_unchecked(BRIDGE_ORIGINAL_ID, original_id.into());
+    properties.set_unchecked(MESSAGE_ID, jms_id.into());
     properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
     properties.set_unchecked(PATH, Value::String(path.into()));
     copy
 }
 
-/// Returns whether `message` may be forwarded to the broker `target`. The message must have crossed fewer
-/// than `max_hops` bridges and must not have visited `target` before.
-pub(crate) fn may_visit(message: &Message, target: &str, max_hops: u8) -> bool {
-    property(message, PATH)
-        .is_none_or(|path| hops(&path) < usize::from(max_hops) && path.split(',').all(|name| name != target))
+/// Returns why `message` must not be forwarded to the broker `target`, if there is a reason.
+pub(crate) fn reason_not_to_visit(message: &Message, target: &str, max_hops: u8) -> Option<Reason> {
+    let path = property(message, PATH)?;
+    if path.split(',').any(|name| name == target) {
+        Some(Reason::AlreadyVisited)
+    } else {
+        (hops(&path) >= usize::from(max_hops)).then_some(Reason::HopLimit)
+    }
 }
 
-/// Returns a message selector that matches the messages for which [`may_visit`] returns `true`.
+/// Returns a message selector that matches the messages for which [`reason_not_to_visit`] returns `None`.
 pub(crate) fn may_visit_selector(target: &str, max_hops: u8) -> String {
     let (local, target) = (local_selector(), target.replace('_', "!_"));
     format!("({local} OR {HOPS} < {max_hops} AND {PATH} NOT LIKE '%,{target},%' ESCAPE '!')")
 }
 
-/// Returns the selector for the messages that have not crossed a bridge.
+/// Returns the selector for the messages that have not crossed a bridge. These include an application's copy of a
+/// forwarded message, which has the bridge's properties but a new id.
 pub(crate) fn local_selector() -> String {
-    format!("JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%'")
+    format!(
+        "({MESSAGE_ID} IS NULL OR JMSMessageID <> {MESSAGE_ID} AND JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%')"
+    )
 }
 
 /// Returns a selector that matches locally sent messages, and forwarded messages that have crossed fewer than
@@ -137,9 +160,26 @@ mod tests {
             let mut letter = Message::text("order");
             letter.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence: 1 });
             letter.properties_mut_unchecked().set_unchecked("dlqOriginalDestination", queue.into());
-            forwarded(&letter, "a", false).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
+            forwarded(&letter, "a", false, true).property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
         });
         assert_eq!(first, repeated);
         assert_ne!(first, other);
+    }
+
+    #[test]
+    fn publications_differ_by_send_and_sender_but_not_by_preserved_id() {
+        let [first, next_send, other_user] =
+            [(1, "alice"), (2, "alice"), (1, "bob")].map(|(sequence, user)| {
+                let mut message = Message::text("order");
+                message.headers_mut().message_id =
+                    Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
+                message.headers_mut().preserved_id = Some("ID:constant".into());
+                message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+                let copy = forwarded(&message, "a", true, true);
+                assert_eq!(copy.headers().jms_message_id().as_deref(), Some("ID:constant"));
+                copy.property::<String>(BRIDGE_DUPLICATE_ID).unwrap()
+            });
+        assert_ne!(first, next_send);
+        assert_ne!(first, other_user);
     }
 }

@@ -14,6 +14,7 @@
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
 //! | `RemoveSubscriptionInfo` with the client id `@shared` | Deletes a shared durable subscription. |
+//! | `BrokerInfo` with `network_connection` | Requests the durable subscriptions. Any number of `BrokerSubscriptionInfo` commands precede the response. They include the consumer queues of virtual topics, and omit the requester's own client id. |
 //! | `ConsumerControl` with a prefetch | The broker has changed the consumer's prefetch. |
 //! | `ConsumerControl` with `stop` | The broker reports a slow consumer. `prefetch` holds the number of unacknowledged messages ([`slow_consumer_notice`]). |
 //!

@@ -64,6 +64,10 @@ impl Destinations {
         self.queues.get_mut(&key)
     }
 
+    pub(crate) fn all_queues(&self) -> impl Iterator<Item = &Queue> {
+        self.queues.values()
+    }
+
     pub(crate) fn job_queues(&self) -> impl Iterator<Item = &Queue> {
         self.job_queues.iter().filter_map(|key| self.queue(*key).expected())
     }

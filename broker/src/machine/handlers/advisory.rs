@@ -70,6 +70,17 @@ impl Machine {
         self.schedule_slow_consumer_check();
     }
 
+    /// Publishes an advisory if the queue `key`, which is about to be deleted, backs a durable subscription.
+    pub(super) fn advise_subscription_deleted(&mut self, key: QueueKey) {
+        let Some(queue) = self.destinations.queue(key) else { return };
+        let Some(subscription) = queue.durable_name() else { return };
+        for topic in queue.destination().members() {
+            let (client_id, name) = (Arc::clone(&subscription.client_id), Arc::clone(&subscription.name));
+            let advisory = Advisory::SubscriptionDeleted { client_id, name };
+            self.advisories.publish(|| Notice::new(AdvisoryTopic::Consumer, &topic, advisory));
+        }
+    }
+
     /// Publishes an expiry advisory for the message if `is_expired` is set, or else a dead-letter advisory.
     pub(super) fn advise_removal(&mut self, at: EntryKey, is_expired: bool) {
         self.advisories.publish(|| {

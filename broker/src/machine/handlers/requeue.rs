@@ -171,6 +171,7 @@ impl Machine {
 
     /// Deletes a queue and discards all of its messages, including those in flight.
     pub(super) fn delete_queue(&mut self, key: QueueKey) {
+        self.advise_subscription_deleted(key);
         if let Some(backlog) = self.destinations.delete_queue(key).expected() {
             self.reap(key, backlog);
         }

@@ -269,6 +269,9 @@ impl Machine {
                 self.unsubscribe(self.clients.durable_name(connection, &name)?)?;
             }
             Command::UnsubscribeShared { name } => self.unsubscribe(SubscriptionName::shared(&name))?,
+            Command::ListSubscriptions => {
+                return Ok(Reply::Now(Confirmation::Subscriptions(self.list_subscriptions(connection))));
+            }
             Command::Browse { subscription, session, destination, selector } => {
                 self.open_browser((connection, subscription), session, &destination, selector)?;
             }

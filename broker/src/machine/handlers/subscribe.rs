@@ -5,9 +5,10 @@
 //! before replying to the client.
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 
 use corriere_core::Destination;
-use corriere_core::provider::{Cause, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::provider::{Cause, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
@@ -213,6 +214,23 @@ impl Machine {
         self.check_settled(&name)?;
         self.remove_subscription(name);
         Ok(())
+    }
+
+    /// Lists the durable subscriptions and the consumer queues of virtual topics. A subscription that is being
+    /// replaced is still listed, because it returns if its replacement cannot be stored.
+    pub(super) fn list_subscriptions(&self, requester: ConnectionKey) -> Vec<ListedSubscription> {
+        let own = self.clients.client_id(requester);
+        let mut listed = Vec::new();
+        for queue in self.destinations.all_queues() {
+            let (client_id, name) = match queue.durable_name() {
+                Some(it) if Some(&it.client_id) == own => (None, Arc::clone(&it.name)),
+                Some(it) => (Some(Arc::clone(&it.client_id)), Arc::clone(&it.name)),
+                None if queue.destination().virtual_topic().is_some() => (None, Arc::default()),
+                None => continue,
+            };
+            listed.push(ListedSubscription { client_id, name, destination: queue.destination().clone() });
+        }
+        listed
     }
 
     fn check_inactive(&self, name: &SubscriptionName) -> Result<(), ProviderError> {

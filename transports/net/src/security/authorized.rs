@@ -4,6 +4,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
+use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::provider::{
     Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
@@ -58,6 +59,11 @@ impl AuthorizedConnection {
             }
             Command::OpenSubscription(subscribe) => self.check_read(&subscribe.destination),
             Command::Browse { destination, .. } => self.check_read(destination),
+            // The list names the subscriptions of other users, as these advisories do.
+            Command::ListSubscriptions => match Destination::topic(CONSUMER_TOPICS) {
+                Ok(advisories) => self.check_read(&advisories),
+                Err(error) => Err(self.principal.denial(error)),
+            },
             Command::DeleteDestination { destination } => {
                 self.principal.check(Permission::Admin, destination)
             }

@@ -36,6 +36,8 @@ pub(super) enum PendingAction {
         subscription_name: Option<Arc<str>>,
         responder: Responder,
     },
+    /// Sends the list of durable subscriptions, followed by the response.
+    SubscriptionsListed(Responder),
     /// Notifies a new advisory consumer of the temporary destinations that already exist.
     WatchStarted { consumer: wire::ConsumerId, interest: AdvisoryInterest, responder: Responder },
     /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses a flow

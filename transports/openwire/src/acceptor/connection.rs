@@ -438,6 +438,12 @@ impl Connection {
             PendingAction::Xa { joined, responder } => {
                 self.on_xa_response(joined.as_ref(), responder, outcome.map(|()| confirmation));
             }
+            PendingAction::SubscriptionsListed(responder) => {
+                if let Confirmation::Subscriptions(subscriptions) = confirmation {
+                    self.send_subscriptions(&subscriptions);
+                }
+                self.respond(responder, outcome);
+            }
             PendingAction::Drained { subscription } => self.on_drained(subscription),
             PendingAction::Closed(responder) => {
                 self.respond(responder, outcome);

@@ -87,6 +87,7 @@ impl State {
             Command::Close => Ok(self.close()),
             Command::Unsubscribe { name } => Ok(self.unsubscribe(self.client_id_for(&name)?, name)),
             Command::UnsubscribeShared { name } => Ok(self.unsubscribe(self.shared_client_id()?, name)),
+            Command::ListSubscriptions => Ok(self.list_subscriptions()),
             Command::SetPrefetch { subscription, prefetch, extension } => {
                 self.set_prefetch(subscription, prefetch, extension)
             }

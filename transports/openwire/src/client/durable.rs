@@ -2,11 +2,17 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Capability, Confirmation, ProviderError, Receipt, SHARED_CLIENT_ID};
+use corriere_core::provider::{
+    Capability, Confirmation, ListedSubscription, ProviderError, Receipt, SHARED_CLIENT_ID,
+};
 
 use super::error::RequestContext;
 use super::state::{PendingAction, State};
-use crate::codec::structures::RemoveSubscriptionInfo;
+use crate::codec::structures::{BrokerInfo, BrokerSubscriptionInfo, RemoveSubscriptionInfo};
+
+/// The settings with which a network connector asks ActiveMQ for all of its durable subscriptions.
+const SYNC_DURABLE_SUBSCRIPTIONS: &str =
+    "syncDurableSubs=true\ndynamicallyIncludedDestinations=[topic://>]\n";
 
 impl State {
     /// Returns the client id that owns the durable subscription `name`. Fails unless the application has set
@@ -32,6 +38,42 @@ impl State {
         };
         let context = RequestContext::Durable { name, client_id, destination: None };
         self.request(info, context, PendingAction::Confirm(Confirmation::Done))
+    }
+
+    pub(super) fn list_subscriptions(&mut self) -> Receipt {
+        let info = BrokerInfo {
+            response_required: true,
+            network_connection: true,
+            network_properties: Some(SYNC_DURABLE_SUBSCRIPTIONS.into()),
+            ..BrokerInfo::default()
+        };
+        self.request(info, RequestContext::Other, PendingAction::SubscriptionsListed)
+    }
+
+    /// Collects a part of the list that the broker sends before it responds to `list_subscriptions`.
+    pub(super) fn on_subscription_infos(&mut self, part: BrokerSubscriptionInfo) {
+        let listed = self.listed_subscriptions.get_or_insert_default();
+        for info in part.subscription_infos.unwrap_or_default() {
+            // A topic whose name is invalid here cannot receive messages from this client either.
+            let Some(Ok(destination)) = info.destination.map(|it| it.to_core()) else { continue };
+            // Corriere omits the client id of the requester, and ActiveMQ does not.
+            let is_own = !self.peer.is_corriere && info.client_id == self.peer.client_id;
+            let client_id = if is_own { None } else { info.client_id };
+            let name = info.subscription_name.unwrap_or_default();
+            listed.push(ListedSubscription { client_id, name, destination });
+        }
+    }
+
+    /// Returns the collected list. A broker that ignored the request must not appear to have no subscriptions.
+    pub(super) fn take_listed_subscriptions(&mut self) -> Result<Confirmation, ProviderError> {
+        self.listed_subscriptions.take().map(Confirmation::Subscriptions).ok_or_else(|| {
+            ProviderError::Remote {
+                exception: ProviderError::CLIENT_SIDE.to_owned(),
+                reason:
+                    "the broker did not list its durable subscriptions, which needs ActiveMQ 5.14 or later"
+                        .to_owned(),
+            }
+        })
     }
 }
 

@@ -47,6 +47,7 @@ impl State {
                     self.effects.events.push(Event::CommandFailed { error });
                 }
             }
+            Structure::BrokerSubscriptionInfo(part) => self.on_subscription_infos(*part),
             Structure::ConsumerControl(control) => self.control(&control),
             Structure::KeepAliveInfo(alive) if alive.response_required => {
                 self.send_oneway(KeepAliveInfo::default());

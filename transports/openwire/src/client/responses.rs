@@ -44,7 +44,7 @@ impl State {
         action: PendingAction,
         result: Result<Confirmation, ProviderError>,
     ) {
-        let outcome = result.as_ref().map(drop).map_err(Clone::clone);
+        let mut outcome = result.as_ref().map(drop).map_err(Clone::clone);
         let confirmation = match action {
             PendingAction::Branch { transaction, request } => {
                 if let Some(is_committed) = request.is_committed(&result)
@@ -55,6 +55,12 @@ impl State {
                 result.unwrap_or(Confirmation::Done)
             }
             PendingAction::Recovered => result.unwrap_or(Confirmation::Done),
+            PendingAction::SubscriptionsListed => self.take_listed_subscriptions().unwrap_or_else(|error| {
+                if outcome.is_ok() {
+                    outcome = Err(error);
+                }
+                Confirmation::Done
+            }),
             PendingAction::Confirm(confirmation) => confirmation,
             PendingAction::SendWindowEnded => {
                 self.unconfirmed_send_windows -= 1;

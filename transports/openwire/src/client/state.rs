@@ -6,7 +6,8 @@ use std::sync::Arc;
 use corriere_core::TransactionId;
 use corriere_core::id::{ProducerId, SessionId, SubscriptionId};
 use corriere_core::provider::{
-    BranchRequest, Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ProviderError, Receipt,
+    BranchRequest, Capabilities, Capability, Confirmation, Confirmer, Dispatch, Event, ListedSubscription,
+    ProviderError, Receipt,
 };
 use tokio::time::Instant;
 
@@ -81,6 +82,8 @@ pub(super) struct State {
     /// flag is cleared only when the broker responds to a close request. Other responses do not prove
     /// acceptance, because they can arrive while flow control still blocks the send.
     pub(super) has_unconfirmed_send: bool,
+    /// The subscriptions that the broker has sent so far in answer to `Command::ListSubscriptions`.
+    pub(super) listed_subscriptions: Option<Vec<ListedSubscription>>,
     pub(super) effects: Effects,
     /// The error that terminated the connection, if any.
     terminal_error: Option<ProviderError>,
@@ -130,6 +133,8 @@ pub(super) enum PendingAction {
     },
     /// Completes the caller's receipt with the list of in-doubt XA branches.
     Recovered,
+    /// Completes the caller's receipt with the subscriptions that preceded the response.
+    SubscriptionsListed,
     PullCompleted(SubscriptionId),
     /// Handles the broker's response to the request that opens the advisory consumer.
     WatchStarted,
@@ -167,6 +172,7 @@ impl State {
             async_send_bytes: 0,
             unconfirmed_send_windows: 0,
             has_unconfirmed_send: false,
+            listed_subscriptions: None,
             effects: Effects::default(),
             terminal_error: None,
             is_closing: false,

@@ -1,11 +1,31 @@
 //! Handles durable subscription commands.
 
-use corriere_core::provider::{Capability, Command, SHARED_CLIENT_ID};
+use std::sync::Arc;
+
+use corriere_core::provider::{Capability, Command, ListedSubscription, SHARED_CLIENT_ID};
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::codec::structures::{self as wire, JavaException};
 
+/// The number of subscriptions in one `BrokerSubscriptionInfo`. An OpenWire array holds at most 32,767 elements.
+const SUBSCRIPTIONS_PER_COMMAND: usize = 1_000;
+
 impl Connection {
+    /// Sends a list of subscriptions in at least one command, so that the client can tell that it is empty.
+    pub(crate) fn send_subscriptions(&self, subscriptions: &[ListedSubscription]) {
+        let mut infos = subscriptions.iter().map(|subscription| wire::ConsumerInfo {
+            client_id: subscription.client_id.clone(),
+            subscription_name: Some(Arc::clone(&subscription.name)),
+            destination: Some((&subscription.destination).into()),
+            ..Default::default()
+        });
+        for _ in 0..subscriptions.len().div_ceil(SUBSCRIPTIONS_PER_COMMAND).max(1) {
+            let subscription_infos = Some(infos.by_ref().take(SUBSCRIPTIONS_PER_COMMAND).collect());
+            let part = wire::BrokerSubscriptionInfo { subscription_infos, ..Default::default() };
+            self.deliveries.send_response(part);
+        }
+    }
+
     /// Checks that the provider supports durable subscriptions. `name` is the subscription name for the error
     /// message.
     pub(crate) fn check_durable(&self, name: &str) -> Result<(), Rejection> {

@@ -30,6 +30,10 @@ pub(super) fn read(message: &wire::Message, properties: &Properties) -> Option<A
         (Some((AdvisoryTopic::Consumer, _)), Some(Structure::ConsumerInfo(info))) => {
             Advisory::ConsumerOpened(read_consumer(info)?)
         }
+        (_, Some(Structure::RemoveSubscriptionInfo(info))) => Advisory::SubscriptionDeleted {
+            client_id: info.client_id.clone().unwrap_or_default(),
+            name: info.subscription_name.clone()?,
+        },
         (Some((AdvisoryTopic::Producer, _)), Some(Structure::ProducerInfo(info))) => {
             Advisory::ProducerOpened {
                 id: info.producer_id.to_string().into(),
@@ -103,6 +107,11 @@ pub(super) fn write(advisory: Advisory) -> Option<Structure> {
             })
         }
         Advisory::ConsumerClosed { id } => removal(consumer_id(&id)?.into()),
+        Advisory::SubscriptionDeleted { client_id, name } => Structure::from(wire::RemoveSubscriptionInfo {
+            client_id: Some(client_id),
+            subscription_name: Some(name),
+            ..Default::default()
+        }),
         Advisory::ProducerOpened { id, destination } => Structure::from(wire::ProducerInfo {
             producer_id: id.parse().ok()?,
             destination: Some((&destination).into()),
