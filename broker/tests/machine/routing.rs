@@ -189,7 +189,11 @@ fn drop_oldest_policy_frees_a_shared_body_only_if_every_recipient_drops_it() {
         (1..=100)
             .for_each(|sequence| _ = harness.send(connection, non_persistent(&queue("a,b,c"), sequence)));
         let [a, b, c] = ["a", "b", "c"].map(|name| harness.pending(&queue(name)));
-        assert_eq!((&a, &b), (&c, &c));
+        // Dropping one recipient's copy frees its headers, which can be enough for the next message.
+        for other in [a, b] {
+            assert!(other.len().abs_diff(c.len()) <= usize::from(all_drop), "{other:?} and {c:?}");
+            assert_eq!(other.last(), c.last());
+        }
         assert_eq!((c.contains(&1), c.contains(&100)), (!all_drop, all_drop));
         assert!(harness.machine.memory_used() < memory_limit + 1_000, "{}", harness.machine.memory_used());
     }
@@ -288,12 +292,19 @@ fn scheduled_messages_reach_a_composite_destination_even_if_the_store_is_full() 
         harness.send(connection, large);
     }
     harness.step(Input::StoreFull { reason: "disk".into() });
-    for sequence in 1..=3 {
-        harness.advance(second);
-        assert_eq!(harness.stats(&queue("a")).moved_in, 3);
-        assert_eq!(sequences(&harness.received(consumer)), [sequence, sequence]);
-        harness.ack(consumer, 2 * sequence - 1, 2 * sequence, AckKind::Standard);
+    harness.advance(second);
+    assert_eq!([harness.stats(&queue("a")).moved_in, harness.stats(&queue("b")).moved_in], [3, 3]);
+    // The prefetch is limited in bytes, so the messages arrive in several rounds.
+    let mut received = Vec::new();
+    for _ in 0..6 {
+        for dispatch in harness.received(consumer) {
+            harness.ack(consumer, dispatch.number, dispatch.number, AckKind::Standard);
+            received.push(dispatch);
+        }
     }
+    let (a, b): (Vec<_>, Vec<_>) =
+        received.into_iter().partition(|it| it.message.headers().destination == Some(queue("a")));
+    assert_eq!([sequences(&a), sequences(&b)], [[1, 2, 3], [1, 2, 3]]);
 }
 
 const LARGE_BYTES: u64 = 1024 * 1024;
