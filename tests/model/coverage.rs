@@ -50,6 +50,8 @@ pub(crate) struct Coverage {
     policies: [u64; 2],
     /// Coverage counters for message paging. See [`corriere_tests::model::Model::paging_coverage`].
     paging: [u64; 5],
+    /// See [`corriere_tests::model::Model::large_transaction_coverage`].
+    large_transactions: [u64; 2],
 }
 
 impl Coverage {
@@ -67,6 +69,10 @@ impl Coverage {
             self.recovered += stats.recovered;
         }
         for (sum, count) in self.paging.iter_mut().zip(harness.model.paging_coverage()) {
+            *sum += count;
+        }
+        for (sum, count) in self.large_transactions.iter_mut().zip(harness.model.large_transaction_coverage())
+        {
             *sum += count;
         }
         for (sum, count) in self.browsing.iter_mut().zip(harness.model.browse_coverage()) {
@@ -140,6 +146,7 @@ impl Coverage {
         assert!(
             all.iter()
                 .chain(&self.paging)
+                .chain(&self.large_transactions)
                 .chain(&self.browsing)
                 .chain(&self.temporaries)
                 .chain(&self.acks_by_kind)

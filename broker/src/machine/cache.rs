@@ -369,6 +369,13 @@ impl MessageCache {
         true
     }
 
+    /// Drops the body of a message that will never be paged in.
+    pub(crate) fn drop_body(&mut self, message: &mut Arc<MessageRef>) {
+        if let Some(message) = Arc::get_mut(message).expected() {
+            self.free(message.body.take());
+        }
+    }
+
     pub(crate) fn page_in(&mut self, message: &mut Arc<MessageRef>, body: Arc<Message>) {
         if let Some(message) = Arc::get_mut(message).filter(|message| message.body.is_none()).expected() {
             let header = body.headers().destination.as_ref();

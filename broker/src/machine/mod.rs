@@ -27,6 +27,7 @@ mod store_writes;
 mod timers;
 mod transactions;
 mod transfers;
+mod uncommitted;
 mod usage;
 mod warnings;
 

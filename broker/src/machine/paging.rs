@@ -2,8 +2,9 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
-use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId};
+use super::ids::{ConsumerKey, EntryKey, PageKey, RequestId, TransactionKey};
 use super::queue::MAX_PAGE_SPAN;
+use super::uncommitted::CopyKey;
 use crate::config::BrokerConfig;
 use crate::store::StoredId;
 
@@ -36,6 +37,13 @@ impl Candidates {
     }
 }
 
+/// A message that is being written to temporary storage.
+#[derive(Debug)]
+pub(crate) enum Spilling {
+    Queued(EntryKey),
+    Uncommitted(TransactionKey, CopyKey),
+}
+
 /// Tracks the spilling of messages to temporary storage. At most one spill write is in progress at a time.
 #[derive(Debug, Default)]
 pub(crate) struct Spills {
@@ -43,7 +51,9 @@ pub(crate) struct Spills {
     /// Spill candidates whose destination is close to its per-destination memory limit. These messages are
     /// spilled even if the broker as a whole has free memory.
     pub(crate) urgent: Candidates,
-    pub(crate) writing: Vec<EntryKey>,
+    pub(crate) writing: Vec<Spilling>,
+    /// The queue entries of the uncommitted messages in `writing` that have been committed since.
+    pub(crate) committed: BTreeMap<StoredId, EntryKey>,
     /// The error from the last spill write, if that write failed. Spilling is paused until the error is
     /// cleared.
     pub(crate) error: Option<String>,

@@ -1,7 +1,7 @@
 //! The [`Machine`] type and its read-only queries.
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, MessageId, Timestamp};
+use corriere_core::{Destination, MessageId, Timestamp, TransactionId};
 
 use super::admission::{Admission, DuplicateDetector, DuplicateIds, HeldInputs};
 use super::advisories::Advisories;
@@ -12,6 +12,7 @@ use super::context::StepContext;
 use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
+use super::ids::{ConnectionKey, transaction_key};
 use super::io::BrowsedMessage;
 use super::paging::Pager;
 use super::queue::{BrowseCursor, Queue};
@@ -179,6 +180,15 @@ impl Machine {
     #[must_use]
     pub fn memory_used(&self) -> u64 {
         self.cache.used()
+    }
+
+    /// Returns for how many of a transaction's first sends the subscribers were chosen before the commit,
+    /// because memory was short.
+    #[must_use]
+    pub fn bound_sends(&self, connection: ConnectionKey, transaction: &TransactionId) -> usize {
+        self.transactions
+            .get(&transaction_key(connection, transaction))
+            .map_or(0, |it| it.sends().bound_count())
     }
 
     /// Returns the queue that holds the messages of a queue destination or durable subscription.

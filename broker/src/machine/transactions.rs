@@ -11,11 +11,13 @@ use corriere_core::provider::ProviderError;
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
 
-use super::cache::{MessageCache, RoutedMessage};
+use super::cache::{MessageCache, MessageRef, RoutedMessage, SpillState};
+use super::destinations::{Destinations, RetainedMessages};
 use super::errors::{Expected, already_exists, not_found};
 use super::ids::{
     ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, RequestId, Target, TransactionKey, transaction_key,
 };
+use super::uncommitted::{CopyKey, UncommittedSends};
 use crate::status::{BranchState, BranchStatus};
 use crate::store::{StoreOperation, StoreTransaction, StoredId};
 
@@ -51,9 +53,7 @@ pub(crate) enum Decision {
 pub(crate) struct Work {
     /// The connection that sent the messages, or `None` if the transaction was recovered from the store.
     pub(crate) origin: Option<ConnectionKey>,
-    /// The messages sent in the transaction, in ascending order of store id. Each stored message is paired
-    /// with its message id for duplicate detection.
-    pub(crate) sends: Vec<(RoutedMessage, Option<MessageId>)>,
+    pub(crate) sends: UncommittedSends,
     pub(crate) acks: Vec<TransactedAck>,
 }
 
@@ -80,9 +80,6 @@ pub(crate) struct Transaction {
     /// The arrival numbers of sends that are blocked by flow control.
     blocked_sends: BTreeSet<u64>,
     work: Work,
-    /// Indexes into `work.sends`. Each index identifies a message that is already stored but still in memory,
-    /// and can therefore be paged out.
-    pageable: Vec<usize>,
     /// The error that made the transaction rollback-only, if any.
     failure: Option<String>,
 }
@@ -97,7 +94,6 @@ impl Transaction {
             is_stored: false,
             blocked_sends: BTreeSet::new(),
             work,
-            pageable: Vec::new(),
             failure: None,
         }
     }
@@ -118,8 +114,8 @@ impl Transaction {
         self.store_id.clone()
     }
 
-    pub(crate) fn add_send(&mut self, routed: RoutedMessage, id: Option<MessageId>) {
-        self.work.sends.push((routed, id));
+    pub(crate) fn sends(&self) -> &UncommittedSends {
+        &self.work.sends
     }
 
     pub(crate) fn add_ack(&mut self, ack: TransactedAck) {
@@ -236,6 +232,10 @@ pub(crate) struct Transactions {
     heuristics: BTreeMap<TransactionId, BranchStatus>,
     /// The transactions that may hold uncommitted messages that can be paged out.
     pageable: BTreeSet<TransactionKey>,
+    /// The transactions that may hold topic messages that are not bound to their subscribers yet.
+    bindable: BTreeSet<TransactionKey>,
+    /// The transactions that may hold messages that are only in memory.
+    spillable: BTreeSet<TransactionKey>,
 }
 
 impl Transactions {
@@ -274,12 +274,18 @@ impl Transactions {
         self.mark_prepared(&key, None);
     }
 
+    pub(crate) fn get(&self, key: &TransactionKey) -> Option<&Transaction> {
+        self.by_key.get(key)
+    }
+
     pub(crate) fn get_mut(&mut self, key: &TransactionKey) -> Option<&mut Transaction> {
         self.by_key.get_mut(key)
     }
 
     pub(crate) fn remove(&mut self, key: &TransactionKey) -> Option<Transaction> {
         self.pageable.remove(key);
+        self.bindable.remove(key);
+        self.spillable.remove(key);
         self.by_key.remove(key)
     }
 
@@ -290,19 +296,6 @@ impl Transactions {
         id: &TransactionId,
     ) -> Result<&mut Transaction, ProviderError> {
         self.find(connection, id, |it| it.accepts_work_from(connection))
-    }
-
-    /// Marks a transaction as rollback-only because the broker rejected one of its commands. Has no effect if
-    /// the client has already requested a commit.
-    pub(crate) fn fail(
-        &mut self,
-        connection: ConnectionKey,
-        id: Option<&TransactionId>,
-        error: &impl ToString,
-    ) {
-        if let Some(Ok(transaction)) = id.map(|id| self.active(connection, id)) {
-            transaction.set_rollback_only(error);
-        }
     }
 
     /// Ends a connection's work on an XA branch. Has no effect on a local transaction.
@@ -337,6 +330,7 @@ impl Transactions {
             matches!(it.phase, Phase::Prepared(_)) || it.accepts_decision_from(connection)
         })?;
         let decision = match transaction.phase {
+            Phase::Prepared(_) if one_phase => return Err(transaction.wrong_phase(id)),
             Phase::Prepared(order) => Decision::CommitPrepared(order),
             _ if one_phase => Decision::Commit,
             _ => return Err(ProviderError::NotPrepared { transaction: id.to_string() }),
@@ -444,14 +438,28 @@ impl Transactions {
         })
     }
 
-    /// Makes a stored, uncommitted message eligible for paging out. Topic messages are exempt, because
-    /// non-durable subscribers need them in memory.
-    pub(crate) fn allow_page_out(&mut self, key: TransactionKey, stored: StoredId) {
-        if let Some(Transaction { work, pageable, .. }) = self.by_key.get_mut(&key)
-            && let Ok(index) = work.sends.binary_search_by_key(&stored, |(routed, _)| routed.message.id())
-            && matches!(work.sends[index].0.target, Target::Queue(_))
-        {
-            pageable.push(index);
+    /// Adds the parts of a send, which use `bytes` of memory together. A part has a message id if it is being
+    /// written to the store.
+    pub(crate) fn add_send(
+        &mut self,
+        key: &TransactionKey,
+        bytes: u64,
+        parts: impl Iterator<Item = (RoutedMessage, Option<MessageId>)>,
+    ) {
+        let Some(transaction) = self.by_key.get_mut(key).expected() else { return };
+        transaction.work.sends.charge(bytes);
+        let mut needs_eviction = false;
+        for (routed, id) in parts {
+            needs_eviction |= transaction.work.sends.push(routed, id);
+        }
+        if needs_eviction && !(self.bindable.contains(key) && self.spillable.contains(key)) {
+            self.bindable.insert(key.clone());
+            self.spillable.insert(key.clone());
+        }
+    }
+
+    pub(crate) fn on_send_stored(&mut self, key: TransactionKey, stored: StoredId) {
+        if self.by_key.get_mut(&key).is_some_and(|it| it.work.sends.on_stored(stored)) {
             self.pageable.insert(key);
         }
     }
@@ -460,16 +468,71 @@ impl Transactions {
     /// page out.
     pub(crate) fn page_out_one(&mut self, cache: &mut MessageCache) -> bool {
         while let Some(key) = self.pageable.last() {
-            if let Some(transaction) = self.by_key.get_mut(key).expected() {
-                while let Some(index) = transaction.pageable.pop() {
-                    if cache.page_out(&mut transaction.work.sends[index].0.message) {
-                        return true;
-                    }
-                }
+            if self.by_key.get_mut(key).expected().is_some_and(|it| it.work.sends.page_out_one(cache)) {
+                return true;
             }
             self.pageable.pop_last();
         }
         false
+    }
+
+    /// Returns a transaction for [`Self::bind_next`].
+    pub(crate) fn next_bindable(&self) -> Option<TransactionKey> {
+        self.bindable.first().cloned()
+    }
+
+    /// Returns a transaction for [`Self::spill_next`].
+    pub(crate) fn next_spillable(&self) -> Option<TransactionKey> {
+        self.spillable.first().cloned()
+    }
+
+    /// Calls [`UncommittedSends::bind_next`] for the transaction `key`.
+    pub(crate) fn bind_next(
+        &mut self,
+        key: &TransactionKey,
+        destinations: &Destinations,
+        retained: &RetainedMessages,
+        cache: &mut MessageCache,
+    ) -> bool {
+        let Some(Transaction { work, .. }) = self.by_key.get_mut(key).expected() else { return false };
+        let has_visited = work.sends.bind_next(work.origin, destinations, retained, cache);
+        if has_visited {
+            self.pageable.insert(key.clone());
+        } else {
+            self.bindable.remove(key);
+        }
+        has_visited
+    }
+
+    /// Calls [`UncommittedSends::spill_next`] for the transaction `key`. Call [`Self::bind_next`] first.
+    pub(crate) fn spill_next(
+        &mut self,
+        key: &TransactionKey,
+        cache: &mut MessageCache,
+        spill: impl FnMut(CopyKey, &MessageRef, &MessageCache),
+    ) -> Option<Target> {
+        let target =
+            self.by_key.get_mut(key).expected().and_then(|it| it.work.sends.spill_next(cache, spill));
+        if target.is_none() {
+            self.spillable.remove(key);
+        }
+        target
+    }
+
+    pub(crate) fn on_spilled(
+        &mut self,
+        key: TransactionKey,
+        copy: CopyKey,
+        state: SpillState,
+        cache: &mut MessageCache,
+    ) {
+        let Some(transaction) = self.by_key.get_mut(&key) else { return };
+        transaction.work.sends.on_spilled(copy, state, cache);
+        if state == SpillState::Written {
+            self.pageable.insert(key);
+        } else {
+            self.spillable.insert(key);
+        }
     }
 
     fn find(

@@ -35,7 +35,7 @@ fn max_messages(count: u64, full_policy: FullPolicy) -> Harness {
     }))
 }
 
-fn send_from_handler(harness: &mut Harness, consumer: Consumer, message: Message) -> RequestId {
+pub(crate) fn send_from_handler(harness: &mut Harness, consumer: Consumer, message: Message) -> RequestId {
     let (producer, session) = (ProducerId(2), consumer.session);
     harness.submit(
         consumer.connection,
@@ -117,6 +117,22 @@ fn handler_can_send_even_if_its_prefetched_messages_far_exceed_the_memory_limit(
         let send = send_from_handler(&mut harness, handler, with_size(reply, 10_000));
         assert_eq!(harness.outcome(send), DONE);
     }
+}
+
+#[test]
+fn each_stage_of_a_backed_up_pipeline_leaves_room_for_the_next() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 200_000, ..BrokerConfig::default() });
+    let (producer, stages) = (harness.connect(), ["a", "b", "c", "d", "e"].map(queue));
+    (1..=50).for_each(|n| _ = harness.send(producer, with_size(non_persistent(&stages[0], n), 5_000)));
+    for pair in stages.windows(2) {
+        let connection = harness.connect();
+        let handler = harness.consumer(connection, &pair[0], window(1));
+        let sends: Vec<_> = (1..=50)
+            .map(|n| send_from_handler(&mut harness, handler, with_size(non_persistent(&pair[1], n), 5_000)))
+            .collect();
+        assert_eq!((harness.outcome(sends[0]), harness.outcome(sends[49])), (DONE, None), "{}", pair[1]);
+    }
+    assert!(harness.machine.memory_used() <= 400_000);
 }
 
 #[test]

@@ -16,6 +16,7 @@ mod durable_dead_letters;
 mod expiry;
 mod harness;
 mod input_batching;
+mod large_transactions;
 mod limits;
 mod management;
 mod memory;

@@ -145,9 +145,8 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     harness.roll_back(worker, 1);
     harness.begin(worker, 2);
     harness.ack_in(consumer, 2, 1, 1);
-    // Such a transaction may use up to twice the memory limit. Three more messages just fit, because `mails`
-    // is a shorter name than `orders`.
-    for sequence in 1..=3 {
+    // The overdraft has room for three more messages, but `mails` must leave as much unused as it holds.
+    for sequence in 1..=2 {
         let overdrawn = harness.submit(worker, mail(sequence, Some(2), producer));
         assert_eq!(harness.outcome(overdrawn), DONE, "mail {sequence}");
     }
@@ -158,7 +157,8 @@ fn transaction_may_exceed_the_memory_limit_if_it_also_consumes_messages() {
     harness.begin(worker, 3);
     harness.ack_in(consumer, 3, 1, 1);
     let later = harness.submit(worker, mail(6, Some(3), producer));
-    assert_eq!(harness.outcome(later), None, "a send must not overtake an earlier one from its producer");
+    assert_eq!([outside, later].map(|send| harness.outcome(send)), [DONE; 2]);
+    assert_eq!(harness.pending(&mails), [5]);
     assert_eq!(harness.outcome(sends[3]), None);
 }
 

@@ -1,6 +1,6 @@
 //! Randomized tests for spilling messages to temporary storage. While spill writes are in progress, the tests
 //! make the broker page out in-flight messages, requeue dispatched messages and move messages to the
-//! dead-letter queue.
+//! dead-letter queue, and they commit or roll back transactions.
 
 use std::time::Duration;
 
@@ -64,8 +64,8 @@ proptest! {
 
     #[test]
     fn messages_spilled_to_disk_are_delivered_once_and_in_order(
-        (is_topic, is_persistent, has_own_limit) in any::<(bool, bool, bool)>(),
-        steps in prop::collection::vec((0..14, 0..2_usize), 1..150),
+        (is_topic, is_persistent, has_own_limit, is_transacted) in any::<(bool, bool, bool, bool)>(),
+        steps in prop::collection::vec((0..15, 0..2_usize), 1..150),
     ) {
         let mut harness = Harness::with_paging(BrokerConfig {
             memory_limit: 10_000,
@@ -79,13 +79,24 @@ proptest! {
         let dlq = queue(if is_topic { "DLQ.topic.t" } else { "DLQ.q" });
         let mut readers: Vec<_> = (0..=usize::from(is_topic)).map(|_| Reader::new(harness, &to)).collect();
         let (producer, last, mut sent) = (harness.connect(), readers.len() - 1, 0);
+        let (mut transaction, mut commits) = (1, Vec::new());
+        harness.begin(producer, transaction);
+        let mut expected = Vec::new();
+        let mut uncommitted = Vec::new();
         for (step, choice) in steps {
             let reader = &mut readers[choice.min(last)];
             match step {
                 0..=3 => {
                     sent += 1;
                     let build = if is_persistent { message } else { non_persistent };
-                    harness.send(producer, with_size(build(&to, sent), 100 + choice * 2_500));
+                    let message = with_size(build(&to, sent), 100 + choice * 2_500);
+                    if is_transacted {
+                        harness.send_in(producer, transaction, message);
+                        uncommitted.push(sent);
+                    } else {
+                        harness.send(producer, message);
+                        expected.push(sent);
+                    }
                 }
                 4..=6 => complete_spill(harness, usize::MAX),
                 7 => complete_spill(harness, choice),
@@ -97,6 +108,16 @@ proptest! {
                     harness.call_ok(connection, Command::MarkWritten { subscription, number: u64::MAX });
                 }
                 12 => harness.advance(Duration::from_secs(1)),
+                13 => {
+                    let sequences = std::mem::take(&mut uncommitted);
+                    if choice == 0 {
+                        commits.push((harness.commit(producer, transaction), sequences));
+                    } else {
+                        harness.roll_back(producer, transaction);
+                    }
+                    transaction += 1;
+                    harness.begin(producer, transaction);
+                }
                 _ => {
                     harness.close_session(readers[last].consumer);
                     let settled = std::mem::take(&mut readers[last].settled);
@@ -104,6 +125,7 @@ proptest! {
                 }
             }
         }
+        commits.push((harness.commit(producer, transaction), uncommitted));
         readers.push(Reader::new(harness, &dlq));
         harness.advance(Duration::from_secs(1));
         for _ in 0..3 * sent {
@@ -111,7 +133,15 @@ proptest! {
             complete_loads(harness);
             readers.iter_mut().for_each(|reader| reader.settle_one(harness, AckKind::Standard));
         }
-        prop_assert_eq!(&readers[0].settled, &(1..=sent).collect::<Vec<_>>());
+        for (commit, sequences) in commits {
+            match harness.outcome(commit) {
+                Some(Ok(_)) => expected.extend(sequences),
+                // A transaction cannot wait for temporary storage while it holds all the memory.
+                Some(Err(error)) => prop_assert!(error.to_string().contains("disk full"), "{error}"),
+                None => prop_assert!(false, "the commit of {sequences:?} hangs"),
+            }
+        }
+        prop_assert_eq!(&readers[0].settled, &expected);
         prop_assert!(readers[last].settled.is_sorted_by(|a, b| a < b) && harness.quarantined.is_empty());
         prop_assert_eq!((harness.stats(&to).pending, harness.stats(&dlq).pending), (0, 0));
         prop_assert_eq!((harness.machine.memory_used(), harness.spilled.len()), (0, 0));

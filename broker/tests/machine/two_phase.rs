@@ -328,3 +328,26 @@ fn rollback_of_a_recovered_branch_applies_the_redelivery_limit_of_the_queue() {
     assert_eq!(harness.stats(&orders).pending, 0);
     assert_eq!(harness.stats(&queue("DLQ.orders")).pending, 1);
 }
+
+#[test]
+fn illegal_requests_leave_a_prepared_xa_branch_unchanged() {
+    let mut harness = Harness::new();
+    let (connection, orders) = (harness.connect(), queue("orders"));
+    begin(&mut harness, connection);
+    assert_eq!(prepare(&mut harness, connection, 1), VOTE_COMMIT);
+    for command in [
+        Command::Commit { transaction: branch(1), one_phase: true },
+        Command::Prepare { transaction: branch(1) },
+        Command::End { transaction: branch(1) },
+        send(message(&orders, 3), Some(branch(1))),
+    ] {
+        let description = format!("{command:?}");
+        assert_eq!(
+            harness.call(connection, command).unwrap_err().xa_code(),
+            XaCode::Protocol,
+            "{description}"
+        );
+    }
+    harness.call_ok(connection, Command::Commit { transaction: branch(1), one_phase: false });
+    assert_eq!(harness.pending(&orders), [2]);
+}

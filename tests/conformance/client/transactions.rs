@@ -132,7 +132,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_rejected() {
         sends.spawn(async move { session.send(&q, &message, &no_wait()).await });
     }
     let outcomes = or_timeout(sends.join_all()).await;
-    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_err()).count(), 1);
+    assert_eq!(outcomes.iter().filter(|outcome| outcome.is_ok()).count(), 1, "the later sends fail too");
     let send_error = outcomes.into_iter().find_map(Result::err).unwrap();
 
     let error = session.commit().await.unwrap_err();
@@ -166,8 +166,10 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled() {
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 10_000, ..broker_config() });
     let q = queue("q");
     let session = broker.session(Transacted).await;
+    let (large, options) = (Message::bytes(vec![0; 6_000]), SendOptions::default());
+    broker.session(Auto).await.send(&queue("filler"), &large, &options).await.unwrap();
+    let filled = broker.broker.memory_used();
     send_text(&session, &q, "small").await;
-    let (large, options) = (Message::bytes(vec![0; 20_000]), SendOptions::default());
     let mut send = Box::pin(session.send(&q, &large, &options));
     poll_fn(|cx| {
         assert!(send.as_mut().poll(cx).is_pending(), "the send must block on memory");
@@ -178,7 +180,7 @@ async fn commit_fails_and_rolls_back_if_a_send_was_cancelled() {
     let error = or_timeout(session.commit()).await.unwrap_err();
     assert!(matches!(&error, Error::TransactionRolledBack { .. }), "{error:?}");
     assert!(error.to_string().contains("was dropped"), "{error}");
-    assert_eq!(broker.broker.memory_used(), 0);
+    assert_eq!(broker.broker.memory_used(), filled);
     session.commit().await.unwrap();
     assert_eq!(broker.drain(&q).await, []);
 }

@@ -15,6 +15,8 @@ over_each_peer! {
         except RabbitMq "Unsupported(DistributedTransactions)",
     misuse_is_reported_with_xa_codes
         except RabbitMq "Unsupported(DistributedTransactions)",
+    prepared_branch_accepts_only_a_two_phase_commit_or_a_rollback
+        except RabbitMq "Unsupported(DistributedTransactions)",
 }
 
 async fn open(peer: &Peer) -> XaSession {
@@ -109,4 +111,23 @@ async fn misuse_is_reported_with_xa_codes(peer: &Peer) {
     next(&consumer).await.release(redeliver(None)).await.unwrap();
     assert_eq!(code(session.end(&failed).await), Some(XaCode::RolledBack));
     assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", 2)]);
+}
+
+async fn prepared_branch_accepts_only_a_two_phase_commit_or_a_rollback(peer: &Peer) {
+    let (session, output, xid) = (open(peer).await, peer.queue("out"), xid(peer, 1));
+    session.start(&xid).await.unwrap();
+    send_text(&session, &output, "prepared").await;
+    session.end(&xid).await.unwrap();
+    session.prepare(&xid).await.unwrap();
+    // ActiveMQ does not leave the branch unchanged after an invalid call.
+    if peer.is_corriere() {
+        assert_eq!(code(session.commit_one_phase(&xid).await), Some(XaCode::Protocol));
+        assert_eq!(code(session.prepare(&xid).await), Some(XaCode::Protocol));
+        assert_eq!(code(session.start(&xid).await), Some(XaCode::DuplicateId));
+        assert_eq!(code(session.forget(&xid).await), Some(XaCode::UnknownBranch));
+        peer.drain(&output, 0).await;
+    }
+    session.commit(&xid).await.unwrap();
+    assert_eq!(peer.drain(&output, 1).await, [first("prepared")]);
+    assert_eq!(code(session.commit_one_phase(&xid).await), Some(XaCode::UnknownBranch));
 }

@@ -164,6 +164,39 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
 }
 
 #[tokio::test]
+async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_at_once_without() {
+    for (is_remote, has_disk) in [(false, true), (true, true), (false, false), (true, false)] {
+        let directory = tempfile::tempdir().unwrap();
+        let keys =
+            if has_disk { on_disk(directory.path()) } else { format!("memory_limit = {MEMORY_LIMIT}\n") };
+        let (server, url) = start_broker(is_remote, &(keys + "send_timeout = '1h'")).await;
+        let (session, topic) =
+            (session(&url, AcknowledgeMode::Transacted).await, Destination::topic("t").unwrap());
+        let subscriber = session.create_shared_durable_consumer(&topic, "s").await.unwrap();
+        for number in 0..200 {
+            let sent =
+                or_timeout(session.send(&topic, &numbered(number, 102_400), &SendOptions::default())).await;
+            if let Err(error) = sent {
+                assert!(matches!(error, corriere::core::Error::TransactionRolledBack { .. }), "{error}");
+            }
+        }
+        let committed = or_timeout(session.commit()).await;
+        if has_disk {
+            committed.unwrap();
+            for number in 0..200 {
+                assert!(next(&subscriber).await.body() == numbered(number, 102_400).body());
+            }
+            let broker = server.broker().unwrap();
+            wait_for("received messages to be paged out", || broker.memory_used() <= MEMORY_LIMIT).await;
+            or_timeout(session.commit()).await.unwrap();
+        } else {
+            assert!(committed.unwrap_err().to_string().contains("`broker.data_directory`"));
+        }
+        server.stop().await;
+    }
+}
+
+#[tokio::test]
 async fn stalled_subscriber_causes_a_warning_but_does_not_block_the_topic() {
     let log = LogCapture::global(tracing::Level::WARN);
     for (is_remote, mode) in [(false, DeliveryMode::Persistent), (true, DeliveryMode::NonPersistent)] {

@@ -173,6 +173,12 @@ impl Model {
                 let is_known = self.has_producer(connection, send.producer);
                 if transaction.as_ref().is_some_and(|key| self.open_transaction(connection, key).is_none()) {
                     ExpectedResponse::AnyError
+                } else if self
+                    .transactions
+                    .iter()
+                    .any(|it| Some(&it.key) == transaction.as_ref() && it.is_rollback_only)
+                {
+                    ExpectedResponse::RolledBack
                 } else if is_known && self.targets_missing_temporary(&send.message) {
                     // The transaction stays valid, because no consumer could have received the message.
                     self.temporary_coverage[0] += 1;

@@ -102,6 +102,10 @@ impl Model {
 }
 
 impl TransactedSend {
+    pub(super) fn is_to_topic(&self) -> bool {
+        self.message.headers().destination.as_ref().is_some_and(Destination::is_topic)
+    }
+
     /// Returns whether the message in this transacted send must be persisted.
     pub(super) fn is_stored(&self) -> bool {
         is_stored(&self.message, &self.durable_targets)

@@ -40,10 +40,11 @@ impl Model {
             self.match_enqueues(|origin| matches!(origin, Origin::DeadLettered(_)))?;
             self.apply_observed_copies(effects)?;
             self.admit_observed(effects)?;
+            while self.reject_oversized_transaction(effects)? {}
         } else {
             loop {
                 self.match_enqueues(|origin| matches!(origin, Origin::DeadLettered(_)))?;
-                if !self.admit_first() {
+                if !self.admit_first() && !self.reject_oversized_transaction(effects)? {
                     break;
                 }
             }
@@ -68,6 +69,7 @@ impl Model {
         self.check_wake(effects.wake_at)?;
         self.check_quiescence()?;
         self.check_fairness()?;
+        self.observe_bound_sends(machine)?;
         self.check_memory(machine.memory_used())?;
         let subscriptions = machine.durable_subscriptions();
         self.check_store(|recipient| match recipient {

@@ -99,8 +99,18 @@ impl Model {
             }
             return;
         }
-        let queue_keys: Vec<QueueKey> = self
-            .subscriptions
+        for queue_key in self.non_durable_targets(destination, sender) {
+            self.enqueue(queue_key, Arc::clone(message), (instance, None), reason, None);
+        }
+    }
+
+    /// Returns the non-durable subscriptions that receive what `sender` publishes to `destination`.
+    pub(super) fn non_durable_targets(
+        &self,
+        destination: &Destination,
+        sender: corriere_broker::machine::ConnectionKey,
+    ) -> Vec<QueueKey> {
+        self.subscriptions
             .iter()
             .filter(|subscription| {
                 subscription.is_open && subscription.queue_key.destination() == destination
@@ -108,10 +118,7 @@ impl Model {
             .filter(|subscription| matches!(subscription.queue_key, QueueKey::Private { .. }))
             .filter(|subscription| !(subscription.no_local && subscription.key.0 == sender))
             .map(|subscription| subscription.queue_key.clone())
-            .collect();
-        for queue_key in queue_keys {
-            self.enqueue(queue_key, Arc::clone(message), (instance, None), reason, None);
-        }
+            .collect()
     }
 
     /// Removes the message at `index` from its queue because a consumer has acknowledged it.

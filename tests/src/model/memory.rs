@@ -2,22 +2,22 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_broker::machine::{ConnectionKey, Effects, RequestId};
+use corriere_broker::machine::{ConnectionKey, Effects, Machine, RequestId};
 use corriere_broker::store::{EnqueueReason, StoreOperation};
 use corriere_core::provider::{ProviderError, SendMessage};
 use corriere_core::{Destination, Message, ProducerId};
 
 use super::dedup::is_stored;
-use super::entry::{Entry, id_of, transaction_key};
+use super::entry::{Entry, TransactionKey, id_of, transaction_key};
 use super::session::{Origin, PendingEnqueue, PendingSend, TransactedSend};
-use super::{CheckResult, ExpectedResponse, Model, violation};
+use super::{CheckResult, ExpectedResponse, Model, Violation, violation};
 
 impl Model {
     /// Returns the total size in bytes of all live messages, including uncommitted sends. A shared message is
     /// included only once.
     #[must_use]
     pub fn memory_used(&self) -> u64 {
-        self.memory_of(|_| true, |_| true)
+        self.memory_of(|_| true, |_| true, |_| true)
     }
 
     /// Returns the total size in bytes of the messages that the broker must keep in memory and cannot page
@@ -26,24 +26,30 @@ impl Model {
         self.memory_of(
             |entry| !entry.is_stored() || entry.holder.is_some(),
             |send| {
+                if !send.is_to_topic() || send.is_durable_targets_only {
+                    return !send.is_written;
+                }
                 // Non-durable subscriptions receive a topic message from memory.
-                let is_to_topic =
-                    send.message.headers().destination.as_ref().is_some_and(Destination::is_topic);
-                !send.is_written || (is_to_topic && !send.is_durable_targets_only)
+                send.bound_targets.as_ref().is_none_or(|targets| !targets.is_empty())
+                    || (!send.durable_targets.is_empty() && !send.is_written)
             },
+            |_| true,
         )
     }
 
     /// Sums the message sizes of the entries that pass `entry_filter` and the uncommitted sends that pass
-    /// `send_filter`. Messages that are still being written to the store are always included.
+    /// `send_filter`. Messages that are being stored or moved count if their destination passes
+    /// `pending_filter`.
     fn memory_of(
         &self,
         entry_filter: impl Fn(&Entry) -> bool,
         send_filter: impl Fn(&TransactedSend) -> bool,
+        pending_filter: impl Fn(&Destination) -> bool,
     ) -> u64 {
         let queued = self.entries.iter().filter(|entry| entry_filter(entry));
         let queued = queued.map(|entry| (entry.instance, &entry.message));
-        let enqueue = self.pending_enqueues.iter().map(|enqueue| (enqueue.instance, &enqueue.message));
+        let enqueue = self.pending_enqueues.iter().filter(|enqueue| pending_filter(&enqueue.queue));
+        let enqueue = enqueue.map(|enqueue| (enqueue.instance, &enqueue.message));
         // A source entry may have to be restored, so its body stays in memory unless it can be paged in.
         let sources = self.pending_enqueues.iter().filter(|enqueue| match enqueue.origin {
             Origin::Sent(_) => false,
@@ -57,6 +63,7 @@ impl Model {
             }
         });
         let sources = sources.filter_map(|enqueue| enqueue.source_entry.as_deref());
+        let sources = sources.filter(|entry| pending_filter(entry.queue_key.destination()));
         let sources = sources.map(|entry| (entry.instance, &entry.message));
         let uncommitted = self
             .transactions
@@ -131,21 +138,13 @@ impl Model {
     fn may_overdraw(&self, send: &PendingSend) -> bool {
         let (used, limit) = (self.memory_used(), self.config.memory_limit);
         let to = send.message.headers().destination.as_ref();
-        let is_empty = !self.entries.iter().any(|entry| Some(entry.queue_key.destination()) == to);
-        let uncommitted = self.transactions.iter().flat_map(|it| &it.sends).map(|it| &it.message);
-        let is_moving = |enqueue: &PendingEnqueue| {
-            let source = enqueue
-                .source_entry
-                .as_ref()
-                .filter(|entry| entry.is_stored() || matches!(enqueue.origin, Origin::Transferred(..)));
-            Some(&enqueue.queue) == to || source.map(|entry| entry.queue_key.destination()) == to
-        };
-        let is_unused = is_empty
-            && !self.pending_enqueues.iter().any(is_moving)
-            && !uncommitted.into_iter().any(|message| message.headers().destination.as_ref() == to);
-        let handler_limit = if is_empty { 2 * limit } else { limit + limit / 2 };
-        (send.is_from_handler && used + send.message.size() as u64 <= handler_limit)
-            || (is_unused && self.has_idle_consumer(send) && used < 2 * limit)
+        let held = self.memory_of(
+            |entry| Some(entry.queue_key.destination()) == to,
+            |send| send.message.headers().destination.as_ref() == to,
+            |queue| Some(queue) == to,
+        );
+        (send.is_from_handler || (held == 0 && self.has_idle_consumer(send)))
+            && used + send.message.size() as u64 + held.min(limit / 2) <= 2 * limit
     }
 
     /// Returns whether a send's destination has a consumer whose queue is empty.
@@ -334,10 +333,11 @@ impl Model {
             .filter(|pending| is_accepted(pending))
             .map(|pending| pending.request_id)
             .collect();
-        let first_blocked = self
-            .blocked_sends
-            .iter()
-            .position(|pending| !accepted.contains(&pending.request_id) && self.blocks_later_sends(pending));
+        let first_blocked = self.blocked_sends.iter().position(|pending| {
+            !accepted.contains(&pending.request_id)
+                && !is_rolled_back(pending, effects)
+                && self.blocks_later_sends(pending)
+        });
         for (index, pending) in self.blocked_sends.iter().enumerate() {
             if first_blocked.is_some_and(|first_blocked| first_blocked < index)
                 && accepted.contains(&pending.request_id)
@@ -363,6 +363,64 @@ impl Model {
         }
         self.just_admitted = (first..=self.instances).collect();
         Ok(())
+    }
+
+    /// Fails a blocked send that the broker rejected because its transaction cannot fit in memory. Returns
+    /// `false` if there is no such send.
+    pub(super) fn reject_oversized_transaction(&mut self, effects: &Effects) -> Result<bool, Violation> {
+        let Some(pending) = self.blocked_sends.iter().find(|it| is_rolled_back(it, effects)) else {
+            return Ok(false);
+        };
+        let Some(id) = &pending.transaction else {
+            violation!("{pending:?} has no transaction to roll back")
+        };
+        let key = transaction_key(pending.connection, id);
+        let is_oversized = |pending: &PendingSend| self.overfills_transaction(pending, &key);
+        if !self.blocked_sends.iter().any(is_oversized) {
+            violation!("{pending:?} was rejected although its transaction fits in memory");
+        }
+        self.oversized_transactions += 1;
+        self.mark_rollback_only(&key);
+        Ok(true)
+    }
+
+    /// Returns whether `pending` belongs to the transaction `key` and takes it beyond the memory limit.
+    fn overfills_transaction(&self, pending: &PendingSend, key: &TransactionKey) -> bool {
+        let own = self.transactions.iter().filter(|it| it.key == *key).flat_map(|it| &it.sends);
+        let bytes: usize = own.map(|send| send.message.size()).sum();
+        pending.belongs_to(key)
+            && bytes > 0
+            && (bytes + pending.message.size()) as u64 > self.config.memory_limit
+    }
+
+    /// Records the current non-durable subscribers of each uncommitted topic message that the broker has just
+    /// bound to them. The model cannot predict when the broker runs short of memory.
+    pub(super) fn observe_bound_sends(&mut self, machine: &Machine) -> CheckResult {
+        let mut transactions = std::mem::take(&mut self.transactions);
+        for transaction in transactions.iter_mut().filter(|it| !it.is_recovered) {
+            let count = machine.bound_sends(transaction.key.0, &transaction.key.1);
+            if count > 0 && !self.supports_paging {
+                violation!("{:?} was bound although paging is disabled", transaction.key);
+            }
+            for send in transaction.sends.iter_mut().take(count) {
+                if let Some(topic) = &send.message.headers().destination
+                    && topic.is_topic()
+                    && send.bound_targets.is_none()
+                {
+                    send.bound_targets = Some(self.non_durable_targets(topic, transaction.origin));
+                    self.bound_sends += 1;
+                }
+            }
+        }
+        self.transactions = transactions;
+        Ok(())
+    }
+
+    /// Returns how many uncommitted topic messages were bound to their subscribers, and how many transactions
+    /// were rejected because they could not fit in memory.
+    #[must_use]
+    pub fn large_transaction_coverage(&self) -> [u64; 2] {
+        [self.bound_sends, self.oversized_transactions]
     }
 
     /// Returns whether later sends must wait until the blocked send `pending` fits in memory (head-of-line
@@ -400,6 +458,11 @@ impl Model {
         let first = self.blocked_sends.iter().find(|pending| self.blocks_later_sends(pending));
         if let Some(first) = first {
             let size = first.message.size() as u64;
+            let mut uncommitted =
+                self.transactions.iter().filter(|it| !it.is_recovered).flat_map(|it| &it.sends);
+            if let Some(send) = uncommitted.find(|send| send.is_to_topic() && send.bound_targets.is_none()) {
+                violation!("{first:?} is blocked although {send:?} could be bound and paged out");
+            }
             if used > pinned || used + size <= self.config.memory_limit {
                 violation!("{first:?} is blocked with only {used} bytes in use ({pinned} pinned)");
             }
@@ -426,6 +489,7 @@ impl Model {
                     instance,
                     stored: None,
                     is_written: false,
+                    bound_targets: None,
                 });
             }
         } else if is_stored(&message, &durable_targets) {
@@ -454,4 +518,16 @@ impl Model {
             );
         }
     }
+}
+
+impl PendingSend {
+    pub(super) fn belongs_to(&self, key: &TransactionKey) -> bool {
+        self.transaction.as_ref().is_some_and(|id| transaction_key(self.connection, id) == *key)
+    }
+}
+
+fn is_rolled_back(pending: &PendingSend, effects: &Effects) -> bool {
+    effects.confirmations.iter().any(|(request_id, outcome)| {
+        *request_id == pending.request_id && matches!(outcome, Err(ProviderError::RolledBack { .. }))
+    })
 }

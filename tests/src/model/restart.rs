@@ -129,6 +129,7 @@ impl Model {
             let message = self.store.message(send.stored).expect("a recovered message is stored").clone();
             let instance = self.next_instance();
             sends.push(TransactedSend {
+                bound_targets: None,
                 message,
                 durable_targets,
                 is_durable_targets_only,

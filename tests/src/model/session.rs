@@ -132,6 +132,9 @@ pub struct TransactedSend {
     pub stored: Option<StoredId>,
     /// Whether the store has completed the write.
     pub is_written: bool,
+    /// The non-durable subscriptions that receive the message, if the broker chose them before the commit in
+    /// order to page the message out.
+    pub bound_targets: Option<Vec<QueueKey>>,
 }
 
 /// A send that is waiting either for producer flow control to unblock it or for its store write to complete.

@@ -75,13 +75,20 @@ impl Model {
         }
     }
 
-    /// Marks a transaction rollback-only. If a commit or prepare is already waiting for the transaction's
-    /// blocked sends, that request fails immediately.
+    /// Marks a transaction rollback-only and fails its blocked sends. If a commit or prepare is already waiting
+    /// for them, that request fails too.
     pub(super) fn mark_rollback_only(&mut self, key: &TransactionKey) {
         let Some(transaction) = self.transaction_mut(key) else { return };
         transaction.is_rollback_only = true;
         if transaction.completion.is_some() && transaction.completion_batch.is_none() {
             self.fail_completion(key);
+        }
+        self.fail_blocked_sends(key);
+    }
+
+    fn fail_blocked_sends(&mut self, key: &TransactionKey) {
+        for pending in self.blocked_sends.extract_if(.., |pending| pending.belongs_to(key)) {
+            self.requests.expect_now(pending.connection, pending.request_id, ExpectedResponse::AnyError);
         }
     }
 
@@ -105,7 +112,7 @@ impl Model {
         }) else {
             return self.requests.expect_now(connection, request_id, ExpectedResponse::NotFound);
         };
-        if phase == CommitPhase::Commit && !one_phase && transaction.prepared.is_none() {
+        if phase == CommitPhase::Commit && one_phase == transaction.prepared.is_some() {
             return self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
         }
         transaction.completion = Some((request_id, phase));
@@ -132,9 +139,7 @@ impl Model {
     }
 
     pub(super) fn waits_for_memory(&self, key: &TransactionKey) -> bool {
-        self.blocked_sends.iter().any(|pending| {
-            pending.transaction.as_ref().is_some_and(|id| transaction_key(pending.connection, id) == *key)
-        })
+        self.blocked_sends.iter().any(|pending| pending.belongs_to(key))
     }
 
     /// Returns whether completing the transaction requires a store write.
@@ -177,7 +182,8 @@ impl Model {
             }
             let destination =
                 send.message.headers().destination.clone().expect("a sent message has a destination");
-            let sender = (!send.is_durable_targets_only).then_some(transaction.origin);
+            let is_bound = send.is_durable_targets_only || send.bound_targets.is_some();
+            let sender = (!is_bound).then_some(transaction.origin);
             let instance = (send.instance, send.stored);
             self.publish(
                 &destination,
@@ -186,6 +192,12 @@ impl Model {
                 (sender, EnqueueReason::Sent),
                 &send.durable_targets,
             );
+            for queue_key in send.bound_targets.unwrap_or_default() {
+                if self.subscriptions.iter().any(|it| it.is_open && it.queue_key == queue_key) {
+                    let (message, instance) = (Arc::clone(&send.message), (send.instance, None));
+                    self.enqueue(queue_key, message, instance, EnqueueReason::Sent, None);
+                }
+            }
         }
         while let Some(index) = self.entries.iter().position(|entry| entry.is_locked_by(key)) {
             self.settle(index);
@@ -237,18 +249,7 @@ impl Model {
         if let Some((request_id, _)) = transaction.completion {
             self.requests.expect_if_connected(request_id, &ExpectedResponse::RolledBack);
         }
-        let dropped: Vec<_> = self
-            .blocked_sends
-            .iter()
-            .filter(|pending| {
-                pending.transaction.as_ref().is_some_and(|id| transaction_key(pending.connection, id) == *key)
-            })
-            .map(|pending| (pending.connection, pending.request_id))
-            .collect();
-        self.blocked_sends.retain(|pending| !dropped.contains(&(pending.connection, pending.request_id)));
-        for (connection, request_id) in dropped {
-            self.requests.expect_now(connection, request_id, ExpectedResponse::AnyError);
-        }
+        self.fail_blocked_sends(key);
         while let Some(index) = self.entries.iter().position(|entry| entry.is_locked_by(key)) {
             let policy = self.holder_policy(index);
             let Some(holder) = &mut self.entries[index].holder else { break };

@@ -24,6 +24,8 @@ pub(crate) struct Coverage {
     pub(crate) selected: u64,
     /// The number of times a grouped message was dispatched from a queue that had another consumer.
     pub(crate) contested_groups: u64,
+    /// The number of transactions whose topic messages were paged out before a commit, prepare or rollback.
+    pub(crate) paged_transactions: u64,
     pub(crate) attempts: u64,
     /// The number of messages that the application was processing when a crash occurred.
     pub(crate) counted_attempts: u64,
@@ -50,6 +52,7 @@ impl Coverage {
         self.scans += other.scans;
         self.selected += other.selected;
         self.contested_groups += other.contested_groups;
+        self.paged_transactions += other.paged_transactions;
         self.attempts += other.attempts;
         self.counted_attempts += other.counted_attempts;
         self.dead_letters += other.dead_letters;

@@ -7,7 +7,7 @@ use corriere_broker::fs::CrashMode;
 
 use crate::coverage::Coverage;
 use crate::disk::{Disk, JournalDisk};
-use crate::history::{Action, history};
+use crate::history::{Action, Pick, Target, TransactionMode, history};
 use crate::runner::{Crash, Failure, crashes, random_crash_mode, run};
 use corriere_tests::random::{Random, env_u64};
 
@@ -116,4 +116,54 @@ fn broker_recovers_from_repeated_crashes_during_a_long_workload() {
         coverage.add(&Case { seed, length, crashes }.assert_no_violation().0);
     }
     coverage.assert_complete();
+}
+
+/// Returns a history with a local and an XA transaction that are each larger than memory.
+fn large_transactions() -> Vec<Action> {
+    let (local, xa) = (Pick(0), Pick(1));
+    let definition = Some((Target::Topic, false, None));
+    let mut actions = vec![
+        Action::Connect,
+        Action::OpenSession { connection: Pick(0), mode: TransactionMode::Local },
+        Action::OpenSession { connection: Pick(0), mode: TransactionMode::Xa },
+        Action::SubscribeDurable {
+            session: local,
+            name: 0,
+            definition,
+            prefetch: 1,
+            maximum_redeliveries: 6,
+        },
+        Action::Write,
+    ];
+    for (session, end) in [(local, Action::Commit { session: local }), (xa, Action::Prepare { session: xa })]
+    {
+        for target in [Target::Topic, Target::All].repeat(4) {
+            let send =
+                Action::Send { session, target, priority: 4, persistent: true, size: 4_000, ttl_ms: None };
+            actions.extend([send, Action::Write]);
+        }
+        actions.extend([end, Action::Write]);
+    }
+    actions.extend([
+        Action::ResolvePrepared { prepared: Pick(0), connection: Pick(0), commit: true },
+        Action::Write,
+    ]);
+    actions
+}
+
+#[test]
+fn transactions_larger_than_memory_are_atomic_across_a_crash_at_any_point() {
+    let actions = large_transactions();
+    let run_with = |crashes: &[Crash]| {
+        run(new_disk(DEFAULT_SEED), &actions, crashes).unwrap_or_else(|failure| {
+            panic!("{crashes:?}\n\ntrace:\n{}\n\n{}", failure.log.join("\n"), failure.text)
+        })
+    };
+    let (coverage, operations) = run_with(&[]);
+    assert_eq!(coverage.paged_transactions, 2);
+    for operation in 1..=operations {
+        for crash_mode in [CrashMode::Process, CrashMode::PowerCut { seed: operation }] {
+            run_with(&[Crash { operation, crash_mode, seed: operation }]);
+        }
+    }
 }

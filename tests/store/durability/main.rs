@@ -19,6 +19,7 @@ mod fidelity;
 mod full_disk;
 mod full_store;
 mod large_bodies;
+mod large_transactions;
 mod lifetime_stats;
 mod long_backlog;
 mod long_transactions;

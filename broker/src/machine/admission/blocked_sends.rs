@@ -43,7 +43,6 @@ pub(crate) struct Demand {
     /// Whether the sending session had unsettled deliveries. If so, the broker assumes that the send comes
     /// from a running message handler.
     pub(crate) is_from_handler: bool,
-    pub(crate) is_persistent: bool,
 }
 
 #[derive(Debug)]

@@ -74,6 +74,8 @@ pub(crate) struct Consumer {
     /// The size of the most recently dispatched message, used to estimate the size of future messages.
     last_size: u64,
     written_through: u64,
+    /// The last delivery whose body may be paged out.
+    released_through: u64,
 }
 
 /// A consumer's state for one of the queues that it receives from.
@@ -148,6 +150,7 @@ impl Consumer {
             buffered_bytes: 0,
             last_size: 1,
             written_through: 0,
+            released_through: 0,
         }
     }
 
@@ -491,15 +494,23 @@ impl Consumer {
         }
     }
 
-    /// Records that all deliveries up to `number` were written to the network. Calls `each` once for every
-    /// delivery that was not already marked as written.
-    pub(crate) fn mark_written(&mut self, number: u64, mut each: impl FnMut(EntryKey)) {
+    /// Records that all deliveries up to `number` were written to the network.
+    pub(crate) fn mark_written(&mut self, number: u64) {
         for (written, unacked) in
             self.unacked.range_mut(self.written_through + 1..).take_while(|(it, _)| **it <= number)
         {
             self.written_through = *written;
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-            each(unacked.at);
+        }
+    }
+
+    /// Calls `release` for each unsettled delivery up to `number` that no earlier call has covered.
+    pub(crate) fn release_bodies(&mut self, number: u64, mut release: impl FnMut(EntryKey)) {
+        for (released, unacked) in
+            self.unacked.range(self.released_through + 1..).take_while(|(it, _)| **it <= number)
+        {
+            self.released_through = *released;
+            release(unacked.at);
         }
     }
 

@@ -35,12 +35,21 @@ impl RetainedMessages {
         Self { budget_bytes: memory_limit / BUDGET_DIVISOR, ..Self::default() }
     }
 
+    pub(crate) fn budget_bytes(&self) -> u64 {
+        self.budget_bytes
+    }
+
+    /// Returns whether the publisher asks for `message` to be retained.
+    pub(crate) fn is_flagged(message: &Message) -> bool {
+        // Text protocols can send the property only as a string.
+        matches!(message.property::<bool>(RETAIN), Ok(Some(true)))
+    }
+
     /// Retains a message that was published to `topic`, if the message has the `RETAIN` property or `count`
     /// is not zero. `count` is the number of recent messages that the topic's policy retains. Returns `false`
     /// if a message had to be dropped to stay within the memory budget.
     pub(crate) fn record(&mut self, topic: &Destination, message: &Arc<Message>, count: u32) -> bool {
-        // Text protocols can send the property only as a string.
-        let is_flagged = matches!(message.property::<bool>(RETAIN), Ok(Some(true)));
+        let is_flagged = Self::is_flagged(message);
         if !is_flagged && count == 0 {
             return true;
         }

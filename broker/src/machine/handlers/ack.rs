@@ -37,7 +37,7 @@ impl Machine {
         consumer.mark_delivered_by(ack);
         let mut is_transacted = false;
         match &ack.kind {
-            AckKind::Delivered => {}
+            AckKind::Delivered => self.release_delivered(key, ack.last),
             AckKind::Standard | AckKind::Individual | AckKind::Unmatched => match &ack.transaction {
                 Some(transaction) => {
                     is_transacted = true;
@@ -202,6 +202,7 @@ impl Machine {
         }
         let consumer = self.clients.try_consumer(key)?;
         consumer.mark_delivered_through(number);
+        self.release_delivered(key, number);
         self.attempts.mark_dirty(key);
         self.schedule_consumer(key);
         Ok(())

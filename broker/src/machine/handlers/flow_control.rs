@@ -53,7 +53,6 @@ impl Machine {
         Some(Demand {
             destination: send.message.headers().destination.clone().expected()?,
             size: send.message.size() as u64,
-            is_persistent: send.message.headers().is_persistent(),
             is_from_handler: self.clients.session_has_unacked(request.producer_key()),
         })
     }
@@ -189,6 +188,13 @@ impl Machine {
         let Some(blocked) = self.admission.remove(number).expected() else { return };
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
+    }
+
+    /// Fails a blocked send with `error`, and marks its transaction, if any, rollback-only.
+    pub(super) fn reject_blocked_send(&mut self, number: u64, error: &ProviderError) {
+        if let Some(transaction) = self.cancel_blocked_send(number, error.clone()) {
+            self.fail_transaction(&transaction, error);
+        }
     }
 
     fn reject_full(&mut self, blocked: &BlockedSend, resource: Resource) {

@@ -1,21 +1,19 @@
 //! Checks sends against the memory and destination limits, and applies the [`FullPolicy`] when a limit is
 //! reached.
 //!
-//! Broker memory is divided into a shared pool and a reserve. Most sends use the shared pool and are admitted
-//! in arrival order. Some sends get extra headroom, so that one full destination cannot block all others:
+//! Sends are admitted in arrival order while memory is free. There are two exceptions:
 //!
-//! - A send to a destination with low memory usage may also use the reserve.
-//! - A send from an application's message handler may exceed a limit by 50% before it blocks. The handler
-//!   could otherwise deadlock, because it acknowledges its input message only after the send completes.
-//! - A send to an empty destination may raise memory usage to twice the limit. This applies only if the
-//!   sender is a message handler or the destination has an idle consumer. The final stage of a pipeline can
-//!   thus proceed even if earlier stages have used up all other headroom.
+//! - The *reserve* is the part of the limit that only destinations with low memory usage may use, so that a
+//!   full destination does not block the others.
+//! - The *overdraft* lets a send that a consumer is waiting for use up to twice a limit. Above all, this is a
+//!   handler's send: the handler acknowledges its input only afterwards, so blocking it could deadlock.
 
 use std::collections::VecDeque;
 
 use corriere_core::Destination;
-use corriere_core::provider::{Cause, Event};
+use corriere_core::provider::{Cause, Event, ProviderError};
 
+use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::cache::{HEADER_BYTES, ReleasePlan};
@@ -27,6 +25,9 @@ use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
 use crate::store::RemoveReason;
+
+/// The multiple of a limit that the overdraft can reach.
+const OVERDRAFT_FACTOR: u64 = 2;
 
 impl Machine {
     /// Chooses the one destination whose limits decide whether a send is admitted, and returns the part of
@@ -74,24 +75,32 @@ impl Machine {
             return Some(limit);
         }
         self.page_out_for(demand.size);
-        let fits = (!is_memory_claimed && self.cache.fits(demand.size)) || self.fits_reserve(demand, target);
+        if demand.is_from_handler && !self.fits_reserve_or_overdraft(demand, target) {
+            // Consumers never wait for memory, so what they have prefetched can exceed even the overdraft.
+            self.release_prefetched();
+        }
+        let fits = (!is_memory_claimed && self.cache.fits(demand.size))
+            || self.fits_reserve_or_overdraft(demand, target);
         (!fits).then_some(Limit::BrokerMemory)
     }
 
     fn reached_destination_limit(&mut self, demand: &Demand, target: Target) -> Option<Limit> {
         let limits = self.destinations.limits(&demand.destination, Some(target));
-        let has_headroom = demand.is_from_handler && limits.full_policy == FullPolicy::Block;
-        let allowed = |limit| if has_headroom { with_headroom(limit) } else { limit };
-        if let Some(limit) = limits.max_messages.filter(|_| limits.full_policy != FullPolicy::DropOldest) {
+        if let Some(limit) = limits.max_messages
+            && limits.full_policy != FullPolicy::DropOldest
+        {
             let length =
                 self.destinations.queues_of(target).map(|it| it.backlog().deliverable()).max().unwrap_or(0);
-            if length + self.destinations.incoming(target) >= allowed(limit) {
+            if length + self.destinations.incoming(target) >= allowance(limit, demand, limits.full_policy) {
                 return Some(Limit::DestinationLength(limit));
             }
         }
         let limit = limits.memory_limit?;
-        // The last regular send can exceed the limit by one message, which must not use up the headroom.
-        let allowed = allowed(limit).saturating_add(if has_headroom { demand.size } else { 0 });
+        let mut allowed = allowance(limit, demand, limits.full_policy);
+        if allowed > limit {
+            // The last regular send can exceed the limit by one message, which must not use up the overdraft.
+            allowed = allowed.saturating_add(demand.size);
+        }
         while self.cache.used_by(target) >= allowed {
             if !self.transactions.page_out_one(&mut self.cache) {
                 return Some(Limit::DestinationMemory(limit));
@@ -100,25 +109,52 @@ impl Machine {
         None
     }
 
-    fn fits_reserve(&self, demand: &Demand, target: Option<Target>) -> bool {
-        let (used, limit) = (self.cache.used(), self.cache.limit());
+    fn fits_reserve_or_overdraft(&self, demand: &Demand, target: Option<Target>) -> bool {
         let held = target.map_or(0, |target| self.cache.used_by(target));
-        let queues = || target.into_iter().flat_map(|target| self.destinations.queues_of(target));
-        let is_empty = |queue: &Queue| queue.backlog().deliverable() == 0;
-        let handler_limit =
-            || if queues().all(is_empty) { limit.saturating_mul(2) } else { with_headroom(limit) };
-        let has_idle_consumer = || held == 0 && queues().any(|it| is_empty(it) && it.usage().consumers() > 0);
-        if self.cache.fits_reserve(held, demand.size) || (used / 2 < limit && has_idle_consumer()) {
+        if self.cache.fits_reserve(held, demand.size) {
             return true;
         }
-        // Inputs that were paged in for many handlers can exceed every reserve. Their sends then proceed one at a
-        // time, if the message will leave memory again.
-        let to = &demand.destination;
-        let is_pageable = demand.is_persistent && !to.is_topic() && !to.is_temporary();
-        let will_leave_memory =
-            || has_idle_consumer() || (is_pageable && (held == 0 || !self.writes.has_appends_in_flight()));
-        demand.is_from_handler
-            && (used + demand.size <= handler_limit() || (self.pager.is_enabled() && will_leave_memory()))
+        let is_awaited =
+            demand.is_from_handler || (held == 0 && target.is_some_and(|it| self.has_idle_consumer(it)));
+        // A destination leaves as much of the overdraft unused as it holds, so the next stage of a pipeline
+        // finds room. The cap leaves some overdraft to a handler that sends to its own, full queue.
+        let limit = self.cache.limit();
+        let ceiling = limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2);
+        is_awaited && self.cache.used() + demand.size <= ceiling
+    }
+
+    fn has_idle_consumer(&self, target: Target) -> bool {
+        let is_idle = |queue: &Queue| queue.backlog().deliverable() == 0 && queue.usage().consumers() > 0;
+        self.destinations.queues_of(target).any(is_idle)
+    }
+
+    /// Returns the error for a blocked send whose own transaction fills `limit`. Waiting is then pointless,
+    /// because the transaction releases nothing before its commit, which waits for the send.
+    fn oversized_transaction(&self, number: u64, demand: &Demand, limit: Limit) -> Option<ProviderError> {
+        let (blocked, _) = self.admission.memory_waiters().get(number)?;
+        let key = blocked.transaction()?;
+        let sends = self.transactions.get(&key)?.sends();
+        let target = self.destinations.find(&demand.destination);
+        let allowed = |limit| allowance(limit, demand, FullPolicy::Block);
+        let can_free_memory = self.pager.is_enabled() && sends.is_being_stored();
+        let is_filled = match limit {
+            Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
+            _ if can_free_memory => false,
+            Limit::DestinationMemory(limit) => sends.holds_bytes_for(target?, allowed(limit)),
+            Limit::BrokerMemory => {
+                sends.bytes() > 0 && sends.bytes() + demand.size > self.cache.shared_limit()
+            }
+        };
+        if !is_filled {
+            return None;
+        }
+        let (to, reached) = (public_name(&demand.destination), self.describe_limit(limit));
+        let mut reason =
+            format!("its sends to {to} do not fit: {reached}; commit more often or raise the limit");
+        if self.pager.spills().is_none() && !matches!(limit, Limit::DestinationLength(_)) {
+            reason.push_str(", or set `broker.data_directory`");
+        }
+        Some(rolled_back(&key, &reason))
     }
 
     /// Applies the destination's [`FullPolicy`] to each send that is still blocked. Depending on the policy,
@@ -139,10 +175,19 @@ impl Machine {
                     return true;
                 }
                 Some(FullPolicy::DropOldest) if self.evict_for(&whole, limit) => {
-                    self.admission.remove(number).into_iter().for_each(|blocked| self.admit(blocked));
+                    if let Some(blocked) = self.admission.remove(number) {
+                        self.admit(blocked);
+                    }
                     return true;
                 }
-                Some(_) => self.warn_full(&demand.destination, limit, "producer blocked"),
+                Some(_) => {
+                    if let Some(error) = self.oversized_transaction(number, &demand, limit) {
+                        self.warn_full(&demand.destination, limit, "rejecting a transaction");
+                        self.reject_blocked_send(number, &error);
+                        return true;
+                    }
+                    self.warn_full(&demand.destination, limit, "producer blocked");
+                }
             }
         }
         false
@@ -216,7 +261,8 @@ impl Machine {
     fn choose_victims(&self, demand: &Demand) -> Option<Vec<EntryKey>> {
         let target = self.destinations.find(&demand.destination)?;
         let own_limit = self.destinations.limits(&demand.destination, Some(target)).memory_limit;
-        let (held, has_reserve) = (self.cache.used_by(target), self.fits_reserve(demand, Some(target)));
+        let (held, has_reserve) =
+            (self.cache.used_by(target), self.fits_reserve_or_overdraft(demand, Some(target)));
         let fits_after = |freed: u64| {
             own_limit.is_none_or(|limit| held.saturating_sub(freed) < limit)
                 && (has_reserve
@@ -380,7 +426,11 @@ impl Machine {
     }
 }
 
-/// Returns `limit` plus the extra headroom allowed for sends from message handlers.
-fn with_headroom(limit: u64) -> u64 {
-    limit.saturating_add(limit.div_ceil(2))
+/// Returns how much of a destination's `limit` a send may use. Only a policy that blocks needs an overdraft.
+fn allowance(limit: u64, demand: &Demand, policy: FullPolicy) -> u64 {
+    if demand.is_from_handler && policy == FullPolicy::Block {
+        limit.saturating_mul(OVERDRAFT_FACTOR)
+    } else {
+        limit
+    }
 }

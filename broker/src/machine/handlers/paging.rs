@@ -3,7 +3,7 @@
 //! - Bodies are paged out when memory usage exceeds half of the limit, when too many bodies are in memory, or
 //!   when a send would otherwise block.
 //! - Uncommitted messages are paged out first, so a transaction can be larger than memory. Idle messages are
-//!   paged out next, newest first.
+//!   paged out next, newest first. Uncommitted topic messages follow only if a send would block.
 //! - Bodies are paged in for dispatch and for dead-lettering. While the first message in a queue is being
 //!   paged in, only higher-priority messages can be dispatched.
 //! - A message that cannot be read from the store is quarantined and skipped.
@@ -13,9 +13,11 @@ use std::sync::Arc;
 
 use corriere_core::Message;
 
+use crate::machine::admission::Limit;
 use crate::machine::cache::SpillState;
+use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey, TransactionKey};
 use crate::machine::io::QuarantinedMessage;
 use crate::machine::paging::Load;
 use crate::machine::queue::{Entry, EntryState};
@@ -39,7 +41,13 @@ impl Machine {
         }
         while self.cache.exceeds_paging_threshold() && self.page_out_one() {}
         let needed = self.admission.shortage().and_then(|shortage| shortage.bytes_needed);
-        needed.into_iter().for_each(|size| self.page_out_for(size));
+        if let Some(size) = needed {
+            self.page_out_for(size);
+        }
+        for key in self.transactions_at_destination_limit() {
+            while self.bind_next(&key) {}
+            while self.transactions.page_out_one(&mut self.cache) {}
+        }
         self.spill_excess(needed);
         self.cache.used() < used_before && !self.admission.memory_waiters().is_empty()
     }
@@ -70,16 +78,63 @@ impl Machine {
     /// network. Their bodies can now be paged out.
     pub(super) fn mark_written(&mut self, key: ConsumerKey, number: u64) {
         let Some(consumer) = self.clients.consumer_mut(key) else { return };
-        consumer.mark_written(number, |at| {
-            self.destinations.entry_mut(at).into_iter().for_each(Entry::mark_written);
-            self.pager.mark_idle(at);
-        });
+        consumer.mark_written(number);
+        self.release_delivered(key, number);
         self.schedule_consumer(key);
+    }
+
+    /// Allows the bodies of the consumer's deliveries up to `number` to be paged out, so that a client can
+    /// leave more messages unacknowledged than fit in memory.
+    pub(super) fn release_delivered(&mut self, key: ConsumerKey, number: u64) {
+        if !self.pager.is_enabled() {
+            return;
+        }
+        let Some(consumer) = self.clients.consumer_mut(key) else { return };
+        consumer.release_bodies(number, |at| {
+            if let Some(entry) = self.destinations.entry_mut(at) {
+                entry.release_body();
+                self.pager.mark_idle(at);
+            }
+        });
+    }
+
+    /// Allows the bodies of all dispatched messages to be paged out. This is a last resort, because a body
+    /// in a prefetch buffer still uses memory, which then no longer slows the producers.
+    ///
+    /// The bodies leave memory after the next dispatch pass. Paging out earlier would also evict the messages
+    /// that were just loaded for that pass, and they would be loaded again without end.
+    pub(super) fn release_prefetched(&mut self) {
+        if !self.pager.is_enabled() {
+            return;
+        }
+        for key in self.clients.all_consumers().map(Consumer::key).collect::<Vec<_>>() {
+            self.release_delivered(key, u64::MAX);
+        }
     }
 
     /// Pages out messages until `size` more bytes fit in memory or nothing more can be paged out.
     pub(super) fn page_out_for(&mut self, size: u64) {
-        while !self.cache.fits(size) && self.page_out_one() {}
+        while !self.cache.fits(size) && self.pager.is_enabled() {
+            if !self.page_out_one() {
+                let Some(key) = self.transactions.next_bindable() else { return };
+                self.bind_next(&key);
+            }
+        }
+    }
+
+    /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none.
+    pub(super) fn bind_next(&mut self, key: &TransactionKey) -> bool {
+        self.transactions.bind_next(key, &self.destinations, &self.retained, &mut self.cache)
+    }
+
+    /// Returns the transactions that wait for the memory limit of a destination, which their own earlier sends
+    /// may be using.
+    pub(super) fn transactions_at_destination_limit(&mut self) -> Vec<TransactionKey> {
+        let Some(shortage) = self.admission.shortage() else { return Vec::new() };
+        let sends = shortage.sends.iter().filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
+        let numbers: Vec<u64> = sends.map(|(number, _)| *number).collect();
+        let waiters = self.admission.memory_waiters();
+        numbers.into_iter().filter_map(|number| waiters.get(number)?.0.transaction()).collect()
     }
 
     fn page_out_one(&mut self) -> bool {

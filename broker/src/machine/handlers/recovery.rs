@@ -143,16 +143,10 @@ impl Machine {
             if let Some(target) = target {
                 self.dedup.mark_in_doubt(&id);
                 let message = MessageRef::recovered(message, target);
-                work.sends.push((
-                    RoutedMessage {
-                        target,
-                        message,
-                        copies: Vec::new(),
-                        forwards: Vec::new(),
-                        _usage: self.destinations.add_incoming(target),
-                    },
-                    id,
-                ));
+                let _usage = self.destinations.add_incoming(target);
+                let routed =
+                    RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), _usage };
+                work.sends.push_recovered(routed, id);
             }
         }
         let acknowledged = prepared.acknowledged.iter().filter_map(|id| *acks.get(id)?);

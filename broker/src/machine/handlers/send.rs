@@ -12,9 +12,10 @@ use corriere_core::Message;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
 
 use super::routing::check_sendable;
+use super::transaction::rolled_back;
 use crate::internal;
 use crate::machine::admission::{DuplicateKey, Original, SendRequest};
-use crate::machine::cache::{MessageRef, RoutedMessage};
+use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, transaction_key};
@@ -29,12 +30,14 @@ impl Machine {
         request: RequestId,
         mut send: SendMessage,
     ) -> Result<(), ProviderError> {
-        self.validate_send(connection, &send)
-            .inspect_err(|error| self.transactions.fail(connection, send.transaction.as_ref(), error))?;
+        self.validate_send(connection, &send).inspect_err(|error| {
+            self.fail_active_transaction(connection, send.transaction.as_ref(), error)
+        })?;
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
-        self.divert_if_scheduled(&mut send.message)
-            .inspect_err(|error| self.transactions.fail(connection, send.transaction.as_ref(), error))?;
+        self.divert_if_scheduled(&mut send.message).inspect_err(|error| {
+            self.fail_active_transaction(connection, send.transaction.as_ref(), error)
+        })?;
         let request = self.admission.register(connection, request, &send, self.context.now());
         if !self.handle_duplicate(request, &send) {
             match self.missing_resource(&request, &send) {
@@ -46,8 +49,10 @@ impl Machine {
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
-        if let Some(transaction) = &send.transaction {
-            self.transactions.active(connection, transaction)?;
+        if let Some(id) = &send.transaction
+            && let Some(reason) = self.transactions.active(connection, id)?.failure()
+        {
+            return Err(rolled_back(&transaction_key(connection, id), &reason));
         }
         if !self.clients.has_producer((connection, send.producer)) {
             return Err(not_found("producer", send.producer));
@@ -123,7 +128,7 @@ impl Machine {
     /// Routes a message that has passed flow control. A transacted message is added to its transaction. A
     /// non-transacted message is persisted if necessary and then enqueued.
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
-        let message = send.message;
+        let (message, used_before) = (send.message, self.cache.used());
         let routed = self.route_send(Arc::clone(&message), request.connection);
         let Some((routed, id)) = routed.zip(message.headers().message_id.as_ref()).expected() else {
             return self.confirm(request.id, Err(no_destination()));
@@ -138,14 +143,15 @@ impl Machine {
                 self.writes.record(append);
             }
             // Each destination's copy is paged out separately.
-            for routed in routed.split() {
-                let stored = routed.message.id();
-                let is_stored = self.destinations.stored_copies(&routed).next().is_some();
-                transaction.add_send(routed, is_stored.then(|| id.clone()));
-                if is_stored {
-                    self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
+            let parts = routed.split().map(|routed| {
+                if self.destinations.stored_copies(&routed).next().is_none() {
+                    return (routed, None);
                 }
-            }
+                let stored = routed.message.id();
+                self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
+                (routed, Some(id.clone()))
+            });
+            self.transactions.add_send(&key, self.cache.used() - used_before, parts);
         } else {
             if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
                 self.dedup.begin_storing(id.clone());
@@ -254,7 +260,13 @@ impl Machine {
         let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release(message) };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
+        let (id, spill_state) = (message.id(), message.spill_state());
         let at = key.at(queue.push(message, reason));
+        if spill_state == SpillState::Writing
+            && let Some(spills) = self.pager.spills_mut().expected()
+        {
+            spills.committed.insert(id, at);
+        }
         if self.scheduler.excludes(key) && queue.destination().is_topic() {
             return self.delete(at, RemoveReason::Discarded);
         }

@@ -175,7 +175,7 @@ impl Machine {
             Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
             Command::Acknowledge(ack) => {
                 let is_transacted = self.acknowledge(connection, &ack).inspect_err(|error| {
-                    self.transactions.fail(connection, ack.transaction.as_ref(), error);
+                    self.fail_active_transaction(connection, ack.transaction.as_ref(), error);
                 })?;
                 if is_transacted {
                     // Only the commit has to wait for the store.
@@ -210,7 +210,7 @@ impl Machine {
                 self.transactions.begin(connection, connection_id, transaction)?;
             }
             Command::SetRollbackOnly { transaction, reason } => {
-                self.transactions.fail(connection, Some(&transaction), &reason);
+                self.fail_active_transaction(connection, Some(&transaction), &reason);
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
@@ -329,7 +329,7 @@ impl Machine {
                 OnStored::DuplicateId(key) => self.settle_duplicate_id(key, outcome.is_ok()),
                 OnStored::TransactedSend { transaction, stored } if outcome.is_ok() => {
                     if self.pager.is_enabled() {
-                        self.transactions.allow_page_out(transaction, stored);
+                        self.transactions.on_send_stored(transaction, stored);
                     }
                 }
                 OnStored::TransactedSend { transaction, .. } | OnStored::TransactedAck { transaction } => {

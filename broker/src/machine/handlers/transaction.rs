@@ -8,12 +8,14 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{TransactionId, Xid};
 
+use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
-use crate::machine::queue::Failure;
+use crate::machine::queue::{Failure, Queue};
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck, Transaction};
+use crate::machine::uncommitted::UncommittedSend;
 use crate::status::{BranchState, Resolution};
 use crate::store::{EnqueueReason, RemoveReason};
 
@@ -39,7 +41,7 @@ impl Machine {
                     }
                 }
             }
-            self.dedup.mark_in_doubt(transaction.work().sends.iter().flat_map(|(_, id)| id));
+            self.dedup.mark_in_doubt(transaction.sends().ids());
             self.writes.record(operation);
             self.writes.on_complete(OnStored::Decision { transaction: key.clone(), decision, request });
         } else if decision == Decision::Prepare && transaction.is_empty() {
@@ -50,12 +52,36 @@ impl Machine {
         }
     }
 
-    /// Marks a transaction rollback-only. If the client has already requested a commit or prepare, rolls back
-    /// immediately.
+    /// Marks a transaction rollback-only and fails its blocked sends. If the client has already requested a
+    /// commit or prepare, rolls back immediately.
     pub(super) fn fail_transaction(&mut self, key: &TransactionKey, error: &ProviderError) {
-        if let Some(transaction) = self.transactions.get_mut(key) {
-            transaction.set_rollback_only(error);
-            self.advance_transaction(key);
+        match error {
+            ProviderError::RolledBack { reason, .. } => self.set_rollback_only(key, reason),
+            _ => self.set_rollback_only(key, &error.to_string()),
+        }
+    }
+
+    fn set_rollback_only(&mut self, key: &TransactionKey, reason: &str) {
+        let Some(transaction) = self.transactions.get_mut(key) else { return };
+        transaction.set_rollback_only(&reason);
+        for number in transaction.blocked_sends().clone() {
+            self.cancel_blocked_send(number, rolled_back(key, reason));
+        }
+        self.advance_transaction(key);
+    }
+
+    /// Marks a transaction rollback-only because one of its commands was rejected. Has no effect unless
+    /// `connection` can still add work to the transaction.
+    pub(super) fn fail_active_transaction(
+        &mut self,
+        connection: ConnectionKey,
+        id: Option<&TransactionId>,
+        error: &impl ToString,
+    ) {
+        if let Some(id) = id
+            && self.transactions.active(connection, id).is_ok()
+        {
+            self.set_rollback_only(&transaction_key(connection, id), &error.to_string());
         }
     }
 
@@ -98,14 +124,33 @@ impl Machine {
             self.schedule_consumer(key);
             self.remove_consumer_if_finished(key);
         }
-        for (routed, id) in work.sends {
+        for UncommittedSend { routed, id, is_bound, .. } in work.sends.into_vec() {
             if let Some(id) = id {
                 self.dedup.clear_in_doubt(&id);
                 self.dedup.record_stored(&id);
             }
-            self.enqueue_routed(routed, EnqueueReason::Sent, work.origin);
+            if is_bound {
+                self.enqueue_bound(routed);
+            } else {
+                self.enqueue_routed(routed, EnqueueReason::Sent, work.origin);
+            }
         }
         self.confirm(request, Ok(Confirmation::Done));
+    }
+
+    /// Enqueues a topic message whose subscribers were chosen before the commit.
+    fn enqueue_bound(&mut self, routed: RoutedMessage) {
+        for (queue, copy) in routed.copies {
+            if self.destinations.queue(queue).is_some_and(Queue::is_closed) {
+                self.cache.release(copy);
+            } else {
+                self.enqueue(queue, copy, EnqueueReason::Sent);
+            }
+        }
+        if let Some(body) = routed.message.body() {
+            self.retain(routed.target, body);
+        }
+        self.cache.release(routed.message);
     }
 
     fn reject_decision(&mut self, key: &TransactionKey, request: RequestId, reason: &str) {
@@ -195,10 +240,10 @@ impl Machine {
         }
         let was_in_doubt = transaction.is_in_doubt();
         let mut work = transaction.into_work();
-        for (routed, id) in work.sends {
+        for UncommittedSend { routed, id, .. } in work.sends.into_vec() {
             // Clear the message's in-doubt flag only if this transaction set it. Another transaction may have
             // sent the same message.
-            if let Some(id) = id.filter(|_| was_in_doubt) {
+            if was_in_doubt && let Some(id) = id {
                 self.dedup.clear_in_doubt(&id);
             }
             self.cache.release_routed(routed);
@@ -233,6 +278,6 @@ impl Machine {
     }
 }
 
-fn rolled_back(key: &TransactionKey, reason: &str) -> ProviderError {
+pub(super) fn rolled_back(key: &TransactionKey, reason: &str) -> ProviderError {
     ProviderError::RolledBack { transaction: key.1.to_string(), reason: reason.to_owned() }
 }

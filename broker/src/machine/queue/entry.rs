@@ -68,9 +68,8 @@ pub(crate) struct Entry {
     pub(super) is_loading: bool,
     /// Whether the message was recovered from the store and has not been dispatched since.
     pub(super) is_recovered: bool,
-    /// Whether the message has been written to the consumer's socket for the current delivery. If so, the
-    /// delivery no longer needs the body to be in memory.
-    pub(super) is_written: bool,
+    /// Whether the current delivery no longer needs the body, because the client has it.
+    pub(super) is_body_released: bool,
     /// The number of deliveries that reached the application and were not acknowledged. For a scheduled job,
     /// this is the number of times that the job has been delivered.
     pub(super) failed_deliveries: u32,
@@ -93,7 +92,7 @@ impl Entry {
             not_before: Timestamp(0),
             is_loading: false,
             is_recovered: false,
-            is_written: false,
+            is_body_released: false,
             failed_deliveries: 0,
             conversion_failed: false,
             possibly_delivered: false,
@@ -173,11 +172,11 @@ impl Entry {
 
     /// Returns `true` if the message body is in memory and is not referenced by an in-flight delivery.
     pub(crate) fn has_idle_body(&self) -> bool {
-        (self.state != EntryState::InFlight || self.is_written) && !self.is_paged_out()
+        (self.state != EntryState::InFlight || self.is_body_released) && !self.is_paged_out()
     }
 
-    pub(crate) fn mark_written(&mut self) {
-        self.is_written = true;
+    pub(crate) fn release_body(&mut self) {
+        self.is_body_released = true;
     }
 
     pub(crate) fn set_spill_state(&mut self, state: SpillState, cache: &mut MessageCache) {

@@ -392,7 +392,7 @@ impl Queue {
         let (mut message, group) = (Arc::clone(entry.body()?), entry.group);
         let was_ready = entry.state == EntryState::Ready;
         entry.is_recovered = false;
-        entry.is_written = false;
+        entry.is_body_released = false;
         self.stats.redelivered += u64::from(entry.delivery_count() > 1);
         self.backlog.set_state(position, EntryState::InFlight);
         if was_ready {

@@ -22,6 +22,7 @@ impl Harness {
         let session = &mut self.clients.sessions[session];
         let (connection, transaction) = (session.connection, session.transaction.take()?);
         let name = self.transaction_key(connection, &transaction);
+        self.coverage.paged_transactions += u64::from(self.machine.bound_sends(connection, &transaction) > 0);
         Some((connection, transaction, name))
     }
 

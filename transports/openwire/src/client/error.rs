@@ -83,6 +83,10 @@ pub(super) fn to_provider_error(
         {
             ProviderError::InvalidDestination { destination: to_text(destination.as_ref()), reason }
         }
+        (Some(JavaException::TransactionRolledBack), RequestContext::Send { message_id, .. }) => {
+            let transaction = format!("of message {}", to_text(message_id.as_ref()));
+            ProviderError::RolledBack { transaction, reason }
+        }
         (Some(JavaException::Xa), RequestContext::Xa(branch)) => match xa_code {
             XaCode::RolledBack => ProviderError::RolledBack { transaction: branch.clone(), reason },
             code => ProviderError::Xa { code, reason },
