@@ -32,8 +32,9 @@ export function destinationLink(destination) {
 }
 
 /** Returns the badges that summarise the state of a queue or topic. */
-export function stateBadges({ stalls, rates, counts, dead_letter_queue }) {
+export function stateBadges({ stalls, rates, counts, dead_letter_queue, suppressed_duplicates }) {
   if (stalls.length > 0) return stalls.map(({ reason, detail }) => badge(STALL_LABELS[reason], "warning", detail));
+  if (suppressed_duplicates && counts.pending > 0) return badge("Duplicates");
   if (dead_letter_queue && counts.pending > 0) return badge("Dead letters", "danger");
   return rates.enqueued + rates.acknowledged + counts.in_flight > 0 ? badge("Active", "success") : badge("Idle");
 }

@@ -6,6 +6,8 @@ use corriere_core::{DestinationPattern, RedeliveryOverrides};
 
 /// The placeholder for the source destination in the name of a dead-letter queue.
 pub(crate) const SOURCE_PLACEHOLDER: &str = "{name}";
+/// The suffix that turns the name of a dead-letter queue into that of its queue for suppressed duplicates.
+pub(crate) const DUPLICATES_SUFFIX: &str = ".suppressed-duplicates";
 
 /// Settings for the queues or topics that match a pattern. Unset fields fall back to the broker's
 /// configuration.
@@ -35,6 +37,8 @@ pub struct DestinationPolicy {
     /// If set, each matching queue or subscription is a last-value queue keyed by this message property. A
     /// new message replaces the waiting message that has the same property value.
     pub last_value_key: Option<String>,
+    /// Whether a duplicate id that one user has sent also suppresses the sends of other users. Default: `false`.
+    pub share_duplicate_ids: bool,
     /// Limits that apply to each matching destination separately.
     pub limits: DestinationLimits,
 }
@@ -90,6 +94,7 @@ impl DestinationPolicy {
             dead_letter_queue: None,
             dead_letter_expiration: None,
             last_value_key: None,
+            share_duplicate_ids: false,
             limits: DestinationLimits::default(),
         }
     }

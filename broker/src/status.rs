@@ -44,6 +44,15 @@ pub struct DestinationStatus {
     pub wait_reasons: Vec<WaitReason>,
 }
 
+impl DestinationStatus {
+    /// Returns whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java client
+    /// rejected after a failover because it had already received them.
+    #[must_use]
+    pub fn holds_suppressed_duplicates(&self) -> bool {
+        self.is_dead_letter_queue && self.destination.name().ends_with(crate::policy::DUPLICATES_SUFFIX)
+    }
+}
+
 /// The reason why the broker cannot dispatch or accept a message.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub enum WaitReason {

@@ -1,32 +1,30 @@
 //! Identifiers for connections, sessions, producers, subscriptions, messages and transactions.
 
 use std::fmt;
+use std::hash::{BuildHasher, RandomState};
 use std::process;
 use std::str::FromStr;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::{Arc, LazyLock};
 
 use bytes::Bytes;
 use thiserror::Error;
 
 use crate::text::sanitize;
 
-/// A connection id, unique across hosts and restarts: `ID:<process>-<start>-<number>`.
+/// A connection id, unique across hosts and restarts: `ID:<process>-<random>-<number>`.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct ConnectionId(Arc<str>);
 
 impl ConnectionId {
-    /// Generates a new unique id in ActiveMQ's format.
+    /// Generates a new unique and unpredictable id in ActiveMQ's format.
     #[must_use]
     pub fn unique() -> Self {
         static NUMBER: AtomicU64 = AtomicU64::new(1);
-        static START: std::sync::OnceLock<u128> = std::sync::OnceLock::new();
-        let start = START.get_or_init(|| {
-            SystemTime::now().duration_since(UNIX_EPOCH).map_or(0, |since_epoch| since_epoch.as_nanos())
-        });
+        static KEY: LazyLock<RandomState> = LazyLock::new(RandomState::new);
         let number = NUMBER.fetch_add(1, Ordering::Relaxed);
-        Self(format!("ID:{}-{start:x}-{number}", process::id()).into())
+        // The operating system supplies the key of the hash, so one id reveals nothing about the next.
+        Self(format!("ID:{}-{:016x}-{number}", process::id(), KEY.hash_one(number)).into())
     }
 
     /// Wraps an id chosen by a remote peer.
@@ -84,7 +82,7 @@ pub const AMQP_NO_PREFIX: &str = "ID:AMQP_NO_PREFIX:";
 /// The id of one send, consisting of a producer id and a sequence number. It is also the `JMSMessageID`, unless
 /// the message has a [preserved id](crate::Headers::preserved_id).
 ///
-/// The string form follows ActiveMQ: `ID:<process>-<start>-<connection>:<session>:<producer>:<sequence>`.
+/// The string form follows ActiveMQ: `ID:<process>-<random>-<connection>:<session>:<producer>:<sequence>`.
 /// Everything before the last colon identifies the producer.
 ///
 /// ```
@@ -200,7 +198,8 @@ mod tests {
     }
 
     #[test]
-    fn connection_ids_are_unique() {
-        assert_ne!(ConnectionId::unique(), ConnectionId::unique());
+    fn connection_ids_differ_in_more_than_a_counter() {
+        let [first, second] = [ConnectionId::unique(), ConnectionId::unique()];
+        assert_ne!(first.as_str().split('-').nth(1), second.as_str().split('-').nth(1));
     }
 }

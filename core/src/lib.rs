@@ -7,6 +7,7 @@ pub mod advisory;
 pub mod client;
 pub mod destination;
 mod destination_pattern;
+mod discard;
 pub mod error;
 mod failover;
 pub mod id;
@@ -36,6 +37,7 @@ pub use client::{
 };
 pub use destination::{Destination, DestinationError, DestinationKind};
 pub use destination_pattern::{DestinationPattern, PatternError};
+pub use discard::DiscardReason;
 pub use error::Error;
 pub use id::{ConnectionId, MessageId, ProducerId, SessionId, SubscriptionId, TransactionId, Xid};
 pub use message::{Body, DeliveryMode, Headers, Message, MessageError, Priority, Properties, Value};

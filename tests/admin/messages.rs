@@ -108,3 +108,25 @@ async fn subscription_and_topic_are_deleted_only_when_unused() {
     client.ok("DELETE topics/news", "");
     assert_eq!(client.get("topics"), json!([]));
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn suppressed_duplicates_are_not_reported_as_dead_letters_and_their_purge_is_counted() {
+    let (app, client) = start("").await;
+    client.ok("POST queues/q/messages", r#"{"messages": [{}]}"#);
+    let session = session(&app, "").await;
+    let consumer = session.create_consumer(&queue("q")).await.unwrap();
+    let cause = Cause::failure("java.lang.Throwable: Suppressing duplicate delivery on connection");
+    next(&consumer).await.release(Release::DeadLetter { cause }).await.unwrap();
+    let duplicates = queue("DLQ.q.suppressed-duplicates");
+    wait_for_stats(app.broker().unwrap(), &duplicates, |stats| stats.pending == 1).await;
+    let (overview, metrics) = (client.get("overview"), client.call("GET /metrics", "").1);
+    assert_eq!(overview["dead_letters"], 0);
+    assert!(!metrics.contains("dead_letters{") && !metrics.contains("stalled{"), "{metrics}");
+    assert!(metrics.contains(r#"corriere_discarded_messages_total{reason="purged"} "#), "{metrics}");
+
+    client.ok("POST queues/DLQ.q.suppressed-duplicates/purge", "{}");
+    // The counters are shared with the other tests of this process.
+    assert!(
+        client.get("overview")["discarded"]["purged"].as_u64() > overview["discarded"]["purged"].as_u64()
+    );
+}

@@ -48,6 +48,9 @@ mod scheduling {}
 #[doc = include_str!("../../docs/guide/policies.md")]
 mod policies {}
 
+#[doc = include_str!("../../docs/guide/missing-messages.md")]
+mod missing_messages {}
+
 #[doc = include_str!("../../docs/guide/errors.md")]
 mod errors {}
 

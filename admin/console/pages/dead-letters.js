@@ -49,7 +49,7 @@ export function deadLetterPage() {
   // Grouping reads the messages, so the timer only reports that the groups are out of date.
   async function reload() {
     displayedCount = null;
-    const queues = (await get("queues")).filter((it) => it.dead_letter_queue && it.counts.pending > 0);
+    const queues = (await get("queues")).filter((it) => it.dead_letter_queue && !it.suppressed_duplicates && it.counts.pending > 0);
     queues.sort((a, b) => b.counts.pending - a.counts.pending);
     const content = await Promise.all(queues.slice(0, MAX_QUEUES).map(queueCard));
     if (queues.length > MAX_QUEUES) content.push(empty(`Showing the ${MAX_QUEUES} longest of ${queues.length} queues.`));

@@ -136,6 +136,7 @@ pub(super) fn describe(context: &Context, status: &DestinationStatus) -> Destina
         name: status.destination.name().to_owned(),
         temporary: status.destination.is_temporary(),
         dead_letter_queue: status.is_dead_letter_queue,
+        suppressed_duplicates: status.holds_suppressed_duplicates(),
         consumers: status.consumers,
         memory_used: status.memory_used,
         blocked_sends: status.blocked_sends,

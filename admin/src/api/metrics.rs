@@ -9,6 +9,7 @@ use std::collections::BTreeMap;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use corriere_broker::{BranchState, DestinationStatus, DurableSubscription};
+use corriere_core::DiscardReason;
 
 use super::destinations::describe;
 use crate::context::Caller;
@@ -51,6 +52,14 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     let branches = context.broker.in_doubt_branches();
     let prepared = branches.iter().filter(|it| it.state == BranchState::Prepared).count() as u64;
     text.add("broker_in_doubt_branches", "Prepared XA branches that await a decision.", [("", prepared)]);
+    if caller.principal.is_monitor() {
+        let totals = DiscardReason::ALL.iter().map(|it| (labels(&[("reason", it.name())]), it.total()));
+        text.add(
+            "discarded_messages_total",
+            "Messages dropped without being consumed or dead-lettered.",
+            totals,
+        );
+    }
     let mut by_protocol = BTreeMap::new();
     for connection in context.broker.connections() {
         *by_protocol.entry(connection.peer.map_or("vm", |peer| peer.protocol)).or_default() += 1;
@@ -71,7 +80,7 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     }
     let dead_letters = destinations
         .iter()
-        .filter(|(_, it)| it.dead_letter_queue)
+        .filter(|(_, it)| it.dead_letter_queue && !it.suppressed_duplicates)
         .map(|(labels, it)| (labels, it.counts.pending));
     text.add("destination_dead_letters", "Messages in a dead-letter queue.", dead_letters);
     let stalls = destinations.iter().flat_map(|(labels, it)| {

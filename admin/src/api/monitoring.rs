@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use axum::extract::State;
 use axum::http::StatusCode;
-use corriere_core::Destination;
+use corriere_core::{Destination, DiscardReason};
 use futures_util::FutureExt;
 
 use crate::context::{Caller, Context, missing};
@@ -69,6 +69,9 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         listeners: listeners.len(),
         ..Overview::default()
     };
+    if overview.is_monitor {
+        overview.discarded = DiscardReason::ALL.iter().map(|it| (it.to_string(), it.total())).collect();
+    }
     let history = context.history.lock();
     for status in &status.destinations {
         let rates = history.rates(&status.destination);
@@ -77,7 +80,9 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         overview.consumers += status.consumers;
         overview.pending += status.stats.pending;
         overview.in_flight += status.stats.in_flight;
-        overview.dead_letters += if status.is_dead_letter_queue { status.stats.pending } else { 0 };
+        if status.is_dead_letter_queue && !status.holds_suppressed_duplicates() {
+            overview.dead_letters += status.stats.pending;
+        }
         overview.rates.enqueued += rates.enqueued;
         overview.rates.acknowledged += rates.acknowledged;
     }

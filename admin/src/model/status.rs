@@ -1,5 +1,7 @@
 //! Responses that describe the state of the broker and the application.
 
+use std::collections::BTreeMap;
+
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -48,8 +50,11 @@ pub struct Overview {
     pub pending: u64,
     /// The number of pending messages that have been dispatched to a consumer.
     pub in_flight: u64,
-    /// The number of messages in dead-letter queues.
+    /// The number of messages in dead-letter queues, not counting suppressed duplicates.
     pub dead_letters: u64,
+    /// The number of messages that the process has discarded since it started, by reason. Empty unless
+    /// `is_monitor` is `true`.
+    pub discarded: BTreeMap<String, u64>,
     /// The number of scheduled messages. They are not included in `pending`.
     pub scheduled: u64,
     /// The message rates, summed over all destinations.
@@ -121,6 +126,9 @@ pub struct DestinationInfo {
     pub temporary: bool,
     /// Whether the destination is a dead-letter queue.
     pub dead_letter_queue: bool,
+    /// Whether this dead-letter queue holds no failures, but messages that ActiveMQ's Java client rejected
+    /// after a failover because it had already received them.
+    pub suppressed_duplicates: bool,
     /// The number of open consumers.
     pub consumers: usize,
     /// The total size of the destination's messages in memory, in bytes.

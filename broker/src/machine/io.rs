@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::id::ConnectionId;
 use corriere_core::provider::{Command, Confirmation, Dispatch, Event, ProviderError, RemotePeer};
-use corriere_core::{Destination, Message, Timestamp};
+use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
@@ -149,6 +149,8 @@ pub struct Effects {
     pub remove_spilled: Vec<StoredId>,
     /// Flow control events, to be logged.
     pub flow_warnings: Vec<FlowWarning>,
+    /// Messages that were dropped without being consumed or dead-lettered. The runtime should count and log them.
+    pub discards: Vec<Discard>,
     /// Messages that were moved to a dead-letter queue after failed delivery. The runtime should log them.
     pub dead_letters: Vec<Arc<Message>>,
     /// Messages that were quarantined in this step because they could not be read from the store. The runtime
@@ -203,6 +205,19 @@ pub struct SpillRequest {
     /// The same `Arc` in the requests of all copies that differ only in `JMSDestination`, which need to be written
     /// only once.
     pub shared: Arc<Message>,
+}
+
+/// A report of messages that were dropped without being consumed or dead-lettered.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Discard {
+    /// Why the messages were dropped.
+    pub reason: DiscardReason,
+    /// The destination of the messages.
+    pub destination: Destination,
+    /// The durable subscription that held the messages, if any.
+    pub subscription: Option<SubscriptionName>,
+    /// The number of messages.
+    pub count: u64,
 }
 
 /// A report that flow control has started to block, reject, spill or drop messages.

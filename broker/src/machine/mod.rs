@@ -33,7 +33,7 @@ mod warnings;
 
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
-    AdminAction, AdminRequest, Batch, BrowsedMessage, Effects, FlowWarning, Input, MessageOperation,
+    AdminAction, AdminRequest, Batch, BrowsedMessage, Discard, Effects, FlowWarning, Input, MessageOperation,
     QuarantinedMessage, SlotUpdate, SpillRequest,
 };
 pub use queue::BrowseCursor;

@@ -7,7 +7,7 @@ use corriere_core::provider::{Event, ProviderError};
 use super::BrokerRuntime;
 use super::recorder::Records;
 use super::state::Work;
-use crate::machine::{FlowWarning, Input, QuarantinedMessage};
+use crate::machine::{Discard, FlowWarning, Input, QuarantinedMessage};
 use crate::store::Completion;
 
 impl BrokerRuntime {
@@ -79,6 +79,14 @@ impl BrokerRuntime {
             }
             Work::FlowWarning(FlowWarning { destination, consumer, text }) => {
                 tracing::warn!(broker = self.name, %destination, consumer, "{text}");
+            }
+            Work::Discards(discards) => {
+                for Discard { reason, destination, subscription, count } in discards {
+                    match subscription {
+                        Some(name) => reason.record(format_args!("{destination}, {name}"), count),
+                        None => reason.record(destination, count),
+                    }
+                }
             }
             Work::LogDeadLetter(message) => tracing::warn!(
                 broker = self.name,

@@ -14,8 +14,8 @@ use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};
 use super::recorder::{Follows, Recorder, Records};
 use crate::machine::{
-    Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
-    RequestId, SpillRequest,
+    Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
+    QuarantinedMessage, RequestId, SpillRequest,
 };
 use crate::operation_counts::OperationCounts;
 use crate::store::{ScanRange, StoreError, StoredId, WriteBatch};
@@ -89,6 +89,7 @@ pub(super) enum Work {
     Spill(Vec<SpillRequest>),
     RemoveSpilled(Vec<StoredId>),
     FlowWarning(FlowWarning),
+    Discards(Vec<Discard>),
     LogDeadLetter(Arc<Message>),
     /// Logs that a message was quarantined because it could not be loaded.
     Quarantine(QuarantinedMessage),
@@ -171,11 +172,11 @@ impl State {
         if let Some(error) = &self.stopped {
             return Err(error.clone());
         }
-        if !self.connections.contains_key(&connection) {
-            return Err(ProviderError::ConnectionLost);
-        }
-        if matches!(command, Command::Close) {
-            self.remove_connection(connection);
+        let entry = self.connections.get_mut(&connection).ok_or(ProviderError::ConnectionLost)?;
+        match command {
+            Command::ReleaseClientId => entry.client_id = None,
+            Command::Close => self.remove_connection(connection),
+            _ => {}
         }
         Ok(())
     }
@@ -241,6 +242,9 @@ impl State {
             self.work.pending.push_back(Work::RemoveSpilled(effects.remove_spilled));
         }
         self.work.pending.extend(effects.flow_warnings.into_iter().map(Work::FlowWarning));
+        if !effects.discards.is_empty() {
+            self.work.pending.push_back(Work::Discards(effects.discards));
+        }
         self.work.pending.extend(effects.dead_letters.into_iter().map(Work::LogDeadLetter));
         self.work.pending.extend(effects.quarantined.into_iter().map(Work::Quarantine));
         for (connection, event) in effects.notifications {

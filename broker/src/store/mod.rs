@@ -15,6 +15,7 @@ use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
+pub use crate::producers::{RecentProducers, Sequences, send_id};
 pub use memory::MemoryStore;
 pub use recovered::{
     LifetimeStats, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,

@@ -7,7 +7,7 @@ use corriere_core::id::Xid;
 use corriere_core::message::Priority;
 use corriere_core::{Destination, MessageId, Timestamp};
 
-use super::{DeliveryState, Recipient, StoredId, SubscriptionName};
+use super::{DeliveryState, Recipient, Sequences, StoredId, SubscriptionName};
 
 /// The contents of a store when it was opened, without message bodies.
 #[derive(Clone, Debug, Default)]
@@ -19,9 +19,9 @@ pub struct Recovered {
     pub subscriptions: Vec<RecoveredSubscription>,
     /// In-doubt transactions, in the order they were prepared.
     pub prepared: Vec<PreparedTransaction>,
-    /// The last sequence number received from each recently active producer, used for duplicate detection.
-    /// The least recently active producer comes first.
-    pub producers: Vec<(Arc<str>, u64)>,
+    /// The [`send_id`](super::send_id)s of the committed sends of recently active producers, for duplicate
+    /// detection, in the order of [`RecentProducers::iter`](super::RecentProducers::iter).
+    pub producers: Vec<(Arc<str>, Sequences)>,
     /// The highest id ever assigned to a stored message.
     pub last_id: StoredId,
 }
@@ -114,7 +114,7 @@ pub struct PreparedTransaction {
     pub xid: Xid,
     /// The uncommitted sends and their recipients, in order. A message appears once per recipient.
     pub sends: Vec<(Recipient, RecoveredMessage)>,
-    /// The message id of each entry in `sends`, for duplicate detection.
+    /// The [`send_id`](super::send_id) of each entry in `sends`, for duplicate detection.
     pub ids: Vec<Option<MessageId>>,
     /// The messages acknowledged in the transaction. They stay in their queues until the transaction commits.
     pub acknowledged: Vec<StoredId>,

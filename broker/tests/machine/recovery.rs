@@ -266,7 +266,8 @@ fn duplicate_message_is_dropped_without_an_error() {
     let counts = harness.stats(&orders);
     assert_eq!((counts.enqueued, counts.pending, counts.duplicates), (1, 1, 2));
     assert!(counts.are_conserved());
-    let recovered = Recovered { producers: vec![(producer, 5)], ..Recovered::default() };
+    let recovered =
+        Recovered { producers: vec![(producer, [5].into_iter().collect())], ..Recovered::default() };
     let mut harness =
         Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered, true, NOW));
     let connection = harness.connect();

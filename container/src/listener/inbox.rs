@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use corriere_core::Delivery;
+use corriere_core::DiscardReason;
 use corriere_core::client::SendCapture;
 use corriere_sql::sqlx::Pool;
 use corriere_sql::{Driver, Inbox, InboxError, InboxTransaction, Outbox};
@@ -79,6 +80,7 @@ impl Invocation {
         if matches!(error.source().downcast_ref(), Some(InboxError::Duplicate))
             && self.deliveries().len() == 1
         {
+            DiscardReason::Duplicate.count(1);
             tracing::debug!(listener = self.listener(), "skipping a duplicate message");
             return Outcome::DONE;
         }

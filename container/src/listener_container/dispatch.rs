@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
-use corriere_core::{Delivery, Error, Release, Session};
+use corriere_core::{Delivery, DiscardReason, Error, Release, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::future::try_join_all;
 use tracing::Instrument;
@@ -308,6 +308,7 @@ async fn send_reply(
     let Some(destination) =
         chosen.as_ref().or(request.reply_to.as_ref()).or(shared.settings.send_to.as_ref())
     else {
+        DiscardReason::UnroutableReply.count(1);
         // Warn only once: this is a configuration problem, not specific to this request.
         if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
             tracing::warn!("dropping reply: the request has no JMSReplyTo and the listener has no `send_to`");
@@ -327,6 +328,7 @@ async fn send_reply(
         Err(Error::Provider(error @ ProviderError::InvalidDestination { .. }))
             if destination.is_temporary() =>
         {
+            DiscardReason::TemporaryDeleted.count(1);
             tracing::warn!(%destination, %error, "reply dropped: the temporary reply destination was deleted");
             Ok(())
         }

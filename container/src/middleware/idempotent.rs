@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 
 use async_trait::async_trait;
+use corriere_core::DiscardReason;
 use corriere_core::Message;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
@@ -51,6 +52,7 @@ impl IdempotentConsumer {
             if !self.store.contains(listener, key).await? && new_keys.insert(key.clone()) {
                 new_deliveries.push(delivery.clone());
             } else {
+                DiscardReason::Duplicate.count(1);
                 tracing::debug!(listener, key, "skipping a duplicate message");
             }
         }

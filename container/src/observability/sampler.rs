@@ -5,7 +5,8 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use metrics::{describe_gauge, gauge};
+use corriere_core::DiscardReason;
+use metrics::{counter, describe_counter, describe_gauge, gauge};
 use parking_lot::Mutex;
 
 use super::health::{Health, Phase};
@@ -52,6 +53,13 @@ impl Sampler {
     pub(super) fn sample(&self) {
         let Phase::Running(components) = self.health.phase() else { return };
         self.sample_listeners(&components.listeners);
+        describe_counter!(
+            "corriere_discarded_messages_total",
+            "Messages dropped without being consumed or dead-lettered."
+        );
+        for reason in DiscardReason::ALL {
+            counter!("corriere_discarded_messages_total", "reason" => reason.name()).absolute(reason.total());
+        }
         #[cfg(feature = "sql")]
         for (data_source, outbox) in &components.outboxes {
             sample_outbox(data_source, outbox.last_status());

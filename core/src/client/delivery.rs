@@ -7,6 +7,7 @@ use std::time::Duration;
 use tokio::task::yield_now;
 
 use super::{AcknowledgeMode, Session};
+use crate::discard::DiscardReason;
 use crate::error::Error;
 use crate::id::SubscriptionId;
 use crate::message::Message;
@@ -162,6 +163,12 @@ impl Delivery {
     pub async fn release(&self, release: Release) -> Result<(), Error> {
         let session = self.session.inner();
         session.check_usable("release")?;
+        if matches!(release, Release::Discard)
+            && !self.is_settled()
+            && let Some(destination) = &self.headers().destination
+        {
+            DiscardReason::Application.record(destination, 1);
+        }
         if session.mode() == AcknowledgeMode::Transacted {
             session.rollback_and_release(self.subscription, self.number, release.into()).await
         } else {

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use corriere_broker::journal::decode_message;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Error, Producer, SendOptions, Session};
+use corriere_core::{Destination, DiscardReason, Error, Producer, SendOptions, Session};
 use futures_util::future::join_all;
 use parking_lot::Mutex;
 use tokio::sync::OnceCell;
@@ -90,6 +90,7 @@ impl Batch<'_> {
             Ok(Err(Error::Provider(ProviderError::InvalidDestination { .. })))
                 if destination.is_temporary() =>
             {
+                DiscardReason::TemporaryDeleted.count(1);
                 tracing::warn!(%destination, "outbox row dropped: its temporary destination was deleted");
                 return Ok(());
             }

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use bytes::Bytes;
 use corriere_broker::store::{
     Addressee, Attempt, DeliveryState, EnqueueReason, Recipient, RecoveredMessage, StoreError,
-    StoreOperation, StoreTransaction, StoredId, group_key,
+    StoreOperation, StoreTransaction, StoredId, group_key, send_id,
 };
 use corriere_core::id::Xid;
 use corriere_core::{Destination, Message, Timestamp};
@@ -208,7 +208,11 @@ impl Index {
         let (headers, size, is_sent) = (message.headers(), message.size(), reason == EnqueueReason::Sent);
         self.last_message = self.last_message.max(stored.nth(recipients.len().saturating_sub(1)).0);
         self.are_counters_changed = true;
-        if let Some(id) = headers.message_id.as_ref().filter(|_| is_sent && transaction.is_none()) {
+        let send_id = send_id(message);
+        if is_sent
+            && transaction.is_none()
+            && let Some(id) = &send_id
+        {
             self.producers.record(&id.producer, id.sequence);
         }
         let body = body::encode(message, recipients).expect("the size of the message has been checked");
@@ -228,7 +232,7 @@ impl Index {
             let entry = Entry { queue, body: stored.0, parts, message };
             body_keys = entry.body_keys();
             if let Some(id) = transaction {
-                let message_id = headers.message_id.as_ref().map(|id| (id.producer.to_string(), id.sequence));
+                let message_id = send_id.as_ref().map(|id| (id.producer.to_string(), id.sequence));
                 self.transaction(id).operations.push(Staged::Enqueue { id: entry.id(), is_sent, message_id });
                 self.put(entry, Change::Insert);
             } else {

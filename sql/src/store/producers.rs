@@ -1,68 +1,79 @@
-//! Tracks the last sequence number of each recently active producer, so that the broker can detect resends.
+//! Tracks the stored sequence numbers of each recently active producer, so that the broker can detect resends.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use bytes::Bytes;
-use hashlink::LinkedHashMap;
+use corriere_broker::store::{RecentProducers, Sequences};
 
 use super::changes::{Change, ChangeBuffer};
 use super::tables::{Row, Table};
 
-const MAX_PRODUCERS: usize = 1_024;
-
 #[derive(Debug, Default)]
 pub(super) struct Producers {
-    /// The producers, least recently active first.
-    known: LinkedHashMap<Arc<str>, Producer>,
+    known: RecentProducers<Producer>,
     /// A logical clock that advances with every message.
     clock: u64,
-    /// The value of `clock` at the last call to `write_changes`. Producers that were active since then have
-    /// unwritten changes.
-    written: u64,
+    /// The names of the producers that have changed or been evicted since the last write, by row key.
+    changed: BTreeMap<u64, Arc<str>>,
 }
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Producer {
+    /// The key of the producer's row: the time of its first send, which is never 0.
     key: u64,
-    sequence: u64,
+    sequences: Sequences,
     last_used: u64,
 }
 
 impl Producers {
-    pub(super) fn from_rows(rows: BTreeMap<u64, Row>) -> Self {
-        let parse = |(key, row): (u64, Row)| {
-            let [sequence, last_used] = row.required();
-            (Arc::from(String::from_utf8_lossy(&row.data)), Producer { key, sequence, last_used })
+    /// Restores the table. Returns the key of an invalid row as the error.
+    pub(super) fn from_rows(rows: BTreeMap<u64, Row>) -> Result<Self, u64> {
+        let parse = |key, row: Row| {
+            let [last_used, name_bytes] = row.required();
+            let (name, sequences) = row.data.split_at_checked(name_bytes.try_into().ok()?)?;
+            let name = Arc::from(str::from_utf8(name).ok()?);
+            Some((name, Producer { key, sequences: Sequences::decode(sequences)?, last_used }))
         };
-        let mut known: Vec<_> = rows.into_iter().map(parse).collect();
-        known.sort_by_key(|(_, producer)| producer.last_used);
-        let clock = known.last().map_or(0, |(_, producer)| producer.last_used);
-        Self { known: known.into_iter().collect(), clock, written: clock }
+        let rows = rows.into_iter().map(|(key, row)| parse(key, row).ok_or(key));
+        let mut rows: Vec<(Arc<str>, Producer)> = rows.collect::<Result<_, _>>()?;
+        rows.sort_by_key(|(_, producer)| producer.last_used);
+        let mut producers = Self::default();
+        for (name, producer) in rows {
+            producers.clock = producer.last_used;
+            let evicted = producers.known.touch(&name, |restored| *restored = producer);
+            producers.changed.extend(evicted.map(|(name, producer)| (producer.key, name)));
+        }
+        Ok(producers)
     }
 
-    pub(super) fn sequences(&self) -> Vec<(Arc<str>, u64)> {
-        self.known.iter().map(|(name, producer)| (Arc::clone(name), producer.sequence)).collect()
+    pub(super) fn sequences(&self) -> Vec<(Arc<str>, Sequences)> {
+        self.known.iter().map(|(name, producer)| (Arc::clone(name), producer.sequences.clone())).collect()
     }
 
     pub(super) fn record(&mut self, name: &Arc<str>, sequence: u64) {
         self.clock += 1;
-        if let Some(producer) = self.known.to_back(name) {
-            (producer.sequence, producer.last_used) = (producer.sequence.max(sequence), self.clock);
-            return;
-        }
-        // A new producer overwrites the row of the producer that it evicts.
-        let evicted = if self.known.len() < MAX_PRODUCERS { None } else { self.known.pop_front() };
-        let key = evicted.map_or(self.clock, |(_, producer)| producer.key);
-        self.known.insert(Arc::clone(name), Producer { key, sequence, last_used: self.clock });
+        let evicted = self.known.touch(name, |producer| {
+            if producer.key == 0 {
+                producer.key = self.clock;
+            }
+            producer.sequences.insert(sequence);
+            producer.last_used = self.clock;
+            self.changed.insert(producer.key, Arc::clone(name));
+        });
+        self.changed.extend(evicted.map(|(name, producer)| (producer.key, name)));
     }
 
     pub(super) fn write_changes(&mut self, buffer: &mut ChangeBuffer) {
-        for (name, producer) in self.known.iter().rev().take_while(|(_, it)| it.last_used > self.written) {
-            let name = Bytes::copy_from_slice(name.as_bytes());
-            let row = Row::new(&[producer.sequence, producer.last_used], &[], name);
-            buffer.push(Table::Producers, producer.key, Change::Replace(row));
+        for (key, name) in std::mem::take(&mut self.changed) {
+            let change = match self.known.get(&name) {
+                Some(producer) if producer.key == key => {
+                    let mut data = name.as_bytes().to_vec();
+                    producer.sequences.encode(&mut data);
+                    Change::Replace(Row::new(&[producer.last_used, name.len() as u64], &[], data.into()))
+                }
+                _ => Change::Delete,
+            };
+            buffer.push(Table::Producers, key, change);
         }
-        self.written = self.clock;
     }
 }

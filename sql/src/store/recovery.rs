@@ -78,7 +78,9 @@ async fn restore_index(Reader { pipeline, session }: &mut Reader<'_>) -> Result<
     };
     let index = &mut pipeline.state.lock().index;
     [index.last_message, index.last_row] = counters.values().next().map_or([0; 2], Row::required);
-    index.producers = Producers::from_rows(producers);
+    index.producers = Producers::from_rows(producers).map_err(|id| {
+        session.inconsistent(format!("has an invalid row with id {id} in table `corriere_producers`"))
+    })?;
     index.pages = Pages::from_rows(&pages);
     for (id, row) in queues {
         index.restore_queue(id, Queue::from_row(&row).map_err(|error| invalid(Table::Queues, id, error))?);

@@ -27,8 +27,8 @@ pub(super) const SCHEMA: Schema = Schema {
         "CREATE TABLE IF NOT EXISTS corriere_queues (id BIGINT PRIMARY KEY, last_seq BIGINT NOT NULL, \
          enqueued BIGINT NOT NULL, acknowledged BIGINT NOT NULL, dead_lettered BIGINT NOT NULL, \
          offline_since BIGINT, data {blob} NOT NULL)",
-        "CREATE TABLE IF NOT EXISTS corriere_producers (id BIGINT PRIMARY KEY, last_seq BIGINT NOT NULL, \
-         last_used BIGINT NOT NULL, data {blob} NOT NULL)",
+        "CREATE TABLE IF NOT EXISTS corriere_producers (id BIGINT PRIMARY KEY, last_used BIGINT NOT NULL, \
+         name_bytes BIGINT NOT NULL, data {blob} NOT NULL)",
         "CREATE TABLE IF NOT EXISTS corriere_prepared (id BIGINT PRIMARY KEY, data {blob} NOT NULL)",
         "CREATE TABLE IF NOT EXISTS corriere_deliveries (id BIGINT PRIMARY KEY, message_id BIGINT NOT NULL, \
          attempt BIGINT NOT NULL, low_bits BIGINT NOT NULL, high_bits BIGINT NOT NULL)",
@@ -50,7 +50,7 @@ pub(super) enum Table {
     Bodies,
     /// Queues and durable subscriptions.
     Queues,
-    /// The last sequence number of each recently active producer.
+    /// The name and the stored sequence numbers of each recently active producer.
     Producers,
     /// The operations of prepared XA transactions.
     Prepared,
@@ -99,7 +99,7 @@ impl Table {
             }
             Self::Bodies => "body_id, data",
             Self::Queues => "last_seq, enqueued, acknowledged, dead_lettered, offline_since, data",
-            Self::Producers => "last_seq, last_used, data",
+            Self::Producers => "last_used, name_bytes, data",
             Self::Prepared => "data",
             Self::Deliveries => "message_id, attempt, low_bits, high_bits",
             Self::Counters => "last_message_id, last_row_id",

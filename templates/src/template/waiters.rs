@@ -6,7 +6,7 @@
 use std::collections::{BTreeSet, HashMap, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::{ConnectionId, Message, MessageId};
+use corriere_core::{ConnectionId, DiscardReason, Message, MessageId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
@@ -72,6 +72,7 @@ impl Waiters {
             state.unmatched.push_back((state.last_call, reply));
             state.discard_late_replies();
         } else {
+            DiscardReason::UnroutableReply.count(1);
             tracing::warn!(
                 correlation_id = id,
                 "discarding a reply that matches no request; the responder must set the reply's \
@@ -137,6 +138,7 @@ fn correlation_id(reply: &Message) -> &str {
 }
 
 fn log_late_reply(reply: &Message) {
+    DiscardReason::UnroutableReply.count(1);
     tracing::debug!(correlation_id = correlation_id(reply), "discarding a late or duplicate reply");
 }
 

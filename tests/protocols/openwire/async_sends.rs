@@ -11,7 +11,7 @@ use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::Structure;
 use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::{
-    AckType, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
+    AckType, ConnectionInfo, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
 };
 
 use crate::log::{capture_warnings, logged_for};
@@ -127,22 +127,20 @@ async fn blocked_sends_do_not_prevent_a_closing_connection_from_requeuing_messag
 }
 
 #[tokio::test]
-async fn sends_that_time_out_after_the_client_disconnects_are_logged() {
-    capture_warnings();
-    let (server, _other, _) = full_server().await;
-    let peer = blocked_client(&server).await;
-    let (address, producer) = (peer.stream.local_addr().unwrap(), peer.producer_id(1, 1));
+async fn blocked_sends_outlive_their_client_without_holding_its_client_id() {
+    let (server, mut other, dispatch) = full_server().await;
+    let with_client_id =
+        |peer: &Peer| ConnectionInfo { client_id: Some("billing".into()), ..peer.connection_info() };
+    let mut peer = server.peer().await;
+    peer.request(with_client_id(&peer)).await;
+    peer.open_and_send(&queue("orders"), &["accepted"]).await;
+    send_two_blocked(&mut peer).await;
     drop(peer);
     server.wait_until_stable(|| ()).await;
-    server.clock.advance(SEND_TIMEOUT);
-    let expected = format!("were lost: {producer}:2 to queue://orders, {producer}:3 to queue://orders");
-    server
-        .wait_until("the lost sends warning", |_| {
-            logged_for(address).iter().any(|line| line.contains(&expected))
-        })
-        .await;
-    let lines: Vec<_> = logged_for(address).into_iter().filter(|line| line.contains("were lost")).collect();
-    assert!(lines.len() == 1 && lines[0].contains("count=2"), "{lines:?}");
+    server.clock.advance(SEND_TIMEOUT * 10);
+    let mut restarted = server.peer().await;
+    restarted.request(with_client_id(&restarted)).await;
+    unblock_sends(&server, &mut other, &dispatch).await;
 }
 
 #[tokio::test]

@@ -10,6 +10,7 @@ use corriere_openwire::structures::{
     ConnectionInfo, ConsumerControl, ConsumerInfo, MessageDispatch, RemoveSubscriptionInfo,
 };
 
+use crate::log::{capture_warnings, logged};
 use crate::mock_provider::MockProvider;
 use crate::peer::{Peer, sequence_of, topic};
 use crate::server::Server;
@@ -239,4 +240,20 @@ async fn unsubscribe_fails_if_the_subscription_is_unknown_or_active() {
         peer.expect_rejection(unsubscribe("audit", None)).await.0,
         "javax.jms.InvalidDestinationException"
     );
+}
+
+#[tokio::test]
+async fn changing_the_selector_of_a_durable_subscription_warns_about_the_discarded_backlog() {
+    capture_warnings();
+    let server = Server::start().await;
+    let mut peer = client(&server.acceptor, Some("changing")).await;
+    let info = durable(&peer, 1, "audit");
+    peer.request(info.clone()).await;
+    peer.request(Peer::remove_info(info.consumer_id, -1)).await;
+    let mut publisher = server.client().await;
+    publisher.open_and_send(&topic("prices"), &["one", "two"]).await;
+    peer.request(ConsumerInfo { selector: Some("JMSPriority > 4".into()), ..durable(&peer, 2, "audit") })
+        .await;
+    let expected = r#"topic://prices, durable subscription `audit` of client `changing` reason="subscription_replaced" count=2"#;
+    assert!(logged().contains(expected), "{}", logged());
 }

@@ -22,10 +22,7 @@ impl Model {
             return false;
         }
         let id = id_of(message);
-        let is_known = self
-            .last_sequences
-            .iter()
-            .any(|(producer, last)| *producer == id.producer && id.sequence <= *last);
+        let is_known = self.stored_ids.contains(&id);
         let is_in_doubt = self.transactions.iter().any(|transaction| {
             let is_original = |send: &TransactedSend| send.is_stored() && id_of(&send.message) == id;
             (transaction.completion_batch.is_some() || transaction.prepared.is_some())
@@ -78,10 +75,7 @@ impl Model {
         let id = id_of(&pending.message);
         let is_original = |send: &TransactedSend| send.is_stored() && id_of(&send.message) == id;
         self.would_be_stored(pending.connection, &pending.message)
-            && (self
-                .last_sequences
-                .iter()
-                .any(|(producer, last)| *producer == id.producer && id.sequence <= *last)
+            && (self.stored_ids.contains(&id)
                 || self.transactions.iter().any(|transaction| {
                     (transaction.completion_batch.is_some() || transaction.prepared.is_some())
                         && transaction.sends.iter().any(is_original)
@@ -93,11 +87,7 @@ impl Model {
 
     /// Records the sequence number of a stored message for duplicate detection.
     pub(super) fn record_sequence(&mut self, message: &Arc<Message>) {
-        let id = id_of(message);
-        match self.last_sequences.iter_mut().find(|(producer, _)| *producer == id.producer) {
-            Some((_, last)) => *last = id.sequence.max(*last),
-            None => self.last_sequences.push((id.producer, id.sequence)),
-        }
+        self.stored_ids.insert(id_of(message));
     }
 }
 

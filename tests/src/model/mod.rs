@@ -31,13 +31,13 @@ mod store_completions;
 mod temporaries;
 mod transactions;
 
-use std::sync::Arc;
+use std::collections::BTreeSet;
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_broker::store::{StoreOperation, StoredId};
 use corriere_broker::{BrokerConfig, DestinationStats, OperationCounts};
 use corriere_core::provider::Event;
-use corriere_core::{Destination, Timestamp};
+use corriere_core::{Destination, MessageId, Timestamp};
 
 pub use browsers::Browser;
 pub use durable_subscriptions::DurableSub;
@@ -125,8 +125,8 @@ pub struct Model {
     space_available: bool,
     /// Whether the broker is expected to call `resume_appends` on the store in the current step.
     resumes_appends: bool,
-    /// The highest sequence number among each producer's persisted messages, used to detect duplicate sends.
-    last_sequences: Vec<(Arc<str>, u64)>,
+    /// The ids of the persisted messages, used to detect duplicate sends.
+    stored_ids: BTreeSet<MessageId>,
     requests: PendingRequests,
     /// Pending admin requests and their results so far.
     admin_requests: Vec<(RequestId, OperationCounts)>,
@@ -201,7 +201,7 @@ impl Model {
             store_is_full: false,
             space_available: false,
             resumes_appends: false,
-            last_sequences: Vec::new(),
+            stored_ids: BTreeSet::new(),
             requests: PendingRequests::default(),
             admin_requests: Vec::new(),
             pending_copies: Vec::new(),

@@ -56,7 +56,11 @@ impl Model {
         self.loading.clear();
         self.store_is_full = false;
         self.space_available = false;
-        self.last_sequences = recovered.producers.clone();
+        self.stored_ids.clear();
+        for (producer, stored) in &recovered.producers {
+            let id = |sequence| corriere_core::MessageId { producer: producer.clone(), sequence };
+            self.stored_ids.extend(stored.runs().flatten().map(id));
+        }
         for (_, counts) in &mut self.stats {
             *counts = corriere_broker::DestinationStats::default();
         }

@@ -1,5 +1,6 @@
 //! A model of the message store. Its state is built by applying each successful batch in order.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker::store::{
@@ -70,7 +71,7 @@ pub struct StoreModel {
     /// A logical clock that is incremented for every store operation.
     logical_time: u64,
     prepared: Vec<Xid>,
-    producers: Vec<(Arc<str>, u64)>,
+    producers: BTreeMap<Arc<str>, BTreeSet<u64>>,
     totals: Vec<(Recipient, LifetimeStats)>,
     first_violation: Option<String>,
 }
@@ -133,7 +134,9 @@ impl StoreModel {
                 _ => time.min(now.saturating_add(time.since(row.since))),
             });
         }
-        let mut recovered = Recovered { producers: self.producers.clone(), ..Recovered::default() };
+        let producers =
+            self.producers.iter().map(|(name, stored)| (Arc::clone(name), stored.iter().copied().collect()));
+        let mut recovered = Recovered { producers: producers.collect(), ..Recovered::default() };
         let mut names: Vec<_> = self.totals.iter().map(|(recipient, _)| recipient.clone()).collect();
         names.extend(self.rows.iter().map(|(_, row)| row.recipient.clone()));
         names.sort();
@@ -278,10 +281,7 @@ impl StoreModel {
             return;
         };
         let id = super::id_of(message);
-        match self.producers.iter_mut().find(|(producer, _)| *producer == id.producer) {
-            Some((_, last)) => *last = id.sequence.max(*last),
-            None => self.producers.push((id.producer, id.sequence)),
-        }
+        self.producers.entry(id.producer).or_default().insert(id.sequence);
     }
 
     fn end_prepared(&mut self, transaction: &StoreTransaction) {

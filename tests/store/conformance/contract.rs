@@ -5,16 +5,16 @@ use std::sync::Arc;
 use corriere_broker::store::StoreOperation::{Commit, Prepare, RemoveQueue, RemoveSubscription, Rollback};
 use corriere_broker::store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, LifetimeStats, Recipient, StoreError, StoreOperation,
-    StoredId, readdress,
+    StoredId, readdress, send_id,
 };
-use corriere_core::{Message, Timestamp};
+use corriere_core::{Message, MessageId, Timestamp};
 
 use crate::harness::{Backend, wait_until};
 use crate::operations::*;
 
 type Scenario = fn(&Backend);
 
-pub(crate) const SCENARIOS: [(&str, Scenario); 9] = [
+pub(crate) const SCENARIOS: [(&str, Scenario); 10] = [
     ("backlog", backlog_keeps_its_order_and_statistics_after_a_crash),
     ("large", large_message_is_loaded_unchanged),
     ("transactions", only_prepared_transactions_survive_a_crash),
@@ -22,6 +22,7 @@ pub(crate) const SCENARIOS: [(&str, Scenario); 9] = [
     ("fan_out", recipients_share_a_body_and_keep_their_own_destination),
     ("deliveries", delays_and_interrupted_deliveries_survive_a_crash),
     ("deletion", recreated_queue_starts_empty),
+    ("producers", each_user_has_its_own_duplicate_history),
     ("close", closed_store_rejects_requests),
     ("histories", crate::histories::matches_the_journal),
 ];
@@ -38,9 +39,34 @@ fn backlog_keeps_its_order_and_statistics_after_a_crash(backend: &Backend) {
     assert_eq!((recovered.last_id, queue.last_sequence), (StoredId(2_100), 2_100));
     assert_eq!(queue.totals, LifetimeStats { enqueued: 2_100, acknowledged: 2, dead_lettered: 0 });
     assert!(queue.messages.iter().map(|it| (it.stored.0, it.sequence)).eq((2..2_100).map(|id| (id, id))));
-    assert_eq!(recovered.producers.last(), Some(&("ID:p0".into(), 2_100)));
+    assert_eq!(recovered.producers.last(), Some(&("ID:p0".into(), (5..=2_100).step_by(5).collect())));
     let removed = Err(StoreError::NotFound { stored: StoredId(1) });
     assert_eq!(store.load([28, 1, 2]), [Ok(message(28)), removed, Ok(message(2))]);
+}
+
+fn each_user_has_its_own_duplicate_history(backend: &Backend) {
+    let from = |user: &str, producer: u64, sequence| {
+        let mut message = Message::text("order");
+        message.headers_mut().message_id =
+            Some(MessageId { producer: format!("ID:{producer}").into(), sequence });
+        message.set_property("JMSXUserID", user).unwrap();
+        Arc::new(message)
+    };
+    let mut store = backend.open();
+    store.write([send_message(1, from("alice", 0, 1)), within(1, send_message(2, from("alice", 0, 2)))]);
+    store.write([within(2, send_message(3, from("alice", 0, 3))), Commit(transaction(2))]);
+    store.write([within(3, send_message(4, from("alice", 0, 4))), Prepare(xid(3))]);
+    for first in [0, 1_100] {
+        store.write(
+            (first..first + 1_100).map(|producer| send_message(10 + producer, from("eve", producer, 2))),
+        );
+        store = backend.recover(store);
+        let recovered = store.recovered();
+        let prepared = send_id(&from("alice", 0, 4)).unwrap();
+        assert_eq!(recovered.producers.len(), 1 + 1_024);
+        assert_eq!(recovered.producers[0], (prepared.producer.clone(), [1, 3].into_iter().collect()));
+        assert_eq!(recovered.prepared[0].ids, [Some(prepared)]);
+    }
 }
 
 fn large_message_is_loaded_unchanged(backend: &Backend) {

@@ -5,7 +5,7 @@
 
 mod diff;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker::store::{
@@ -30,7 +30,7 @@ pub(crate) struct StoreModel {
     last_generation: u64,
     /// The prepared XA transactions, in the order in which they were prepared.
     prepared: Vec<Xid>,
-    producers: BTreeMap<String, u64>,
+    producers: BTreeMap<String, BTreeSet<u64>>,
     last_id: StoredId,
 }
 
@@ -207,8 +207,7 @@ impl StoreModel {
 
     fn record_sequence(&mut self, message: &Message) {
         let id = message.headers().message_id.as_ref().expect("message has an id");
-        let last = self.producers.entry(id.producer.to_string()).or_default();
-        *last = (*last).max(id.sequence);
+        self.producers.entry(id.producer.to_string()).or_default().insert(id.sequence);
     }
 
     fn remove_transaction(&mut self, transaction: &StoreTransaction) -> Vec<Staged> {
@@ -342,7 +341,10 @@ impl StoreModel {
             }
             branch
         });
-        let producers = self.producers.iter().map(|(name, last)| (name.as_str().into(), *last));
+        let producers = self
+            .producers
+            .iter()
+            .map(|(name, stored)| (name.as_str().into(), stored.iter().copied().collect()));
         let subscriptions = self.subscriptions.iter().map(|item| RecoveredSubscription {
             subscription: item.name.clone(),
             topic: item.topic.clone(),

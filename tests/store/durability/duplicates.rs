@@ -54,7 +54,10 @@ impl Sender {
     }
 
     async fn send(&self, sequence: u64, transaction: Option<&TransactionId>) {
-        let mut message = Message::text(format!("m{sequence}"));
+        self.send_message(Message::text(format!("m{sequence}")), sequence, transaction).await;
+    }
+
+    async fn send_message(&self, mut message: Message, sequence: u64, transaction: Option<&TransactionId>) {
         let headers = message.headers_mut();
         headers.destination = Some(queue("q"));
         headers.message_id = Some(MessageId { producer: IDENTITY.into(), sequence });
@@ -158,4 +161,37 @@ async fn committed_messages_are_deduplicated_after_restart() {
         assert_eq!(texts(&broker).await, ["m1", "m2", "m3"], "{shutdown:?}");
         broker.stop();
     }
+}
+
+#[tokio::test]
+async fn interrupted_send_that_a_later_send_overtook_is_stored_when_resent_after_a_restart() {
+    for shutdown in [Shutdown::Stop, Shutdown::Kill] {
+        let mut env = TestEnv::simulated();
+        let broker = env.start();
+        let sender = Sender::connect(&broker).await;
+        sender.submit_ok(Command::Begin { transaction: transaction(1) }).await;
+        sender.send(1, Some(&transaction(1))).await;
+        sender.send(2, None).await;
+        let broker = env.restart(broker, shutdown);
+        let sender = Sender::connect(&broker).await;
+        sender.send(1, None).await;
+        sender.send(2, None).await;
+        assert_eq!(texts(&broker).await, ["m2", "m1"], "{shutdown:?}");
+        broker.stop();
+    }
+}
+
+#[tokio::test]
+async fn duplicate_ids_belong_to_their_user_after_a_restart() {
+    let mut env = TestEnv::simulated();
+    let mut broker = env.start();
+    for (sequence, user) in (1..).zip(["eve", "alice", "alice", "eve"]) {
+        let mut message = Message::text(user);
+        message.set_property("JMSXUserID", user).unwrap();
+        message.set_property("_AMQ_DUPL_ID", "order-17").unwrap();
+        Sender::connect(&broker).await.send_message(message, sequence, None).await;
+        broker = env.restart(broker, Shutdown::Kill);
+    }
+    assert_eq!(texts(&broker).await, ["eve", "alice"]);
+    broker.stop();
 }

@@ -112,8 +112,8 @@ impl Client {
     /// drop the connection before dropping the guard. Cancelling this call leaks no resources.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Security`] if the credentials are invalid or another client is using the
-    /// connection id. Errors from the provider are passed through.
+    /// Returns [`ProviderError::Security`] if the credentials are invalid or another client of the same
+    /// user is using the connection id. Errors from the provider are passed through.
     pub async fn connect(
         &self,
         provider: &dyn Provider,
@@ -145,7 +145,7 @@ impl Client {
         user: Option<Arc<str>>,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
-        let registration = self.network.registry().register(&options, &self.eviction).await?;
+        let registration = self.network.registry().register(user.as_ref(), &options, &self.eviction).await?;
         options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer() });
         let inner = provider.connect(options, sink).await?;
         self.is_authenticated.store(true, Ordering::Relaxed);

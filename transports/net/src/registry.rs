@@ -9,9 +9,12 @@ use corriere_core::provider::{ConnectOptions, ProviderError};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
-/// The active connections, keyed by connection id.
+/// The verified user and the connection id. Clients choose their ids, so each user has a separate namespace.
+type Key = (Option<Arc<str>>, ConnectionId);
+
+/// The active connections.
 #[derive(Debug, Default)]
-pub(crate) struct Registry(Mutex<HashMap<ConnectionId, Entry>>);
+pub(crate) struct Registry(Mutex<HashMap<Key, Entry>>);
 
 #[derive(Debug)]
 struct Entry {
@@ -25,12 +28,12 @@ struct Entry {
 #[derive(Debug)]
 pub struct Registration {
     registry: Arc<Registry>,
-    id: ConnectionId,
+    key: Key,
     closed: watch::Sender<()>,
 }
 
 impl Registry {
-    /// Registers a connection under its id. If another connection already uses the id, closes that connection
+    /// Registers a connection under its id. If the same user already uses the id, closes that connection
     /// and waits for it to terminate.
     ///
     /// If the two connections have different credentials or client ids, returns an error and leaves the
@@ -38,20 +41,22 @@ impl Registry {
     /// its connection id, which is visible in every message id.
     pub(crate) async fn register(
         self: &Arc<Self>,
+        user: Option<&Arc<str>>,
         options: &ConnectOptions,
         eviction: &Arc<Notify>,
     ) -> Result<Registration, ProviderError> {
         let id = &options.connection;
+        let key = (user.cloned(), id.clone());
         loop {
             let mut earlier = {
                 let mut entries = self.0.lock();
-                let Some(entry) = entries.get(id) else {
+                let Some(entry) = entries.get(&key) else {
                     let (sender, closed) = watch::channel(());
                     entries.insert(
-                        id.clone(),
+                        key.clone(),
                         Entry { options: options.clone(), eviction: Arc::clone(eviction), closed },
                     );
-                    return Ok(Registration { registry: Arc::clone(self), id: id.clone(), closed: sender });
+                    return Ok(Registration { registry: Arc::clone(self), key, closed: sender });
                 };
                 if entry.options != *options {
                     let id = id.as_str().escape_debug();
@@ -80,7 +85,7 @@ impl Registry {
 impl Drop for Registration {
     fn drop(&mut self) {
         // Remove the entry first, so that woken tasks find the id free.
-        self.registry.0.lock().remove(&self.id);
+        self.registry.0.lock().remove(&self.key);
         let _ = self.closed.send(());
     }
 }
@@ -94,11 +99,11 @@ mod tests {
         let registry = Arc::new(Registry::default());
         let (first, second) = (Arc::new(Notify::new()), Arc::new(Notify::new()));
         let options = |id| ConnectOptions::new(ConnectionId::from_peer(id));
-        let older = registry.register(&options("ID:a"), &first).await.unwrap();
-        let other = registry.register(&options("ID:b"), &first).await.unwrap();
+        let older = registry.register(None, &options("ID:a"), &first).await.unwrap();
+        let other = registry.register(None, &options("ID:b"), &first).await.unwrap();
         let reconnect = tokio::spawn({
             let (registry, second) = (Arc::clone(&registry), Arc::clone(&second));
-            async move { registry.register(&options("ID:a"), &second).await.unwrap() }
+            async move { registry.register(None, &options("ID:a"), &second).await.unwrap() }
         });
         first.notified().await;
         assert!(!reconnect.is_finished());

@@ -100,7 +100,7 @@ impl Connection<'_> {
                 }
                 let outcome =
                     self.session.handle(&frame).await.map_err(|error| error.with_receipt(receipt))?;
-                self.receipts.push(outcome, receipt, raw.size());
+                self.receipts.push(outcome, receipt, raw.size(), frame.command == "SEND");
                 self.receipts.encode_completed(&mut self.writer.encoder)?;
             }
             while let Ok(item) = inbound.try_recv() {

@@ -2,6 +2,7 @@
 
 use std::collections::VecDeque;
 
+use corriere_core::DiscardReason;
 use corriere_core::provider::Receipt;
 use futures_util::FutureExt;
 
@@ -25,16 +26,23 @@ struct Pending {
     outcome: Option<Receipt>,
     id: Option<String>,
     bytes: usize,
+    is_send: bool,
 }
 
 impl Receipts {
     /// Tracks a client frame until it is confirmed. `outcome` is `None` if the frame has already taken
     /// effect. `id` is the frame's `receipt` header.
-    pub(crate) fn push(&mut self, outcome: Option<Receipt>, id: Option<&str>, frame_bytes: usize) {
+    pub(crate) fn push(
+        &mut self,
+        outcome: Option<Receipt>,
+        id: Option<&str>,
+        frame_bytes: usize,
+        is_send: bool,
+    ) {
         if outcome.is_some() || id.is_some() {
             let bytes = frame_bytes + COMMAND_OVERHEAD_BYTES;
             self.bytes += bytes;
-            self.queue.push_back(Pending { outcome, id: id.map(str::to_owned), bytes });
+            self.queue.push_back(Pending { outcome, id: id.map(str::to_owned), bytes, is_send });
         }
     }
 
@@ -57,6 +65,9 @@ impl Receipts {
             Some(outcome) => outcome.await.err(),
             None => None,
         };
+        if error.is_some() && oldest.is_send && oldest.id.is_none() {
+            DiscardReason::SendFailed.count(1);
+        }
         self.bytes -= oldest.bytes;
         let id = self.queue.pop_front().and_then(|pending| pending.id);
         self.has_failed |= error.is_some();

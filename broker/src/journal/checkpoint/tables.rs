@@ -12,14 +12,14 @@ use crate::journal::format::lsn::Lsn;
 use crate::journal::index::{
     Changes, Counters, Operation, Producer, Snapshot, TransactionChange, TransactionSnapshot,
 };
-use crate::store::StoredId;
+use crate::store::{Sequences, StoredId};
 
 pub(super) const META: TableDefinition<'_, &str, u64> = TableDefinition::new("meta");
 const REFERENCES: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("references");
 const PAGES: TableDefinition<'_, (u32, u64), &[u8]> = TableDefinition::new("pages");
 const QUEUES: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("queues");
 pub(super) const SUBSCRIPTIONS: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("subscriptions");
-const PRODUCERS: TableDefinition<'_, &str, (u64, u64)> = TableDefinition::new("producers");
+const PRODUCERS: TableDefinition<'_, &str, (u64, &[u8])> = TableDefinition::new("producers");
 const TRANSACTIONS: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("transactions");
 const OPERATIONS: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("operations");
 
@@ -97,8 +97,10 @@ fn write_changes(transaction: &WriteTransaction, changes: &Changes) -> Result<()
     let mut producers = transaction.open_table(PRODUCERS)?;
     for (name, producer) in &changes.producers {
         match producer {
-            Some(Producer { sequence, last_used: used }) => {
-                drop(producers.insert(&**name, (*sequence, *used))?);
+            Some(Producer { sequences, last_used }) => {
+                let mut bytes = Vec::new();
+                sequences.encode(&mut bytes);
+                drop(producers.insert(&**name, (*last_used, &bytes[..]))?);
             }
             None => drop(producers.remove(&**name)?),
         }
@@ -186,8 +188,9 @@ pub(super) fn read(transaction: &ReadTransaction) -> Result<(Snapshot, Checkpoin
         snapshot.pages.push((key, values::page(bytes)?));
         Ok(())
     })?;
-    for_each_row(transaction, PRODUCERS, |name: &str, (sequence, used)| {
-        snapshot.producers.push((name.into(), Producer { sequence, last_used: used }));
+    for_each_row(transaction, PRODUCERS, |name: &str, (last_used, bytes)| {
+        let sequences = Sequences::decode(bytes).ok_or("invalid sequence numbers")?;
+        snapshot.producers.push((name.into(), Producer { sequences, last_used }));
         Ok(())
     })?;
     for_each_row(transaction, TRANSACTIONS, |number, bytes| {

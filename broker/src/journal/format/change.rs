@@ -94,7 +94,7 @@ pub(crate) struct AppendMeta {
     pub(crate) group: Option<u32>,
     /// In-memory size in bytes; see [`Message::size`](corriere_core::Message::size).
     pub(crate) size: u64,
-    /// The producer id and sequence number from the message id.
+    /// The producer and sequence number of the message's `send_id`.
     pub(crate) producer: Option<(Arc<str>, u64)>,
     pub(crate) transaction: Option<StoreTransaction>,
     /// The payload file, if this is a large message.

@@ -17,6 +17,7 @@ use super::message::{
 };
 use super::page::IndexPage;
 use super::recipients::{RecipientList, WRONG_MESSAGE, put_recipients, put_subscription, read_subscription};
+use crate::producers::{qualify, send_id, sender};
 use crate::store::{
     Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     group_key, readdress,
@@ -420,7 +421,11 @@ fn put_message(
     let group = group_key(message);
     let (group_bytes, time_bytes) =
         (group.map(u32::to_le_bytes), delivery_time.map(|time| time.0.to_le_bytes()));
-    put_attributes(out, &[group_bytes.as_ref().map(|it| &it[..]), time_bytes.as_ref().map(|it| &it[..])])?;
+    let user = Some(sender(message).as_bytes()).filter(|user| !user.is_empty());
+    put_attributes(
+        out,
+        &[group_bytes.as_ref().map(|it| &it[..]), time_bytes.as_ref().map(|it| &it[..]), user],
+    )?;
     let large_flag_offset = out.len();
     out.push(0);
     Summary::put(out, message.headers())?;
@@ -449,7 +454,7 @@ fn put_message(
         delivery_time,
         group,
         size: message.size() as u64,
-        producer: headers.message_id.as_ref().map(|id| (Arc::clone(&id.producer), id.sequence)),
+        producer: send_id(message).map(|id| (id.producer, id.sequence)),
         transaction: transaction.cloned(),
         large: large.as_ref().map(|payload| LargeFile { id: stored, length: payload.bytes.len() as u64 }),
     };
@@ -472,7 +477,8 @@ fn read_append<'a>(
     let recipients = RecipientList::read(fields)?;
     let transaction = read_transaction(fields)?;
     let size = fields.u64()?;
-    let [group, delivery_time] = fields.attributes()?;
+    let [group, delivery_time, user] = fields.attributes()?;
+    let user = str::from_utf8(user.map_or(&[], |it| it.rest())).map_err(|_| "user is not valid UTF-8")?;
     let large = fields.option(|fields| Ok((fields.u64()?, fields.u32()?)))?;
     let summary = Summary::read(fields)?;
     let appended = AppendMeta {
@@ -484,7 +490,7 @@ fn read_append<'a>(
         delivery_time: delivery_time.map(|mut it| read_timestamp(&mut it)).transpose()?,
         group: group.map(|mut it| it.u32()).transpose()?,
         size,
-        producer: summary.message_id.as_ref().map(|id| (Arc::clone(&id.producer), id.sequence)),
+        producer: summary.message_id.as_ref().map(|id| (qualify(user, id).producer, id.sequence)),
         transaction,
         large: large.map(|(length, _)| LargeFile { id: stored, length }),
     };

@@ -93,7 +93,7 @@ impl Index {
         index.references = snapshot.references.into_iter().collect();
         snapshot.producers.sort_unstable_by_key(|(_, producer)| producer.last_used);
         for (name, producer) in snapshot.producers {
-            index.producers.restore(name, producer);
+            index.producers.restore(&name, producer);
         }
         for TransactionSnapshot { number, id, prepared, operations } in snapshot.transactions {
             index.size.others += size_estimate::of_transaction(&id);

@@ -273,7 +273,7 @@ impl Index {
     pub(crate) fn recovered(&self) -> Recovered {
         let mut recovered = Recovered {
             prepared: self.prepared(),
-            producers: self.producers.in_order().map(|(name, producer)| (name, producer.sequence)).collect(),
+            producers: self.producers.in_order().collect(),
             last_id: self.counters.last_id,
             ..Recovered::default()
         };

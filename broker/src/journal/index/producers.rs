@@ -1,17 +1,22 @@
-//! Tracks the last sequence number of each recently active producer, so that duplicate sends can be detected.
+//! Tracks the stored sequence numbers of each recently active producer, so that duplicate sends can be detected.
 
 use std::collections::HashSet;
 use std::sync::Arc;
 
 use super::size_estimate::of_producer;
-use crate::producers::{RecentProducers, touch};
+use crate::producers::{RecentProducers, Sequences};
 
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Producer {
-    /// The highest sequence number that this producer has sent.
-    pub(crate) sequence: u64,
+    pub(crate) sequences: Sequences,
     /// Logical time of the last send, for LRU eviction.
     pub(crate) last_used: u64,
+}
+
+impl Producer {
+    fn size(&self, name: &str) -> u64 {
+        of_producer(name, self.sequences.runs().len())
+    }
 }
 
 #[derive(Debug, Default)]
@@ -28,23 +33,32 @@ impl Producers {
     /// producer if the table is full.
     pub(super) fn record(&mut self, name: Arc<str>, sequence: u64) {
         self.clock += 1;
-        let evicted = touch(&mut self.known, &name, |producer| {
-            if producer.last_used == 0 {
-                self.size += of_producer(&name);
+        let evicted = self.known.touch(&name, |producer| {
+            if producer.last_used != 0 {
+                self.size -= producer.size(&name);
             }
-            *producer = Producer { sequence: producer.sequence.max(sequence), last_used: self.clock };
+            producer.sequences.insert(sequence);
+            producer.last_used = self.clock;
+            self.size += producer.size(&name);
         });
-        self.size -= evicted.as_deref().map_or(0, of_producer);
-        self.changed.extend(evicted);
+        self.forget(evicted);
         self.changed.insert(name);
     }
 
     /// Inserts a producer loaded from a checkpoint as the most recently used entry. The entry is not marked
     /// dirty, because the checkpoint already contains it.
-    pub(super) fn restore(&mut self, name: Arc<str>, producer: Producer) {
+    pub(super) fn restore(&mut self, name: &Arc<str>, producer: Producer) {
         self.clock = self.clock.max(producer.last_used);
-        self.size += of_producer(&name);
-        self.known.insert(name, producer);
+        self.size += producer.size(name);
+        let evicted = self.known.touch(name, |restored| *restored = producer);
+        self.forget(evicted);
+    }
+
+    fn forget(&mut self, evicted: Option<(Arc<str>, Producer)>) {
+        if let Some((name, producer)) = evicted {
+            self.size -= producer.size(&name);
+            self.changed.insert(name);
+        }
     }
 
     /// Returns the estimated number of bytes that the producer table occupies in a checkpoint.
@@ -52,15 +66,15 @@ impl Producers {
         self.size
     }
 
-    /// Returns all producers, least recently used first.
-    pub(super) fn in_order(&self) -> impl Iterator<Item = (Arc<str>, Producer)> {
-        self.known.iter().map(|(name, producer)| (Arc::clone(name), *producer))
+    /// Returns all producers in the order of `RecentProducers::iter`.
+    pub(super) fn in_order(&self) -> impl Iterator<Item = (Arc<str>, Sequences)> {
+        self.known.iter().map(|(name, producer)| (Arc::clone(name), producer.sequences.clone()))
     }
 
     /// Returns the name and new state of each producer that changed since the previous call. The state is
     /// `None` if the producer was evicted.
     pub(super) fn take_changes(&mut self) -> Vec<(Arc<str>, Option<Producer>)> {
         let changed = self.changed.drain();
-        changed.map(|name| (Arc::clone(&name), self.known.get(&name).copied())).collect()
+        changed.map(|name| (Arc::clone(&name), self.known.get(&name).cloned())).collect()
     }
 }

@@ -4,6 +4,7 @@ use corriere_core::Destination;
 
 use super::{Operation, Owner, Page, Reference};
 use crate::journal::format::change::{AppendMeta, Change};
+use crate::producers::Sequences;
 use crate::store::{StoreTransaction, SubscriptionName};
 
 /// The estimated size, in bytes, of index data when stored as rows in the checkpoint database.
@@ -69,8 +70,8 @@ fn of_queue(destination: &Destination) -> u64 {
     ROW_OVERHEAD_BYTES + 4 + 32 + 8 + destination.name().len() as u64
 }
 
-pub(super) fn of_producer(name: &str) -> u64 {
-    ROW_OVERHEAD_BYTES + 16 + name.len() as u64
+pub(super) fn of_producer(name: &str, runs: usize) -> u64 {
+    ROW_OVERHEAD_BYTES + 8 + Sequences::MAX_RUN_BYTES * runs as u64 + name.len() as u64
 }
 
 pub(super) fn of_transaction(id: &StoreTransaction) -> u64 {
@@ -131,7 +132,7 @@ fn of_appended(appended: &AppendMeta) -> SizeEstimate {
     let per_message = ROW_OVERHEAD_BYTES + REFERENCE_BYTES + 28;
     let messages = appended.recipients.len() as u64;
     let queues = appended.recipients.iter().filter(|to| to.subscription.is_none());
-    let producer = appended.producer.as_ref().map_or(0, |(name, _)| of_producer(name));
+    let producer = appended.producer.as_ref().map_or(0, |(name, _)| of_producer(name, 1));
     let mut others = queues.map(|to| of_queue(&to.destination)).sum::<u64>() + producer;
     if appended.transaction.is_some() {
         others += messages * (ROW_OVERHEAD_BYTES + 16 + 23 + per_message + producer);

@@ -222,7 +222,7 @@ fn appended(
         priority: headers.priority,
         expiration: headers.expiration,
         size: message.size() as u64,
-        producer: headers.message_id.clone().map(|id| (id.producer, id.sequence)),
+        producer: crate::store::send_id(message).map(|id| (id.producer, id.sequence)),
         transaction,
         large: match found {
             Change::Append(found) => found.large,

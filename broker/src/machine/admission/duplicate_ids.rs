@@ -12,33 +12,46 @@ use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use hashlink::LinkedHashMap;
 
+use crate::config::BrokerConfig;
 use crate::internal::{self, DUPLICATE_ID_QUEUE};
 use crate::machine::ids::TransactionKey;
+use crate::producers::{USER_ID, sender, split_user};
 use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 
 const MAX_ID_BYTES: usize = 512;
 
-/// A duplicate id and the destination within which it must be unique.
+/// A duplicate id, and the destination and user within which it must be unique.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct DuplicateKey {
-    pub(crate) destination: Destination,
+    pub(crate) scope: Scope,
     id: Arc<str>,
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Scope {
+    pub(crate) destination: Destination,
+    /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids.
+    user: Box<str>,
+}
+
 impl DuplicateKey {
-    pub(crate) fn of(message: &Message) -> Result<Option<Self>, MessageError> {
+    pub(crate) fn of(message: &Message, config: &BrokerConfig) -> Result<Option<Self>, MessageError> {
         let name = if message.is_bridged() { BRIDGE_DUPLICATE_ID } else { DUPLICATE_ID };
         let Some(id) = message.properties().read::<String>(name)? else { return Ok(None) };
         if !(1..=MAX_ID_BYTES).contains(&id.len()) {
             return Err(MessageError::property_value(name, format!("expected 1 to {MAX_ID_BYTES} bytes")));
         }
-        let destination =
-            message.headers().destination.clone().map(|to| internal::job_target(&to).unwrap_or(to));
-        Ok(destination.map(|destination| Self { destination, id: id.into() }))
+        let Some(to) = &message.headers().destination else { return Ok(None) };
+        let destination = internal::job_target(to).unwrap_or_else(|| to.clone());
+        // A bridge's ids are never shared, because other users could use them to suppress its transfers.
+        let is_shared = name == DUPLICATE_ID
+            && config.policy_for(&destination).is_some_and(|policy| policy.share_duplicate_ids);
+        let user = if is_shared { "" } else { sender(message) };
+        Ok(Some(Self { scope: Scope { destination, user: user.into() }, id: id.into() }))
     }
 
     /// Returns the store operation that persists this key as an empty message (its *record*). The key is
-    /// encoded in the record's message id. If the record is part of a prepared transaction, that id is all
+    /// encoded in the record's `send_id`. If the record is part of a prepared transaction, that id is all
     /// that recovery returns.
     pub(crate) fn to_record(
         &self,
@@ -50,16 +63,24 @@ impl DuplicateKey {
         let headers = record.headers_mut();
         headers.destination = Some(queue.clone());
         headers.timestamp = now;
+        let Scope { destination, user } = &self.scope;
         headers.message_id =
-            Some(MessageId { producer: format!("{}\n{}", self.destination, self.id).into(), sequence: 0 });
+            Some(MessageId { producer: format!("{destination}\n{}", self.id).into(), sequence: 0 });
+        if !user.is_empty() {
+            record.properties_mut_unchecked().set_unchecked(USER_ID, (&**user).into());
+        }
         let (reason, message) = (EnqueueReason::MovedIn, Arc::new(record));
         let recipients = [Addressee::queue(queue)].into();
         Some(StoreOperation::Append { stored, recipients, reason, message, delivery_time: None, transaction })
     }
 
-    pub(crate) fn from_record(id: &MessageId) -> Option<Self> {
-        let (destination, id) = id.producer.split_once('\n')?;
-        Some(Self { destination: destination.parse().ok()?, id: id.into() })
+    pub(crate) fn from_record(send_id: &MessageId) -> Option<Self> {
+        let (user, key) = split_user(&send_id.producer);
+        let (destination, id) = key.split_once('\n')?;
+        Some(Self {
+            scope: Scope { destination: destination.parse().ok()?, user: user.into() },
+            id: id.into(),
+        })
     }
 }
 
@@ -70,13 +91,13 @@ pub(crate) enum Claim {
     Transaction(TransactionKey),
 }
 
-/// The duplicate detection ids that one destination has received, oldest first. Each maps to its arrival time
+/// The duplicate detection ids of one scope, oldest first. Each maps to its arrival time
 /// and, if it was persisted, its store id.
 type History = LinkedHashMap<Arc<str>, (Timestamp, Option<StoredId>)>;
 
 #[derive(Debug, Default)]
 pub(crate) struct DuplicateIds {
-    accepted: BTreeMap<Destination, History>,
+    accepted: BTreeMap<Scope, History>,
     claims: BTreeMap<DuplicateKey, (Claim, Option<StoredId>)>,
     by_transaction: BTreeMap<TransactionKey, Vec<DuplicateKey>>,
 }
@@ -87,7 +108,7 @@ impl DuplicateIds {
     }
 
     pub(crate) fn accepted_at(&self, key: &DuplicateKey) -> Option<Timestamp> {
-        self.accepted.get(&key.destination)?.get(&key.id).map(|(time, _)| *time)
+        self.accepted.get(&key.scope)?.get(&key.id).map(|(time, _)| *time)
     }
 
     pub(crate) fn claim_of(&self, key: &DuplicateKey) -> Option<&Claim> {
@@ -111,7 +132,7 @@ impl DuplicateIds {
         self.by_transaction.remove(transaction).unwrap_or_default()
     }
 
-    /// Remembers a duplicate id, keeping at most `capacity` ids per destination. `record` identifies the id's
+    /// Remembers a duplicate id, keeping at most `capacity` ids per scope. `record` identifies the id's
     /// store record, if it was persisted.
     ///
     /// If an older id is evicted or replaced, returns that id's store record, which the caller must remove.
@@ -122,7 +143,7 @@ impl DuplicateIds {
         record: Option<StoredId>,
         capacity: usize,
     ) -> Option<StoredId> {
-        let history = self.accepted.entry(key.destination).or_default();
+        let history = self.accepted.entry(key.scope).or_default();
         let replaced = history.insert(key.id, (time, record));
         let (_, displaced) = if history.len() > capacity { history.pop_front()?.1 } else { replaced? };
         displaced

@@ -40,6 +40,7 @@ pub(crate) struct Clients {
 #[derive(Debug)]
 struct Connection {
     id: ConnectionId,
+    store_id: ConnectionId,
     client_id: Option<Arc<str>>,
     peer: Option<Box<RemotePeer>>,
     connected_at: Timestamp,
@@ -62,8 +63,15 @@ impl Clients {
         peer: Option<Box<RemotePeer>>,
         connected_at: Timestamp,
     ) {
+        let store_id = match peer.as_deref() {
+            Some(RemotePeer { verified_user, .. }) => {
+                ConnectionId::from_peer(&format!("{}/{id}", verified_user.as_deref().unwrap_or_default()))
+            }
+            None => id.clone(),
+        };
         self.connections.entry(key).or_insert(Connection {
             id,
+            store_id,
             client_id,
             peer,
             connected_at,
@@ -79,6 +87,12 @@ impl Clients {
     /// Returns the id of a connection, or an error if it is closed.
     pub(crate) fn connection_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
         self.connections.get(&key).map(|connection| &connection.id).ok_or(ProviderError::ConnectionLost)
+    }
+
+    /// Returns the id that identifies a connection's local transactions in the store. It includes the user,
+    /// because different users can choose the same connection id.
+    pub(crate) fn store_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
+        self.connections.get(&key).map(|connection| &connection.store_id).ok_or(ProviderError::ConnectionLost)
     }
 
     pub(crate) fn connection_count(&self) -> usize {

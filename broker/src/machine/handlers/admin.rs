@@ -9,7 +9,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Event, ProviderError};
-use corriere_core::{Destination, Message};
+use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
@@ -203,7 +203,7 @@ impl Machine {
     fn apply_action(&mut self, request: RequestId, action: &AdminAction, at: EntryKey, message: &Message) {
         let destination = match action {
             AdminAction::Purge => {
-                self.delete(at, RemoveReason::Purged);
+                self.discard(at, DiscardReason::Purged);
                 return self.transfers.count(request, |counts| counts.done += 1);
             }
             // A message sent directly to the dead-letter queue has no original destination. If it is parked

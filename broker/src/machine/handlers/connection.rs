@@ -1,7 +1,7 @@
 //! Handles requests to open a producer and requests to close a consumer, session or connection.
 
 use corriere_core::provider::{Cause, ProviderError};
-use corriere_core::{Destination, SessionId};
+use corriere_core::{Destination, DiscardReason, SessionId};
 
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
@@ -74,6 +74,7 @@ impl Machine {
             }
         }
         if let Some((queue_key, backlog)) = discarded {
+            self.report_discards_from(queue_key, DiscardReason::SubscriberClosed, backlog.len());
             self.reap(queue_key, backlog);
         }
         self.schedule_consumer(key);
@@ -103,7 +104,7 @@ impl Machine {
             queue.shrink_if_empty();
             // The count still includes `consumer`.
             if matches!(queue.kind(), QueueKind::NonDurable(..)) && queue.usage().consumers() == 1 {
-                self.delete_queue(queue_key);
+                self.delete_queue(queue_key, DiscardReason::SubscriberClosed);
             }
         }
     }

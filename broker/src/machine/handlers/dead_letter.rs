@@ -6,7 +6,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::Cause;
-use corriere_core::{Destination, RedeliveryPolicy};
+use corriere_core::{DiscardReason, RedeliveryPolicy};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
@@ -63,13 +63,17 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(at.queue) else { return };
         let Some(entry) = queue.backlog().get(at.position).expected() else { return };
         let origin = queue.source_of(entry);
-        let name = queue.policy().dlq_name(&origin, entry.message().is_persistent());
-        let Some(dlq) = name.and_then(|name| Destination::queue(&name).ok()) else {
-            if failure.is_none() {
-                self.advise_removal(at, true);
-            }
-            return self
-                .delete(at, if failure.is_some() { RemoveReason::Discarded } else { RemoveReason::Expired });
+        let is_duplicate = failure.is_some_and(is_suppressed_duplicate);
+        let Some(dlq) = queue.policy().dlq(&origin, entry.message().is_persistent(), is_duplicate) else {
+            let reason = match failure {
+                Some(_) if is_duplicate => DiscardReason::Duplicate,
+                Some(_) => DiscardReason::Undeliverable,
+                None => {
+                    self.advise_removal(at, true);
+                    DiscardReason::Expired
+                }
+            };
+            return self.discard(at, reason);
         };
         let Some(mut message) = to_dead_letter(entry, &origin, failure, self.context.now()) else {
             let reserved_for = queue.backlog().reserved_for(at.position);
@@ -195,4 +199,11 @@ impl Machine {
             }
         }
     }
+}
+
+/// Returns whether ActiveMQ's Java client rejected a message only because it had already received it. This
+/// happens if a failover loses the acknowledgement. The client can be wrong, so the message is kept.
+fn is_suppressed_duplicate(cause: &Cause) -> bool {
+    let Some(text) = cause.text.strip_prefix("java.lang.Throwable: ") else { return false };
+    text.starts_with("Suppressing duplicate delivery") || text.starts_with("Duplicate delivery to ")
 }

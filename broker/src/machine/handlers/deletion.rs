@@ -7,7 +7,7 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, Timestamp};
+use corriere_core::{Destination, DiscardReason, Timestamp};
 
 use super::routing::check_physical;
 use crate::internal;
@@ -74,7 +74,7 @@ impl Machine {
     fn remove_destination(&mut self, destination: &Destination) {
         match self.destinations.find(destination) {
             Some(Target::Queue(key)) => {
-                self.delete_queue(key);
+                self.delete_queue(key, DiscardReason::DestinationDeleted);
                 self.writes.record(StoreOperation::RemoveQueue(destination.clone()));
                 if destination.virtual_topic().is_some() {
                     let binding = SubscriptionName::for_virtual_queue(destination);
@@ -92,7 +92,9 @@ impl Machine {
     }
 
     pub(super) fn remove_subscription(&mut self, name: SubscriptionName) {
-        self.durables.remove(&name).into_iter().for_each(|queue| self.delete_queue(queue));
+        for queue in self.durables.remove(&name) {
+            self.delete_queue(queue, DiscardReason::SubscriptionDeleted);
+        }
         self.writes.record(StoreOperation::RemoveSubscription(name));
     }
 

@@ -1,4 +1,5 @@
-//! Drops a message if its destination has already received the same application-supplied duplicate id.
+//! Drops a message if its destination has already received the same application-supplied duplicate id from
+//! the same user.
 //!
 //! A send *claims* its id until its outcome is known. Once the send is stored or committed, the broker
 //! remembers the id. If the send fails, the broker releases the claim, so that the application can retry.
@@ -7,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
-use corriere_core::{Message, Timestamp};
+use corriere_core::{DiscardReason, Message, Timestamp};
 
 use crate::machine::admission::{Claim, DuplicateKey, HeldInputs, SendRequest};
 use crate::machine::continuation::OnStored;
@@ -15,6 +16,7 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{TransactionKey, transaction_key};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::producers::send_id;
 use crate::store::{RemoveReason, StoreOperation, StoredId};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(60);
@@ -25,7 +27,7 @@ impl Machine {
     /// Returns `true` if an earlier send used the same duplicate id. In that case, `send` is not enqueued: it
     /// is confirmed, rejected as in doubt, or answered when the earlier send's store write completes.
     pub(super) fn handle_duplicate_id(&mut self, request: SendRequest, send: &SendMessage) -> bool {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return false };
+        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else { return false };
         let own =
             send.transaction.as_ref().map(|id| Claim::Transaction(transaction_key(request.connection, id)));
         let is_recent =
@@ -42,8 +44,11 @@ impl Machine {
             }
             _ => self.confirm(request.id, Ok(Confirmation::Done)),
         }
-        if let Some(count) =
-            self.destinations.find(&key.destination).and_then(|to| self.destinations.duplicate_count(to))
+        self.report_discard(&key.scope.destination, DiscardReason::Duplicate);
+        if let Some(count) = self
+            .destinations
+            .find(&key.scope.destination)
+            .and_then(|to| self.destinations.duplicate_count(to))
         {
             *count += 1;
         }
@@ -53,10 +58,11 @@ impl Machine {
     /// Accepts a send that is not a duplicate. If the message has a duplicate detection id, records the id so
     /// that later sends with the same id are detected.
     pub(super) fn accept_original(&mut self, request: SendRequest, send: SendMessage) {
-        let Ok(Some(key)) = DuplicateKey::of(&send.message) else { return self.accept_send(request, send) };
+        let Ok(Some(key)) = DuplicateKey::of(&send.message, self.destinations.config()) else {
+            return self.accept_send(request, send);
+        };
         let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
-        let (message_id, now, mark) =
-            (send.message.headers().message_id.clone(), self.context.now(), self.writes.mark());
+        let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
         self.accept_send(request, send);
         let record = self.writes.append_since(mark).map(|(operations, waiters)| {
             let stored = self.cache.next_id();
@@ -102,7 +108,7 @@ impl Machine {
 
     /// Restores a duplicate id from `record`, the internal message in which the id was stored.
     fn recover_duplicate_id(&mut self, stored: StoredId, record: &Message) {
-        if let Some(key) = record.headers().message_id.as_ref().and_then(DuplicateKey::from_record) {
+        if let Some(key) = send_id(record).as_ref().and_then(DuplicateKey::from_record) {
             self.remember_duplicate_id(key, record.headers().timestamp, Some(stored));
         }
     }

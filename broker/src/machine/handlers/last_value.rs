@@ -1,9 +1,10 @@
 //! Last-value queues, in which a message replaces the waiting message that has the same key.
 
+use corriere_core::DiscardReason;
+
 use crate::machine::ids::QueueKey;
 use crate::machine::queue::{Backlog, Entry, MAX_LOADS};
 use crate::machine::state::Machine;
-use crate::store::RemoveReason;
 
 impl Machine {
     /// Discards the superseded messages of a last-value queue. Returns `false` if dispatch must wait until
@@ -19,7 +20,7 @@ impl Machine {
         for at in index.take_superseded().into_iter().map(|position| key.at(position)) {
             // A message that is in flight is discarded only if it is requeued.
             if self.destinations.entry(at).is_some_and(Entry::is_waiting) {
-                self.delete(at, RemoveReason::Discarded);
+                self.discard(at, DiscardReason::Superseded);
                 self.admission.recheck();
             } else if self.destinations.entry(at).is_some() {
                 // After a crash, the newer value may no longer be there to replace this one.

@@ -10,8 +10,8 @@
 
 use std::collections::VecDeque;
 
-use corriere_core::Destination;
 use corriere_core::provider::{Cause, Event, ProviderError};
+use corriere_core::{Destination, DiscardReason};
 
 use super::transaction::rolled_back;
 use crate::internal::public_name;
@@ -24,7 +24,6 @@ use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
 use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
-use crate::store::RemoveReason;
 
 /// The multiple of a limit that the overdraft can reach.
 const OVERDRAFT_FACTOR: u64 = 2;
@@ -321,7 +320,7 @@ impl Machine {
         self.warn_queue(key, WarningKind::Eviction, |it| {
             format!("dropping the oldest messages: {}", reason(it))
         });
-        self.delete(at, RemoveReason::Discarded);
+        self.discard(at, DiscardReason::Evicted);
         self.destinations.queue_mut(key).into_iter().for_each(Queue::count_eviction);
         self.schedule_queue(key);
         self.admission.recheck();

@@ -16,6 +16,7 @@ mod browse;
 mod connection;
 mod dead_letter;
 mod deletion;
+mod discard;
 mod dispatch;
 mod duplicate_id;
 mod flow_control;

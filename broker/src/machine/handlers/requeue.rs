@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::RedeliveryPolicy;
+use corriere_core::{DiscardReason, RedeliveryPolicy};
 
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
@@ -79,8 +79,10 @@ impl Machine {
         let Some(entry) = queue.backlog().get(at.position).expected() else { return true };
         if entry.message().is_expired(self.context.now()) {
             self.expire(at);
-        } else if queue.is_closed() || queue.backlog().is_superseded(at.position) {
-            self.delete(at, RemoveReason::Discarded);
+        } else if queue.is_closed() {
+            self.discard(at, DiscardReason::SubscriberClosed);
+        } else if queue.backlog().is_superseded(at.position) {
+            self.discard(at, DiscardReason::Superseded);
         } else {
             return false;
         }
@@ -170,7 +172,9 @@ impl Machine {
     }
 
     /// Deletes a queue and discards all of its messages, including those in flight.
-    pub(super) fn delete_queue(&mut self, key: QueueKey) {
+    pub(super) fn delete_queue(&mut self, key: QueueKey, reason: DiscardReason) {
+        let pending = self.destinations.queue(key).map_or(0, |queue| queue.stats().pending);
+        self.report_discards_from(key, reason, pending);
         self.advise_subscription_deleted(key);
         if let Some(backlog) = self.destinations.delete_queue(key).expected() {
             self.reap(key, backlog);

@@ -13,7 +13,7 @@ use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
-use corriere_core::{Destination, Message, Schedule, Timestamp};
+use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
 
 use crate::internal;
 use crate::machine::admission::{Demand, Limit};
@@ -234,6 +234,9 @@ impl Machine {
             return false;
         }
         let routed = self.route_send(Arc::new(message), NO_CONNECTION);
+        if routed.is_none() {
+            self.report_discard(target, DiscardReason::TemporaryDeleted);
+        }
         let next = next.filter(|_| routed.is_some());
         // A full store accepts a move, but not a copy.
         let reason = if next.is_some() { EnqueueReason::Copied } else { EnqueueReason::MovedIn };

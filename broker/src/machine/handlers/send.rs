@@ -8,8 +8,8 @@
 
 use std::sync::Arc;
 
-use corriere_core::Message;
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
+use corriere_core::{DiscardReason, Message};
 
 use super::routing::check_sendable;
 use super::transaction::rolled_back;
@@ -21,6 +21,7 @@ use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, transaction_key};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::producers::{qualify, send_id, sender};
 use crate::store::{EnqueueReason, RemoveReason, StoreError};
 
 impl Machine {
@@ -64,7 +65,7 @@ impl Machine {
             return Err(invalid_destination(destination, "the message has no id"));
         }
         internal::check(destination)?;
-        DuplicateKey::of(&send.message)?;
+        DuplicateKey::of(&send.message, self.destinations.config())?;
         Ok(())
     }
 
@@ -82,7 +83,10 @@ impl Machine {
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
     /// messages that need to be stored are checked for duplicates.
     pub(super) fn find_original(&self, sender: ConnectionKey, message: &Message) -> Option<Original> {
-        self.dedup.find(message.headers().message_id.as_ref().filter(|_| self.needs_store(sender, message))?)
+        if !self.needs_store(sender, message) {
+            return None;
+        }
+        self.dedup.find(&send_id(message)?)
     }
 
     /// Checks whether `send` duplicates an earlier send. If so, handles the duplicate and returns `true`.
@@ -97,11 +101,16 @@ impl Machine {
         let Some(id) = headers.message_id.as_ref().expected() else { return false };
         match original {
             Original::Stored => self.confirm(request.id, Ok(Confirmation::Done)),
-            Original::Storing if send.transaction.is_none() => self.dedup.await_original(id, request),
+            Original::Storing if send.transaction.is_none() => {
+                self.dedup.await_original(&qualify(sender(&send.message), id), request);
+            }
             Original::Storing | Original::InDoubt => {
                 self.reject_send(request, send, &ProviderError::InDoubt { message_id: id.to_string() });
                 return true;
             }
+        }
+        if let Some(destination) = &headers.destination {
+            self.report_discard(destination, DiscardReason::Duplicate);
         }
         if let Some(count) = self.duplicate_count(&send.message) {
             *count += 1;
@@ -149,12 +158,12 @@ impl Machine {
                 }
                 let stored = routed.message.id();
                 self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
-                (routed, Some(id.clone()))
+                (routed, Some(qualify(sender(&message), id)))
             });
             self.transactions.add_send(&key, self.cache.used() - used_before, parts);
         } else {
             if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
-                self.dedup.begin_storing(id.clone());
+                self.dedup.begin_storing(qualify(sender(&message), id));
                 self.writes.record(append);
                 return self.writes.on_complete(OnStored::Send { routed, message, request });
             }
@@ -200,11 +209,11 @@ impl Machine {
         request: SendRequest,
         outcome: &Result<(), StoreError>,
     ) {
-        let Some(id) = message.headers().message_id.as_ref().expected() else { return };
-        let resends = self.dedup.end_storing(id);
+        let Some(id) = send_id(message).expected() else { return };
+        let resends = self.dedup.end_storing(&id);
         let result = match outcome {
             Ok(()) => {
-                self.dedup.record_stored(id);
+                self.dedup.record_stored(&id);
                 self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
                 Ok(Confirmation::Done)
             }
@@ -236,18 +245,29 @@ impl Machine {
         reason: EnqueueReason,
         from: Option<ConnectionKey>,
     ) {
+        let mut subscribers = Vec::new();
+        if let Target::Topic(topic) = routed.target {
+            if let Some(body) = routed.message.body().expected() {
+                subscribers = self.destinations.non_durable_queues(topic, from, body);
+            }
+            let is_forwarded_to_queue =
+                routed.forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
+            if subscribers.is_empty() && !is_forwarded_to_queue {
+                self.report_if_unmatched(&routed);
+            }
+        }
         for (queue, copy) in routed.copies {
             self.enqueue(queue, copy, reason);
         }
         match routed.target {
             Target::Queue(queue) => self.enqueue(queue, routed.message, reason),
-            Target::Topic(topic) => {
-                let body = routed.message.body().expected();
-                let queues = body.map(|body| self.destinations.non_durable_queues(topic, from, body));
-                for queue in queues.unwrap_or_default() {
+            Target::Topic(_) => {
+                for queue in subscribers {
                     self.enqueue(queue, Arc::clone(&routed.message), reason);
                 }
-                body.into_iter().for_each(|body| self.retain(routed.target, body));
+                if let Some(body) = routed.message.body() {
+                    self.retain(routed.target, body);
+                }
                 self.cache.release(routed.message);
             }
         }
@@ -258,7 +278,15 @@ impl Machine {
     /// message was routed, discards the message.
     pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
         let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
-        let Some(queue) = self.destinations.queue_mut(key) else { return self.cache.release(message) };
+        let Some(queue) = self.destinations.queue_mut(key) else {
+            // A destination that awaits a message can be deleted only if it is temporary.
+            match message.body().and_then(|body| body.headers().destination.as_ref()) {
+                Some(to) if to.is_temporary() => self.report_discard(to, DiscardReason::TemporaryDeleted),
+                Some(to) => self.report_discard(to, DiscardReason::SubscriptionDeleted),
+                None => {}
+            }
+            return self.cache.release(message);
+        };
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
         let at = key.at(queue.push(message, reason));
@@ -268,6 +296,7 @@ impl Machine {
             spills.committed.insert(id, at);
         }
         if self.scheduler.excludes(key) && queue.destination().is_topic() {
+            // The subscription is newer than the message, so it has lost nothing.
             return self.delete(at, RemoveReason::Discarded);
         }
         if is_paged_out {

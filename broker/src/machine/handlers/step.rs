@@ -169,7 +169,7 @@ impl Machine {
         request: RequestId,
         command: Command,
     ) -> Result<Reply, ProviderError> {
-        let connection_id = self.clients.connection_id(connection)?;
+        let store_id = self.clients.store_id(connection)?;
         internal::check_command(&command)?;
         match command {
             Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
@@ -207,7 +207,7 @@ impl Machine {
                 return Ok(Reply::Deferred);
             }
             Command::Begin { transaction } => {
-                self.transactions.begin(connection, connection_id, transaction)?;
+                self.transactions.begin(connection, store_id, transaction)?;
             }
             Command::SetRollbackOnly { transaction, reason } => {
                 self.fail_active_transaction(connection, Some(&transaction), &reason);
@@ -287,6 +287,8 @@ impl Machine {
                     .notifications
                     .extend(self.destinations.temporaries().watch(connection));
             }
+            // The runtime keeps track of client ids.
+            Command::ReleaseClientId => {}
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
                 self.close_connection(connection, &cause);

@@ -7,8 +7,8 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use corriere_core::Destination;
 use corriere_core::provider::{Cause, ListedSubscription, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
@@ -191,7 +191,7 @@ impl Machine {
         let name = self.destinations.queue(queue).and_then(Queue::durable_name).cloned();
         let Some(error) = error else {
             for replaced in name.map(|name| self.durables.mark_stored(&name, queue)).unwrap_or_default() {
-                self.delete_queue(replaced);
+                self.delete_queue(replaced, DiscardReason::SubscriptionReplaced);
             }
             return self.clients.confirm_after_dispatch(consumer, request);
         };
@@ -202,7 +202,7 @@ impl Machine {
             if let Some(restored) = self.durables.revert(&name, queue, &mut self.destinations) {
                 self.resume_queue(restored);
             }
-            self.delete_queue(queue);
+            self.delete_queue(queue, DiscardReason::SubscriptionDeleted);
         }
         self.confirm(request, Err(error));
     }

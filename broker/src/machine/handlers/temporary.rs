@@ -7,8 +7,8 @@
 //! - A transacted send to a deleted temporary destination does not cause a rollback. As in ActiveMQ, the
 //!   transaction commits without that message.
 
-use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
+use corriere_core::{Destination, DiscardReason};
 
 use crate::machine::errors::{invalid_destination, missing_temporary};
 use crate::machine::ids::ConnectionKey;
@@ -60,7 +60,7 @@ impl Machine {
     /// blocked sends to the destination fail.
     pub(super) fn remove_temporary(&mut self, owner: ConnectionKey, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
-            self.delete_queue(queue);
+            self.delete_queue(queue, DiscardReason::TemporaryDeleted);
             self.clients.browsers_of(owner, queue).into_iter().for_each(|key| self.poll_browser(key));
         }
         self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));

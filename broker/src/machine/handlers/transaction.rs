@@ -246,6 +246,7 @@ impl Machine {
             if was_in_doubt && let Some(id) = id {
                 self.dedup.clear_in_doubt(&id);
             }
+            self.report_rolled_back(routed.target);
             self.cache.release_routed(routed);
         }
         let cause = cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back"));

@@ -10,7 +10,9 @@ use corriere_core::{Destination, RedeliveryPolicy};
 
 use crate::config::BrokerConfig;
 use crate::internal;
-use crate::policy::{DeadLetterStrategy, DestinationLimits, SOURCE_PLACEHOLDER};
+use crate::policy::{
+    DUPLICATES_SUFFIX, DeadLetterStrategy, DestinationLimits, DestinationPolicy, SOURCE_PLACEHOLDER,
+};
 
 /// The queue used by ActiveMQ's shared dead-letter strategy.
 const SHARED_DLQ: &str = "ActiveMQ.DLQ";
@@ -37,8 +39,7 @@ pub(crate) struct Policy {
 
 impl Policy {
     pub(crate) fn resolve(config: &BrokerConfig, destination: &Destination) -> Self {
-        let matching = config.policies.iter().filter(|policy| policy.pattern.matches(destination));
-        let policy = matching.reduce(|a, b| if b.pattern.is_more_specific_than(&a.pattern) { b } else { a });
+        let policy = config.policy_for(destination);
         let job_target = internal::job_target(destination);
         let policy = policy.filter(|_| job_target.is_none());
         let is_dlq =
@@ -78,8 +79,21 @@ impl Policy {
         self.is_dlq && self.dlq_template.is_none()
     }
 
-    /// Returns the name of the dead-letter queue for a message from `source`, or `None` to discard the message.
-    pub(crate) fn dlq_name(&self, source: &Destination, is_persistent: bool) -> Option<String> {
+    /// Returns the dead-letter queue for a message from `source`, or `None` to discard the message. Duplicates
+    /// that a client has suppressed get their own queue, so that retrying the failures does not repeat them.
+    pub(crate) fn dlq(
+        &self,
+        source: &Destination,
+        is_persistent: bool,
+        is_duplicate: bool,
+    ) -> Option<Destination> {
+        let name = self.dlq_name(source, is_persistent)?;
+        let suffix = if is_duplicate { DUPLICATES_SUFFIX } else { "" };
+        // A name that is too long must not cost the message.
+        [&name, SHARED_DLQ].into_iter().find_map(|name| Destination::queue(&format!("{name}{suffix}")).ok())
+    }
+
+    fn dlq_name(&self, source: &Destination, is_persistent: bool) -> Option<String> {
         if source.is_temporary() || !(is_persistent || self.dead_letter_non_persistent) {
             return None;
         }
@@ -95,11 +109,17 @@ impl Policy {
 }
 
 impl BrokerConfig {
+    /// Returns the most specific policy that matches `destination`.
+    pub(crate) fn policy_for(&self, destination: &Destination) -> Option<&DestinationPolicy> {
+        let matching = self.policies.iter().filter(|policy| policy.pattern.matches(destination));
+        matching.reduce(|a, b| if b.pattern.is_more_specific_than(&a.pattern) { b } else { a })
+    }
+
     /// Returns the name of the dead-letter queue for persistent messages from `source`, or `None` if such
     /// messages are never dead-lettered.
     #[must_use]
     pub fn dead_letter_queue(&self, source: &Destination) -> Option<String> {
-        Policy::resolve(self, source).dlq_name(source, true)
+        Policy::resolve(self, source).dlq(source, true, false).map(|dlq| dlq.name().to_owned())
     }
 }
 
@@ -114,6 +134,7 @@ fn template_of(strategy: DeadLetterStrategy) -> Option<&'static str> {
 /// Returns whether `name` is a dead-letter queue under any configured dead-letter queue name or strategy,
 /// whether broker-wide or in a destination policy.
 fn is_dlq(config: &BrokerConfig, name: &str) -> bool {
+    let name = name.strip_suffix(DUPLICATES_SUFFIX).unwrap_or(name);
     let matches = |template: &str| match template.split_once(SOURCE_PLACEHOLDER) {
         Some((prefix, suffix)) => name.strip_prefix(prefix).is_some_and(|rest| rest.ends_with(suffix)),
         None => name == template,

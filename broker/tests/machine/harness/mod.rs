@@ -8,8 +8,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::machine::{
-    Batch, BatchId, ConnectionKey, Effects, FlowWarning, Input, Machine, PageKey, QuarantinedMessage,
-    RequestId,
+    Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
+    QuarantinedMessage, RequestId,
 };
 use corriere_broker::store::{
     Attempt, AttemptSlot, DeliveryState, DispatchMark, EnqueueReason, Recovered, RecoveredMessage, ScanRange,
@@ -59,6 +59,7 @@ pub(crate) struct Harness {
     pub(crate) spilling: Vec<(StoredId, Arc<Message>)>,
     pub(crate) spilled: BTreeMap<StoredId, Arc<Message>>,
     pub(crate) warnings: Vec<FlowWarning>,
+    pub(crate) discards: Vec<Discard>,
     pub(crate) quarantined: Vec<QuarantinedMessage>,
     /// The destination events and prefetch events that the broker emitted, each with the connection that it
     /// was sent to.
@@ -111,6 +112,7 @@ impl Harness {
             spilling: Vec::new(),
             spilled: BTreeMap::new(),
             warnings: Vec::new(),
+            discards: Vec::new(),
             quarantined: Vec::new(),
             events: Vec::new(),
             browse_ends: Vec::new(),
@@ -159,6 +161,7 @@ impl Harness {
         self.spilling.extend(spilled);
         effects.remove_spilled.iter().for_each(|id| drop(self.spilled.remove(id)));
         self.warnings.extend(effects.flow_warnings);
+        self.discards.extend(effects.discards);
         self.quarantined.extend(effects.quarantined);
         self.marks.extend(effects.marks);
         self.attempts.extend(effects.attempts.iter().map(|update| (update.slot, update.attempt)));

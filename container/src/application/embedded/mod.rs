@@ -314,6 +314,7 @@ fn policy(table: &PolicyConfig) -> DestinationPolicy {
         dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
         dead_letter_expiration: table.dead_letter_expiration,
         last_value_key: table.last_value_key.clone(),
+        share_duplicate_ids: table.share_duplicate_ids.unwrap_or_default(),
         limits: DestinationLimits {
             memory_limit: table.memory_limit,
             max_messages: table.max_messages.map(u64::from),

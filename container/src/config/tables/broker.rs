@@ -114,7 +114,7 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new(
             "duplicate_id_cache_size",
             Kind::Integer { min: 1, max: u32::MAX as i64 },
-            "Number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination.",
+            "Number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination and user.",
         )
         .default("20000"),
         KeySchema::new(

@@ -78,6 +78,12 @@ pub(super) const KEYS: &[KeySchema] = &[
          value of this property.",
     ),
     KeySchema::new(
+        "share_duplicate_ids",
+        Kind::Boolean,
+        "Whether a duplicate id (`_AMQ_DUPL_ID`) that one user has sent also suppresses the sends of other \
+         users. If unset, each user has its own ids.",
+    ),
+    KeySchema::new(
         "redelivery",
         Kind::Table(redelivery::OVERRIDES),
         "Overrides the redelivery policy. Accepts the keys of `[broker.redelivery]` and inherits \
@@ -105,6 +111,8 @@ pub struct PolicyConfig {
     /// The name of the key property of a last-value queue. For each value of this property, only the newest
     /// waiting message is kept.
     pub last_value_key: Option<String>,
+    /// Whether all users share the duplicate ids of each matching destination.
+    pub share_duplicate_ids: Option<bool>,
     /// Overrides of the broker's redelivery policy.
     pub redelivery: RedeliveryOverrides,
     /// The memory limit of each matching destination, in bytes. A destination is full when it reaches this
@@ -154,6 +162,7 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
         let dead_letter_expiration = table.value("dead_letter_expiration", value::duration);
         let last_value_key =
             table.value("last_value_key", |value| value::string(value).filter(|it| !it.is_empty()));
+        let share_duplicate_ids = table.value("share_duplicate_ids", value::boolean);
         let memory_limit = table.value("memory_limit", |value| value::size(value).filter(|size| *size > 0));
         let max_messages =
             table.value("max_messages", |value| value::count(value).filter(|count| *count > 0));
@@ -180,6 +189,7 @@ pub(super) fn read(broker: &TableReader<'_>) -> Vec<PolicyConfig> {
             dead_letter_queue,
             dead_letter_expiration,
             last_value_key,
+            share_duplicate_ids,
             redelivery,
             memory_limit,
             max_messages,

@@ -171,9 +171,8 @@ async fn user_cannot_take_over_resources_owned_by_another_user() {
         ..DestinationInfo::default()
     };
     owner.request(create.clone()).await;
-    for forged in [login(&owner, "user"), ConnectionInfo { password: None, ..login(&owner, "system") }] {
-        assert_eq!(peer(&app).await.expect_rejection(forged).await.0, "java.lang.SecurityException");
-    }
+    let forged = ConnectionInfo { password: None, ..login(&owner, "system") };
+    assert_eq!(peer(&app).await.expect_rejection(forged).await.0, "java.lang.SecurityException");
     owner.open_and_send(&orders, &["still connected"]).await;
 
     let mut other = peer(&app).await;
@@ -181,15 +180,36 @@ async fn user_cannot_take_over_resources_owned_by_another_user() {
     other.open_and_send(&replies, &["reply"]).await;
     let (_, reason) = other.expect_rejection(other.consumer_info((1, 1), &replies, 1)).await;
     assert!(reason.contains("only its owner"), "{reason}");
-    let forged = owner.text(&orders, "forged", true);
-    let (_, reason) = other.expect_rejection(forged).await;
-    assert!(reason.contains("another user's producer id"), "{reason}");
 
     owner.request(Peer::remove_info(owner.connection.clone(), -1)).await;
     let mut successor = peer(&app).await;
     successor.request(login(&owner, "user")).await;
     let (_, reason) = successor.expect_rejection(create).await;
     assert!(reason.contains("another user's temporary destination"), "{reason}");
+}
+
+#[tokio::test]
+async fn users_with_the_same_connection_and_message_ids_do_not_affect_each_other() {
+    let app = start_example("same-ids").await;
+    let orders = crate::peer::queue("USERS.A");
+    let (mut attacker, mut victim) = (peer(&app).await, peer(&app).await);
+    attacker.connection = victim.connection.clone();
+    for (client, user) in [(&mut attacker, "user"), (&mut victim, "system")] {
+        client.request(login(client, user)).await;
+        client.open_and_send(&orders, &[]).await;
+        let mut message = client.text(&orders, user, true);
+        // Claiming to be the victim does not help either.
+        message.user_id = Some("system".into());
+        client.request(message).await;
+    }
+    attacker.request(wire::FlushCommand::default()).await;
+    victim.consumer((1, 1), &orders, 2).await;
+    let received = victim.dispatches(&["user", "system"]).await;
+    let ids: Vec<_> = received
+        .iter()
+        .map(|it| it.message.as_ref().unwrap().message_id.as_ref().unwrap().to_string())
+        .collect();
+    assert_eq!(ids[0], ids[1]);
 }
 
 #[tokio::test]

@@ -41,10 +41,10 @@ impl StoreModel {
         if recovered.last_id < self.last_id {
             let _ = writeln!(report, "last id is {:?}, expected {:?}", recovered.last_id, self.last_id);
         }
-        for (producer, last) in &self.producers {
+        for (producer, stored) in &self.producers {
             let actual = recovered.producers.iter().find(|(name, _)| **name == **producer);
-            if actual.is_none_or(|(_, actual)| actual < last) {
-                let _ = writeln!(report, "last sequence of {producer} is {actual:?}, expected {last}");
+            if actual.is_none_or(|(_, actual)| !actual.runs().flatten().eq(stored.iter().copied())) {
+                let _ = writeln!(report, "sequences of {producer} are {actual:?}, expected {stored:?}");
             }
         }
         (!report.is_empty()).then_some(report)

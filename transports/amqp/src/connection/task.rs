@@ -4,6 +4,7 @@ use std::ops::ControlFlow;
 use std::pin::pin;
 use std::time::Duration;
 
+use corriere_core::DiscardReason;
 use corriere_core::provider::Command;
 use corriere_net::{Client, Network, shutdown_requested};
 use fe2o3_amqp_types::performatives::{Close, Performative};
@@ -11,6 +12,7 @@ use futures_util::FutureExt;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::handlers::Ending;
+use super::receipts::Operation;
 use super::state::Connection;
 use crate::codec::{FrameKind, Output};
 use crate::error::{Condition, Error};
@@ -155,7 +157,8 @@ impl Connection {
             .and_then(|bytes| network.reserve_orphaned_sends(bytes));
         let finish = async {
             let mut result = Ok(());
-            while let Some((_, next)) = self.receipts.next().await {
+            while let Some((operation, next)) = self.receipts.next().await {
+                count_if_lost(&operation, &next);
                 result = result.and(next);
             }
             result
@@ -172,7 +175,18 @@ impl Connection {
             tracing::warn!(peer = %client.address(), "a pending send or commit failed while closing the AMQP connection: {error}");
         }
         let _ = self.upstream.submit(Command::Close).await;
+        // Closing has cancelled the sends that were still blocked.
+        while let Some(Some((operation, outcome))) = self.receipts.next().now_or_never() {
+            count_if_lost(&operation, &outcome);
+        }
         result
+    }
+}
+
+/// Counts a failed send of a closing connection if the client regards the message as sent.
+fn count_if_lost(operation: &Operation, result: &Result<(), Error>) {
+    if result.is_err() && matches!(operation, Operation::Send(delivery, _) if delivery.is_settled) {
+        DiscardReason::SendFailed.count(1);
     }
 }
 

@@ -8,8 +8,8 @@ use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::provider::{
     Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
-use corriere_core::schedule::{Schedule, SchedulerAction, SchedulerRequest};
-use corriere_core::{DeliveryMode, Destination, Message, TransactionId};
+use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
+use corriere_core::{Destination, Message, TransactionId};
 use parking_lot::Mutex;
 
 use super::ownership::Ownership;
@@ -68,7 +68,7 @@ impl AuthorizedConnection {
                 self.principal.check(Permission::Admin, destination)
             }
             Command::CreateTemporary { destination } if self.may_create_temporary => {
-                self.claim("temporary destination", destination.name())
+                self.claim_temporary(destination)
             }
             Command::CreateTemporary { .. } => Err(self
                 .principal
@@ -95,6 +95,7 @@ impl AuthorizedConnection {
             | Command::Unsubscribe { .. }
             | Command::UnsubscribeShared { .. }
             | Command::WatchEvents
+            | Command::ReleaseClientId
             | Command::Close => Ok(()),
             // XA commands can complete the transactions of other users.
             Command::Begin { .. }
@@ -116,23 +117,13 @@ impl AuthorizedConnection {
     }
 
     fn check_send(&self, message: &Message) -> Result<(), AccessDenied> {
-        let headers = message.headers();
-        let Some(destination) = &headers.destination else {
+        let Some(destination) = &message.headers().destination else {
             return Err(self.principal.denial("sent a message without a destination"));
         };
         if let Some(Ok(request)) = SchedulerRequest::of(message) {
             return self.check_scheduler_request(&request, destination);
         }
-        self.principal.check(Permission::Write, destination)?;
-        match &headers.message_id {
-            // The broker deduplicates only the messages that it stores, which include all scheduled messages.
-            Some(id)
-                if headers.delivery_mode == DeliveryMode::Persistent || Schedule::of(message) != Ok(None) =>
-            {
-                self.claim("producer id", &id.producer)
-            }
-            _ => Ok(()),
-        }
+        self.principal.check(Permission::Write, destination)
     }
 
     fn check_scheduler_request(
@@ -175,11 +166,11 @@ impl AuthorizedConnection {
         command
     }
 
-    fn claim(&self, kind: &str, name: &str) -> Result<(), AccessDenied> {
-        if self.ownership.lock().claim(name, self.principal.user()) {
+    fn claim_temporary(&self, destination: &Destination) -> Result<(), AccessDenied> {
+        if self.ownership.lock().claim(destination.name(), self.principal.user()) {
             return Ok(());
         }
-        Err(self.principal.denial(format_args!("may not use another user's {kind}")))
+        Err(self.principal.denial("may not use another user's temporary destination"))
     }
 
     /// Checks that the client may submit `command`. Records access denials and requests to delete a

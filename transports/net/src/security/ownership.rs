@@ -1,23 +1,19 @@
-//! Tracks the owners of client-chosen names, such as temporary queue names and producer ids. A name belongs
-//! to the first user who uses it.
+//! Tracks the owners of the names of temporary destinations. A name belongs to the first user who creates it.
 //!
-//! These names are visible to other users, so without an ownership check an attacker could:
-//!
-//! - Recreate the temporary queue of a disconnected client and receive that client's replies.
-//! - Send with another producer's id, causing the broker to discard that producer's next messages as
-//!   duplicates.
+//! These names are visible to other users. Without an owner, an attacker could recreate the temporary queue of
+//! a disconnected client and receive that client's replies.
 
 use std::collections::{HashMap, VecDeque};
 use std::hash::BuildHasher;
 use std::sync::Arc;
 
-/// Maximum number of client-chosen names tracked for each user. The limit is per user so that one user cannot
+/// Maximum number of names tracked for each user. The limit is per user so that one user cannot
 /// evict another user's entries.
 const MAX_NAMES_PER_USER: usize = 10_000;
 
 type Owner = Option<Arc<str>>;
 
-/// Maps recently used client-chosen names, such as producer ids, to the users who own them. Only a keyed hash
+/// Maps the names of recent temporary destinations to the users who own them. Only a keyed hash
 /// of each name is stored, so that clients cannot exhaust memory with long names.
 #[derive(Debug, Default)]
 pub(super) struct Ownership {

@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use corriere_core::provider::{Command, Confirmation, ProviderConnection, ProviderError, Receipt};
-use corriere_core::{ProducerId, SessionId, SubscriptionId};
+use corriere_core::{DiscardReason, ProducerId, SessionId, SubscriptionId};
 use corriere_net::{Client, ReadHalf, Registration, Stream, shutdown_requested};
 use futures_util::stream::FuturesUnordered;
 use futures_util::{FutureExt, StreamExt};
@@ -415,6 +415,9 @@ impl Connection {
                         self.lost_sends.record(&send_info, error);
                     }
                     return;
+                }
+                if outcome.is_err() && !responder.is_required && send_info.transaction.is_none() {
+                    DiscardReason::SendFailed.count(1);
                 }
                 if let Err(error) = &outcome
                     && !responder.is_required

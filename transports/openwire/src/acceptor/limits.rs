@@ -37,10 +37,8 @@ pub struct ConnectionLimits {
     /// How long the broker waits for blocked asynchronous sends to make progress before it closes the
     /// connection. Default: 30 s.
     ///
-    /// The timeout applies in only two cases:
-    ///
-    /// - The blocked sends prevent the broker from reading the client's acknowledgements.
-    /// - The client has already disconnected.
+    /// The timeout applies only if the blocked sends prevent the broker from reading the client's
+    /// acknowledgements.
     pub stall_timeout: Duration,
 }
 

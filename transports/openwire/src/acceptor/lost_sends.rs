@@ -3,7 +3,7 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 
-use corriere_core::{Destination, MessageId, TransactionId};
+use corriere_core::{Destination, DiscardReason, MessageId, TransactionId};
 
 const MAX_LOGGED_IDS: usize = 10;
 
@@ -31,6 +31,7 @@ impl LostSends {
         if send_info.transaction.is_some() {
             return;
         }
+        DiscardReason::SendFailed.count(1);
         self.count += 1;
         self.reason.get_or_insert_with(|| reason.to_string());
         if self.samples.len() < MAX_LOGGED_IDS {

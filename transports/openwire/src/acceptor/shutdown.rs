@@ -312,6 +312,10 @@ impl Connection {
             commands.into_iter().for_each(|command| upstream.provider.submit_oneway(command));
         }
         if has_orphaned_sends && (self.is_closed || self.close_all(LAST_DELIVERED_UNKNOWN).is_ok()) {
+            // The sends can stay blocked indefinitely, which must not keep a restarted client out.
+            if let Some(upstream) = &self.upstream {
+                upstream.provider.submit_oneway(Command::ReleaseClientId);
+            }
             return;
         }
         self.upstream = None;
@@ -338,17 +342,11 @@ impl Connection {
         let _ = timeout(self.shared.options.flush_timeout, self.await_send_outcomes()).await;
     }
 
-    /// Waits for the pending sends to complete, but gives up if they stop making progress. Waiting
-    /// indefinitely would prevent the client from reconnecting, because this connection still holds its
-    /// client id.
     async fn await_send_outcomes(&mut self) {
-        let clock = self.shared.provider.clock();
-        while self.close_blockers > 0 {
-            tokio::select! {
-                biased;
-                Some(completed) = self.pending_commands.next() => self.on_completed(completed),
-                () = clock.sleep(self.shared.options.limits.stall_timeout) => return,
-            }
+        while self.close_blockers > 0
+            && let Some(completed) = self.pending_commands.next().await
+        {
+            self.on_completed(completed);
         }
     }
 }

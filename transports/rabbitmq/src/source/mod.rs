@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{Cause, Command, Confirmation, Confirmer, Event};
-use corriere_core::{Destination, SubscriptionId};
+use corriere_core::{Destination, DiscardReason, SubscriptionId};
 use futures_util::FutureExt;
 use lapin::Result;
 use lapin::message::Delivery;
@@ -288,6 +288,7 @@ impl Task {
                 let SourceConfig { context, publisher, .. } = &self.config;
                 self.dead_letters.spawn(dead_letter(Arc::clone(context), publisher.clone(), entry, cause));
             } else {
+                DiscardReason::Undeliverable.count(1);
                 tracing::warn!(
                     destination = %self.config.destination,
                     cause = %cause.text,

@@ -71,8 +71,11 @@ fn check(index: &Index, model: &Model) {
     let totals: Vec<_> =
         recovered.queues.iter().map(|queue| (queue.destination.clone(), queue.totals)).collect();
     assert_eq!(totals, model.totals.clone().into_iter().collect::<Vec<_>>());
-    let producers: Vec<_> =
-        recovered.producers.iter().map(|(name, last)| (name.to_string(), *last)).collect();
+    let producers: Vec<_> = recovered
+        .producers
+        .iter()
+        .map(|(name, stored)| (name.to_string(), stored.runs().flatten().collect()))
+        .collect();
     assert_eq!(producers, model.producers);
     assert_eq!(recovered.last_id.0, model.last_id);
 
@@ -263,8 +266,8 @@ fn least_recently_used_producers_are_evicted() {
     for index in [index, Index::restore(snapshot, [])] {
         let producers = index.recovered().producers;
         assert_eq!(producers.len(), 1_024);
-        assert_eq!(producers[0], ("ID:476".into(), 7));
-        assert_eq!(producers[1_023], ("ID:600".into(), 8));
+        assert_eq!(producers[0], ("ID:476".into(), [7].into_iter().collect()));
+        assert_eq!(producers[1_023], ("ID:600".into(), (7..=8).collect()));
     }
 }
 

@@ -1,6 +1,6 @@
 //! A naive reference implementation of the index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use super::SEGMENT_BYTES;
 use crate::journal::format::change::{AppendMeta, Change};
@@ -41,7 +41,7 @@ pub(super) struct Model {
     pub(super) states: BTreeMap<u64, DeliveryState>,
     pub(super) lsns: BTreeMap<u64, u64>,
     pub(super) totals: BTreeMap<Destination, LifetimeStats>,
-    pub(super) producers: Vec<(String, u64)>,
+    pub(super) producers: Vec<(String, BTreeSet<u64>)>,
     pub(super) subscriptions: Vec<ModelSubscription>,
     pub(super) generations: u64,
     pub(super) open: Vec<(StoreTransaction, bool, Vec<Staged>)>,
@@ -166,8 +166,9 @@ impl Model {
         let sent = appended.enqueue_reason == EnqueueReason::Sent;
         if let Some((name, sequence)) = appended.producer.clone().filter(|_| sent) {
             let index = self.producers.iter().position(|(known, _)| **known == *name);
-            let last = index.map_or(0, |index| self.producers.remove(index).1);
-            self.producers.push((name.to_string(), last.max(sequence)));
+            let mut stored = index.map(|index| self.producers.remove(index).1).unwrap_or_default();
+            stored.insert(sequence);
+            self.producers.push((name.to_string(), stored));
         }
     }
 

@@ -79,7 +79,7 @@ fn effects_of_every_kind_of_store_operation_survive_a_restart() {
             group: None,
         };
         assert_eq!(recovered.queues[1].messages[1], third);
-        assert_eq!(recovered.producers, [("ID:p".into(), 8)]);
+        assert_eq!(recovered.producers, [("ID:p".into(), (1..=6).chain([8]).collect())]);
         assert_eq!(recovered.last_id, StoredId(9));
     };
     for mode in CRASH_MODES {
@@ -230,7 +230,7 @@ fn recovery_restores_only_the_most_recently_active_producers() {
         store = store.restart();
         let producers = store.store.recover().producers;
         assert_eq!(producers.len(), 1_024);
-        assert_eq!((&*producers[0].0, producers[0].1), ("ID:77", 5));
+        assert_eq!(producers[0], ("ID:77".into(), [5].into_iter().collect()));
     }
 }
 

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Command, SendMessage};
-use corriere_core::{Message, ProducerId};
+use corriere_core::{DiscardReason, Message, ProducerId};
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Outcome, Rejected};
 use fe2o3_amqp_types::performatives::{Disposition, Transfer};
@@ -102,6 +102,7 @@ impl Connection {
         match result {
             Ok(()) => self.settle_incoming(delivery, Outcome::Accepted(Accepted {})),
             Err(error) if delivery.is_settled => {
+                DiscardReason::SendFailed.count(1);
                 tracing::warn!(connection = %self.upstream.id(), "pre-settled AMQP message was rejected: {error}");
                 let link = self.producers.get(&delivery.producer).map(|producer| producer.link);
                 link.map_or(Ok(()), |link| self.fail_link(link, error))

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use corriere_core::DiscardReason;
 use corriere_core::provider::{Command, SendMessage};
 
 use super::{Connection, PendingAction, Rejection, Responder};
@@ -25,6 +26,8 @@ impl Connection {
             }
             if self.is_output_closed && !responder.is_required {
                 self.record_lost_send(message, rejection);
+            } else if !responder.is_required && message.transaction_id.is_none() {
+                DiscardReason::SendFailed.count(1);
             }
         }
         result
