@@ -29,6 +29,8 @@ pub struct QueueCursor {
     cursor: Option<BrowseCursor>,
     /// The hashes of the job ids that remain to be looked up, for a cursor that searches scheduled messages.
     job_keys: BTreeSet<u32>,
+    /// The newest message that such a search may find. A later message can have the same job id.
+    last_job: StoredId,
     entries: VecDeque<BrowsedMessage>,
     loaded: VecDeque<Result<PendingMessage, StoreError>>,
 }
@@ -77,6 +79,7 @@ impl QueueCursor {
             source,
             cursor,
             job_keys: BTreeSet::new(),
+            last_job: StoredId::default(),
             entries: VecDeque::new(),
             loaded: VecDeque::new(),
         }
@@ -84,7 +87,11 @@ impl QueueCursor {
 
     /// Creates a cursor over the scheduled messages that have one of the job `ids`, and possibly a few others.
     pub(super) fn over_jobs(runtime: Arc<BrokerRuntime>, source: Recipient, ids: &HashSet<String>) -> Self {
-        Self { job_keys: ids.iter().map(|id| job::key(id)).collect(), ..Self::at(runtime, source, None) }
+        Self {
+            job_keys: ids.iter().map(|id| job::key(id)).collect(),
+            last_job: runtime.query(|machine| machine.last_stored_id()),
+            ..Self::at(runtime, source, None)
+        }
     }
 
     /// Returns a pagination token for the position after `message`. Pass the token to
@@ -162,6 +169,7 @@ impl QueueCursor {
                 }
             }
         }
+        entries.retain(|entry| entry.location.stored() <= self.last_job);
         self.entries = entries;
         self.job_keys.remove(&key);
     }

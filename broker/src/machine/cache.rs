@@ -388,6 +388,10 @@ impl MessageCache {
         StoredId(self.last_id)
     }
 
+    pub(crate) fn last_id(&self) -> StoredId {
+        StoredId(self.last_id)
+    }
+
     /// Charges `size` bytes to the destination and `new_bytes` to the broker.
     fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, new_bytes: u64) -> Arc<Body> {
         self.body_count += 1;

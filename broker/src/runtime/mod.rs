@@ -197,10 +197,14 @@ impl BrokerRuntime {
 
     /// Applies an input to the state machine and queues its effects. Does nothing if the broker has stopped.
     fn step(&self, state: &mut State, input: Input) {
+        self.step_at(state, self.clock.now(), input);
+    }
+
+    fn step_at(&self, state: &mut State, now: Timestamp, input: Input) {
         if state.stopped.is_some() {
             return;
         }
-        if let Err(panic) = catch_panic_sync(|| state.step(self.clock.now(), input)) {
+        if let Err(panic) = catch_panic_sync(|| state.step(now, input)) {
             self.fail_after_panic(state, &panic);
         }
         if state.wake_at.is_some_and(|wake_at| state.timer_deadline.is_none_or(|deadline| wake_at < deadline))
@@ -274,7 +278,8 @@ impl BrokerRuntime {
             let receipt = state.pending.insert(connection, request_id, &command, now);
             (receipt, Input::Command { connection, request_id, command })
         };
-        self.step(&mut state, input);
+        // The machine and `pending` must compute the same deadline for a send.
+        self.step_at(&mut state, now, input);
         self.run_effects(&mut state);
         receipt
     }

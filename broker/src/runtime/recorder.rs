@@ -50,7 +50,7 @@ impl Follows {
             Event::SubscriptionEnded { subscription, .. }
             | Event::PrefetchChanged { subscription, .. }
             | Event::SlowConsumer { subscription, .. } => Self::Consumer(*subscription),
-            Event::ConnectionLost { .. } | Event::BranchCompleted { .. } => Self::AllConsumers,
+            Event::ConnectionLost { .. } => Self::AllConsumers,
             _ => Self::Nothing,
         }
     }

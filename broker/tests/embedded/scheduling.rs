@@ -14,7 +14,7 @@ use corriere_core::{
     SendOptions, Session,
 };
 
-use crate::support::{CountingStore, orders, with_timeout};
+use crate::support::{CountingStore, connect_sender, message, orders, send, start, with_timeout};
 
 /// A broker that keeps few messages and few index entries in memory.
 struct PagingBroker {
@@ -109,6 +109,26 @@ async fn cancelling_a_scheduled_message_reads_only_that_message() {
     }
     assert!(!running.cancel(None, &ids[2]).await, "the message has been delivered");
     running.broker.stop();
+}
+
+#[tokio::test]
+async fn cancellation_spares_a_later_message_with_the_same_id() {
+    let broker = start("reschedule");
+    let (connection, _) = connect_sender("reschedule").await;
+    let reminder = || {
+        let mut reminder = message(1);
+        reminder.headers_mut().preserved_id = Some("reminder".into());
+        Schedule::after(Duration::from_hours(1)).apply_to(&mut reminder);
+        send(reminder)
+    };
+    let mut cancel = SchedulerRequest::new(SchedulerAction::Remove("reminder".to_owned()), None).to_message();
+    cancel.headers_mut().destination = Destination::topic(MANAGEMENT_TOPIC).ok();
+    cancel.headers_mut().message_id = message(1).headers().message_id.clone();
+
+    for receipt in [reminder(), send(cancel), reminder()].map(|command| connection.submit(command)) {
+        with_timeout(receipt).await.unwrap();
+    }
+    assert_eq!(broker.schedules(), [(orders(), 1)]);
 }
 
 #[tokio::test]

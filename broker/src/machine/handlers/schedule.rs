@@ -26,6 +26,7 @@ use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::store::{
     DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
+    StoredId,
 };
 
 /// The maximum number of due scheduled messages that one job queue loads or delivers at a time.
@@ -61,6 +62,11 @@ impl Machine {
         };
         let queues = self.destinations.job_queues().filter(may_hold);
         queues.filter_map(|queue| queue.policy().job_target.clone()).collect()
+    }
+
+    /// Returns the id of the newest message. Every later message has a higher id.
+    pub(crate) fn last_stored_id(&self) -> StoredId {
+        self.cache.last_id()
     }
 
     /// Returns the jobs in `source` whose ids have the hash `key`. Returns `None` if the ids have not been indexed
