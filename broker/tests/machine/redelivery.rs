@@ -496,3 +496,21 @@ fn requeued_failure_is_not_overtaken_even_if_its_consumer_closes() {
         );
     }
 }
+
+#[test]
+fn closing_the_consumer_after_each_requeued_failure_skips_only_the_first_delay() {
+    let mut harness = Harness::new();
+    let (connection, orders) = (harness.connect(), queue("orders"));
+    harness.send(connection, message(&orders, 1));
+    for count in [1, 2] {
+        let consumer = harness.consumer(connection, &orders, window(10));
+        assert_eq!(delivery_counts(&harness.received(consumer)), [(1, count)]);
+        let (subscription, failure) = (consumer.subscription, Some(Cause::failure("rolled back")));
+        harness.submit(connection, Command::Requeue { subscription, number: 1, failure });
+        harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
+    }
+    let consumer = harness.consumer(connection, &orders, window(10));
+    assert!(harness.received(consumer).is_empty());
+    harness.advance(SECOND);
+    assert_eq!(delivery_counts(&harness.received(consumer)), [(1, 3)]);
+}

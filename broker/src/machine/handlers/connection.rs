@@ -51,7 +51,7 @@ impl Machine {
         for at in consumer.close() {
             if ends_delays
                 && let Some(entry) = self.destinations.entry_mut(at)
-                && entry.end_delay(at, &mut self.timers, now)
+                && entry.end_first_delay(at, &mut self.timers, now)
             {
                 self.store_delivery_state(at);
             }

@@ -304,9 +304,10 @@ impl Entry {
         }
     }
 
-    /// Makes the message due now. Returns `true` if it was waiting for its redelivery time.
-    pub(crate) fn end_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) -> bool {
-        if self.is_due(now) {
+    /// Ends the delay that follows the first failure. Returns `true` if the message was waiting for it. Later delays
+    /// remain, or a client that closes its consumer after each rollback would use up all attempts at once.
+    pub(crate) fn end_first_delay(&mut self, at: EntryKey, timers: &mut Timers, now: Timestamp) -> bool {
+        if self.is_due(now) || self.failed_deliveries > 1 {
             return false;
         }
         timers.remove(self.not_before, Timer::Redelivery(at));

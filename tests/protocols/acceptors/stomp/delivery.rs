@@ -84,6 +84,24 @@ async fn ack_by_message_id_selects_one_of_two_messages_with_the_same_preserved_i
 }
 
 #[tokio::test]
+async fn ack_without_a_subscription_selects_one_of_two_queues_with_the_same_preserved_id() {
+    let server = Server::start("stomp", "").await;
+    let mut peer = Peer::stomp_with(server.url(), "accept-version:1.0").await;
+    let mut last_id = String::new();
+    for (sequence, name) in [(1, "a"), (2, "b")] {
+        peer.request(&format!("SUBSCRIBE\ndestination:/queue/{name}\nack:client")).await;
+        let mut message = Message::text(name);
+        let headers = message.headers_mut();
+        headers.message_id = Some(MessageId { producer: "ID:shop".into(), sequence });
+        headers.preserved_id = Some("ID:AMQP_ULONG:1".into());
+        server.broker.queue(name).unwrap().import(vec![message]).await.unwrap();
+        last_id = peer.message(name).await.header("message-id").to_owned();
+    }
+    peer.request(&format!("ACK\nmessage-id:{last_id}")).await;
+    assert_eq!([server.stats("a").pending, server.stats("b").pending], [1, 0]);
+}
+
+#[tokio::test]
 async fn nack_with_requeue_redelivers_only_that_message() {
     let server = Server::start("stomp", "").await;
     let mut peer = Peer::stomp(server.url()).await;

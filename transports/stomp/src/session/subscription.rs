@@ -42,7 +42,7 @@ pub(super) struct Subscription {
     pub(super) epoch: u32,
     unacked: BTreeMap<u64, Option<HeaderId>>,
     /// The preserved ids that the client can still name in an `ACK` or `NACK`.
-    preserved_ids: HashSet<Arc<str>>,
+    pub(super) preserved_ids: HashSet<Arc<str>>,
     last_encoded: u64,
     last_reported: u64,
     /// The number of deliveries that were acknowledged in transactions that are still open.
@@ -76,12 +76,11 @@ impl Subscription {
     /// Records that a message has been encoded into the connection's output buffer. In the client
     /// acknowledgement modes, also tracks the message as unacknowledged. Returns its `message-id` header.
     ///
-    /// Without an `ack` header, the client acknowledges by message id. If an unacknowledged message already has
-    /// the same preserved id, the header is therefore the id of the send.
+    /// If the preserved id `is_ambiguous` in an acknowledgement, the header is the id of the send.
     pub(super) fn record<'a>(
         &mut self,
         dispatch: &'a Dispatch,
-        has_ack_header: bool,
+        is_ambiguous: bool,
     ) -> Option<&'a (dyn Display + Sync)> {
         self.last_encoded = dispatch.number;
         let headers = dispatch.message.headers();
@@ -89,8 +88,9 @@ impl Subscription {
             return headers.display_id();
         }
         if let Some(id) = &headers.preserved_id
-            && (has_ack_header || self.preserved_ids.insert(Arc::clone(id)))
+            && !is_ambiguous
         {
+            self.preserved_ids.insert(Arc::clone(id));
             self.unacked.insert(dispatch.number, Some(HeaderId::Preserved(Arc::clone(id))));
             return Some(id);
         }

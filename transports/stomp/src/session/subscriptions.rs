@@ -117,6 +117,12 @@ impl Subscriptions {
         found.or_else(|| candidates.find_map(|(id, it)| (it.mode == Mode::Browse).then_some((*id, 0))))
     }
 
+    /// Returns whether an unacknowledged message on this connection has the same preserved id as `dispatch`.
+    fn is_id_in_use(&self, dispatch: &Dispatch) -> bool {
+        let Some(id) = &dispatch.message.headers().preserved_id else { return false };
+        self.open.values().any(|subscription| subscription.preserved_ids.contains(id))
+    }
+
     pub(super) fn receive(&mut self, inbound: Inbound) -> Result {
         match inbound {
             Inbound::Dispatch(batch) => {
@@ -145,6 +151,8 @@ impl Subscriptions {
         while encoder.buffer.len() < limit
             && let Some((id, dispatch)) = self.waiting.pop_front()
         {
+            // Without an `ack` header, the client acknowledges by message id, and may omit the subscription.
+            let is_ambiguous = !has_ack_header && dispatch.as_ref().is_some_and(|it| self.is_id_in_use(it));
             let Some(subscription) = self.open.get_mut(&id) else { continue };
             let Some(dispatch) = dispatch else {
                 encoder
@@ -164,7 +172,7 @@ impl Subscriptions {
                 upstream.submit_oneway(subscription.ack((number, number), AckKind::Expired, None));
                 continue;
             }
-            let message_id = subscription.record(&dispatch, has_ack_header);
+            let message_id = subscription.record(&dispatch, is_ambiguous);
             if self.in_batch.last() != Some(&id) {
                 self.in_batch.push(id);
             }
