@@ -54,6 +54,9 @@ pub const DUPLICATE_ID: &str = "_AMQ_DUPL_ID";
 /// message is [bridged](Message::is_bridged). The broker ignores the property if an application resends the
 /// message.
 pub const BRIDGE_DUPLICATE_ID: &str = "bridgeDuplicateId";
+/// The property in which a bridge records the `JMSMessageID` that the producer knows. It restores that id after a
+/// hop through ActiveMQ.
+pub const BRIDGE_MESSAGE_ID: &str = "bridgeMessageId";
 /// Name of the property in which a bridge records the [original id](Message::original_id) of a message.
 pub const BRIDGE_ORIGINAL_ID: &str = "bridgeOriginalMessageId";
 /// Name of the property that stops the broker from copying a [bridged](Message::is_bridged) message to a

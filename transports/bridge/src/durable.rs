@@ -92,6 +92,18 @@ fn consumer_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
     listed.iter().filter(|it| !it.destination.is_topic()).map(|it| it.destination.clone()).collect()
 }
 
+/// Returns the consumer queues that no bridge has marked, which therefore belong to applications.
+fn application_queues(listed: &[ListedSubscription]) -> HashSet<Destination> {
+    let mut queues = consumer_queues(listed);
+    for ListedSubscription { client_id, name, destination } in listed {
+        let is_bridge = client_id.as_ref().is_none_or(|owner| provenance::next_broker(owner).is_some());
+        if is_bridge && let Some((_, route)) = Route::from_subscription(name, destination) {
+            queues.remove(&route.destination);
+        }
+    }
+    queues
+}
+
 /// What a bridge knows about the durable subscriptions and consumer queues of its target.
 #[derive(Debug)]
 pub(crate) struct DurableDemand<'a> {
@@ -105,6 +117,9 @@ pub(crate) struct DurableDemand<'a> {
     target_queues: HashSet<Destination>,
     /// The consumer queues on the source that have a marker.
     marked_queues: HashSet<Destination>,
+    /// The consumer queues on the source that belong to applications. A marker would hide their demand from
+    /// other bridges.
+    source_queues: HashSet<Destination>,
     is_stale: bool,
 }
 
@@ -120,6 +135,7 @@ impl<'a> DurableDemand<'a> {
             superseded: HashSet::new(),
             target_queues: HashSet::new(),
             marked_queues: marked.filter(|it| queues.contains(it)).collect(),
+            source_queues: application_queues(source),
             is_stale: false,
         }
     }
@@ -170,18 +186,12 @@ impl<'a> DurableDemand<'a> {
 
     pub(crate) fn on_listed(&mut self, target: &[ListedSubscription]) {
         self.target_queues = consumer_queues(target);
-        let mut unmarked_queues = self.target_queues.clone();
         let mut listed = HashSet::new();
         for ListedSubscription { client_id, name, destination } in target {
             let Some(owner) = client_id else { continue };
             listed.extend(self.demand_of(owner, name, destination));
-            if provenance::next_broker(owner).is_some()
-                && let Some((_, route)) = Route::from_subscription(name, destination)
-            {
-                unmarked_queues.remove(&route.destination);
-            }
         }
-        listed.extend(unmarked_queues.into_iter().map(|queue| (queue, 0)));
+        listed.extend(application_queues(target).into_iter().map(|queue| (queue, 0)));
         self.listed = Some(listed);
         self.superseded.clear();
     }
@@ -223,6 +233,9 @@ impl<'a> DurableDemand<'a> {
         }
         let mut routes = HashSet::new();
         for (destination, distance) in nearest {
+            if self.source_queues.contains(&destination) {
+                continue;
+            }
             if destination.is_topic() {
                 routes.insert(Route::durable(destination.clone()));
             } else {
@@ -275,6 +288,19 @@ mod tests {
         demand.on_list_requested();
         demand.on_listed(&[]);
         assert_eq!(demand.routes(), HashSet::new());
+    }
+
+    #[test]
+    fn consumer_queue_is_marked_on_the_source_only_if_the_bridge_creates_it() {
+        let peer = |name| Peer::new(name, ConnectionFactory::from_url("vm://unused").unwrap()).unwrap();
+        let settings = Settings::new(peer("a"), peer("b"), BridgeOptions::default());
+        let queue = Destination::queue("Consumer.billing.VirtualTopic.orders").unwrap();
+        let listed = [ListedSubscription { client_id: None, name: "".into(), destination: queue.clone() }];
+        for (source, is_marked) in [(&listed[..], false), (&[], true)] {
+            let mut demand = DurableDemand::new(&settings, source);
+            demand.on_listed(&listed);
+            assert_eq!(demand.routes().contains(&Route::marker(queue.clone(), 1)), is_marked);
+        }
     }
 
     #[test]

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 
 use corriere_core::advisory::{Advisory, CONSUMER_TOPICS};
 use corriere_core::provider::{AckKind, Command, ListedSubscription, ProviderError};
-use corriere_core::{Error, SessionId, SubscriptionId};
+use corriere_core::{Destination, Error, SessionId, SubscriptionId};
 use futures_util::future::BoxFuture;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio_util::sync::CancellationToken;
@@ -48,7 +48,18 @@ impl<'a> Link<'a> {
     pub(crate) async fn open(settings: &'a Settings, attempt: u64) -> Result<Self, Error> {
         let (sender, inputs) = unbounded_channel();
         let source = Endpoint::connect_source(settings, SessionId(attempt), sender.clone()).await?;
-        let listed = Box::pin(listing::list(settings, &source)).await?;
+        let options = &settings.options;
+        let forwards_only_static_queues = options.destinations.is_empty()
+            && options.static_destinations.iter().flat_map(Destination::members).all(|it| !it.is_topic());
+        let listed = match Box::pin(listing::list(settings, &source)).await {
+            Ok(listed) => listed,
+            // Such a bridge lists only to remove the subscriptions of an earlier configuration.
+            Err(error) if forwards_only_static_queues => {
+                tracing::debug!(%error, "cannot list the durable subscriptions of the bridge's source");
+                Vec::new()
+            }
+            Err(error) => return Err(error),
+        };
         let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed));
         // The source must retain the static topics even if the target has never been reachable.
         for route in demand.routes() {

@@ -8,7 +8,7 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 
 use corriere_core::message::{
-    BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
+    BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_MESSAGE_ID, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
 };
 use corriere_core::{ConnectionId, Message, Value};
 
@@ -16,8 +16,6 @@ use crate::counters::Reason;
 
 /// The property with the number of bridges that the message has crossed.
 const HOPS: &str = "bridgeHops";
-/// The property with the `JMSMessageID` that the producer knows. It restores that id after a hop through ActiveMQ.
-const MESSAGE_ID: &str = "bridgeMessageId";
 /// The property that lists the brokers from which the message was forwarded, in the form `,rome,milan,`.
 const PATH: &str = "bridgePath";
 
@@ -74,7 +72,8 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
 ///
 /// `preserves_id` must be `false` for ActiveMQ, which would use the preserved id to detect duplicates.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserves_id: bool) -> Message {
-    let jms_id = property(message, MESSAGE_ID).or_else(|| message.headers().jms_message_id().map(Arc::from));
+    let jms_id =
+        property(message, BRIDGE_MESSAGE_ID).or_else(|| message.headers().jms_message_id().map(Arc::from));
     let original_id: Option<Arc<str>> = message.original_id().map(Arc::from);
     let path = format!("{}{source},", property(message, PATH).as_deref().unwrap_or(","));
     let mut copy = message.clone();
@@ -82,7 +81,7 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     headers.delivery_count = 0;
     headers.preserved_id = if preserves_id { jms_id.clone() } else { None };
     // A requester that sets no correlation id expects its message id in the reply.
-    if headers.reply_to.is_some() && headers.correlation_id.is_none() {
+    if !preserves_id && headers.reply_to.is_some() && headers.correlation_id.is_none() {
         headers.correlation_id.clone_from(&jms_id);
     }
     let properties = copy.properties_mut_unchecked();
@@ -98,7 +97,7 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     let duplicate_id = first_transfer.or_else(|| transfer_id(message));
     properties.set_unchecked(BRIDGE_DUPLICATE_ID, duplicate_id.into());
     properties.set_unchecked(BRIDGE_ORIGINAL_ID, original_id.into());
-    properties.set_unchecked(MESSAGE_ID, jms_id.into());
+    properties.set_unchecked(BRIDGE_MESSAGE_ID, jms_id.into());
     properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
     properties.set_unchecked(PATH, Value::String(path.into()));
     copy
@@ -124,7 +123,7 @@ pub(crate) fn may_visit_selector(target: &str, max_hops: u8) -> String {
 /// forwarded message, which has the bridge's properties but a new id.
 pub(crate) fn local_selector() -> String {
     format!(
-        "({MESSAGE_ID} IS NULL OR JMSMessageID <> {MESSAGE_ID} AND JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%')"
+        "({BRIDGE_MESSAGE_ID} IS NULL OR JMSMessageID <> {BRIDGE_MESSAGE_ID} AND JMSMessageID NOT LIKE '%{BRIDGE_MARKER}%')"
     )
 }
 

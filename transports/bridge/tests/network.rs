@@ -372,7 +372,7 @@ async fn reply_reaches_a_temporary_queue_two_brokers_away() {
     let id = a.session.send(&destination("quotes"), &request, &SendOptions::default()).await.unwrap();
 
     let request = next(&c.consumer("quotes").await).await;
-    assert_eq!(request.headers().correlation_id.as_deref(), Some(&*id.to_string()));
+    assert_eq!(request.headers().correlation_id, None);
     assert_eq!(request.original_id(), Some(id.to_string()));
     assert_eq!(request.headers().jms_message_id(), Some(id.to_string()));
     let reply_to = request.headers().reply_to.as_ref().unwrap();

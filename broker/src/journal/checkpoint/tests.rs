@@ -252,7 +252,7 @@ fn opening_a_checkpoint_with_a_newer_format_version_fails() {
         matches!(error, CheckpointError::NewerFormat { found } if found == crate::journal::format::CHECKPOINT_VERSION + 1),
         "{error}"
     );
-    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 4, supported: 3)");
+    assert_eq!(error.to_string(), "written by a newer version (checkpoint format 5, supported: 4)");
 }
 
 #[test]

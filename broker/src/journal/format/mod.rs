@@ -10,4 +10,4 @@ pub(super) mod recipients;
 pub(super) mod record;
 
 /// The checkpoint schema version, independent of redb's file format version.
-pub(super) const CHECKPOINT_VERSION: u64 = 3;
+pub(super) const CHECKPOINT_VERSION: u64 = 4;

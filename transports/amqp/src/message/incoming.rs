@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_core::message::{DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE};
+use corriere_core::message::{BRIDGE_MESSAGE_ID, DELIVERY_TIME, GROUP_ID, GROUP_SEQUENCE};
 use corriere_core::{Body, DeliveryMode, Destination, Message, Priority, Properties, Timestamp, schedule};
 
 use super::sections::{DESTINATION_ANNOTATION, REPLY_TO_ANNOTATION, Sections};
@@ -108,7 +108,10 @@ pub(super) fn convert<'a>(sections: &Sections<'a>) -> Result<(Message, Option<&'
         let Some(name) = name.value().text() else {
             return Err(Condition::DECODE_ERROR.error("the name of an application property is not a string"));
         };
-        if let Some(item) = value::decode_property(item.value()) {
+        // A resent message keeps its id, so bridges would take it for one that they have already forwarded.
+        if name != BRIDGE_MESSAGE_ID
+            && let Some(item) = value::decode_property(item.value())
+        {
             properties.set_unchecked(name, item);
         }
     }
