@@ -147,9 +147,7 @@ fn duplicates_that_a_java_client_suppresses_are_kept_apart_from_failures() {
         harness.close_session(consumer);
 
         let duplicates = queue(&format!("{dlq}.suppressed-duplicates"));
-        let status = harness.machine.status(NOW).destinations;
-        let marked = status.iter().filter(|it| it.holds_suppressed_duplicates()).map(|it| &it.destination);
-        assert!(marked.eq([&duplicates]));
+        assert_eq!([harness.pending(&duplicates), harness.pending(&queue(dlq))], [[1], [2]]);
         harness.run_admin(&queue(dlq), AdminAction::Retry, |_| true);
         assert_eq!(harness.pending(&orders), [2]);
         harness.run_admin(&duplicates, AdminAction::Retry, |_| true);
