@@ -211,12 +211,20 @@ impl Message {
 
     /// Returns the id of the original send, or `None` if the message has no id. Use it to detect duplicates: it
     /// does not change when a bridge forwards the message, and it is unique even if an AMQP client gives several
-    /// messages the same `JMSMessageID`.
+    /// messages the same `JMSMessageID`. If the message has a `JMSXUserID`, the id has the form `USER/ID`, so
+    /// that one user cannot imitate the ids of another.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
-        match self.properties().get(BRIDGE_ORIGINAL_ID).and_then(Value::as_str) {
-            Some(id) if self.is_bridged() => Some(id.to_owned()),
-            _ => self.headers().message_id.as_ref().map(ToString::to_string),
+        let text = |name| self.properties().get(name).and_then(Value::as_str);
+        if self.is_bridged()
+            && let Some(id) = text(BRIDGE_ORIGINAL_ID)
+        {
+            return Some(id.to_owned());
+        }
+        let id = self.headers().message_id.as_ref()?;
+        match text("JMSXUserID") {
+            Some(user) => Some(format!("{user}/{id}")),
+            None => Some(id.to_string()),
         }
     }
 

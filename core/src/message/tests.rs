@@ -213,3 +213,14 @@ fn sending_a_received_message_gives_it_a_new_identity() {
         (Some("ID:p:2"), None)
     );
 }
+
+#[test]
+fn original_id_differs_between_users_who_choose_the_same_message_id() {
+    let ids = ["alice", "eve"].map(|user| {
+        let mut message = Message::text("order");
+        message.headers_mut().message_id = "ID:shop:1".parse().ok();
+        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        message.original_id().unwrap()
+    });
+    assert_eq!(ids, ["alice/ID:shop:1", "eve/ID:shop:1"]);
+}

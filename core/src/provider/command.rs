@@ -270,8 +270,9 @@ pub enum Command {
     /// destinations. The provider sends an event for each existing temporary destination before this command
     /// completes.
     WatchEvents,
-    /// Lets another connection use this connection's client id. An acceptor submits this command if its client
-    /// has gone, but the connection must stay open for blocked sends. The sessions must already be closed.
+    /// Lets another connection use this connection's client id, rolls back its active transactions and deletes its
+    /// temporary destinations. An acceptor submits this command if its client has
+    /// gone, but the connection must stay open for blocked sends. The sessions must already be closed.
     ReleaseClientId,
     /// Closes the connection. Completes when all of its resources are closed.
     Close,

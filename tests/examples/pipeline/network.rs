@@ -222,7 +222,8 @@ async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a
                 writeln!(config, "bridges.{} = {{ url = '{url}', direction = '{direction}' }}", names[other])
                     .unwrap();
             } else {
-                config.push_str("listen = ['tcp://127.0.0.1:0']\nusers.link.password = 'secret-of-the-link'");
+                config.push_str("listen = ['tcp://127.0.0.1:0']\n");
+                config.push_str("users.link = { password = 'secret-of-the-link', groups = ['admins'] }");
             }
             application(&config).await
         };

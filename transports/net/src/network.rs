@@ -139,9 +139,13 @@ impl Network {
     /// Reserves memory for orphaned sends, which are sends that are still blocked by flow control after their
     /// client has disconnected. Returns `None` if the reservation would exceed
     /// [`NetworkOptions::max_orphaned_send_bytes`].
+    ///
+    /// Such a connection still counts towards the connection limit. Each reservation therefore takes at least 1/128
+    /// of the budget, so that disconnected producers cannot lock out the consumer that would unblock them.
     #[must_use]
     pub fn reserve_orphaned_sends(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
-        Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(bytes).ok()
+        let minimum = u32::try_from(self.0.options.max_orphaned_send_bytes / 128).unwrap_or(u32::MAX);
+        Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(bytes.max(minimum)).ok()
     }
 
     /// Binds a TCP socket to `address` (`HOST:PORT`) for a server that runs its own accept loop. That

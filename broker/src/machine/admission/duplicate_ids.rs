@@ -8,7 +8,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use corriere_core::message::{BRIDGE_DUPLICATE_ID, DUPLICATE_ID};
+use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, DUPLICATE_ID};
 use corriere_core::{Body, Destination, Message, MessageError, MessageId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -30,7 +30,8 @@ pub(crate) struct DuplicateKey {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Scope {
     pub(crate) destination: Destination,
-    /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids.
+    /// The sender. Empty if the sender is anonymous, or if a policy shares the destination's ids. All
+    /// bridges count as one sender.
     user: Box<str>,
 }
 
@@ -43,10 +44,14 @@ impl DuplicateKey {
         }
         let Some(to) = &message.headers().destination else { return Ok(None) };
         let destination = internal::job_target(to).unwrap_or_else(|| to.clone());
-        // A bridge's ids are never shared, because other users could use them to suppress its transfers.
-        let is_shared = name == DUPLICATE_ID
-            && config.policy_for(&destination).is_some_and(|policy| policy.share_duplicate_ids);
-        let user = if is_shared { "" } else { sender(message) };
+        let user = if message.is_bridged() {
+            // One publication can arrive over several bridges. Its id already includes the original sender.
+            BRIDGE_MARKER
+        } else if config.policy_for(&destination).is_some_and(|policy| policy.share_duplicate_ids) {
+            ""
+        } else {
+            sender(message)
+        };
         Ok(Some(Self { scope: Scope { destination, user: user.into() }, id: id.into() }))
     }
 

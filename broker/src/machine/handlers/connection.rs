@@ -116,6 +116,18 @@ impl Machine {
         }
     }
 
+    /// Rolls back the active transactions and deletes the temporary destinations of a client that has gone, while
+    /// its connection stays open for blocked sends.
+    pub(super) fn release_departed_client(&mut self, connection: ConnectionKey) {
+        let cause = Cause::failure("the connection was lost before the transaction was committed");
+        for transaction in self.transactions.disconnect(connection) {
+            self.abort_transaction(&transaction, Some(&cause));
+        }
+        for destination in self.destinations.temporaries().disconnect(connection) {
+            self.remove_temporary(connection, &destination);
+        }
+    }
+
     /// Closes a connection and its sessions, deletes its temporary destinations, and rolls back its active
     /// transactions. Transactions that are already prepared or committing are not rolled back.
     pub(super) fn close_connection(&mut self, connection: ConnectionKey, cause: &Cause) {

@@ -288,7 +288,7 @@ impl Machine {
                     .extend(self.destinations.temporaries().watch(connection));
             }
             // The runtime keeps track of client ids.
-            Command::ReleaseClientId => {}
+            Command::ReleaseClientId => self.release_departed_client(connection),
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
                 self.close_connection(connection, &cause);

@@ -6,13 +6,13 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
-use corriere_core::{TransactionId, Xid};
+use corriere_core::{DiscardReason, TransactionId, Xid};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, NO_CONNECTION, RequestId, TransactionKey, transaction_key};
-use crate::machine::queue::{Failure, Queue};
+use crate::machine::queue::Failure;
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck, Transaction};
 use crate::machine::uncommitted::UncommittedSend;
@@ -140,12 +140,16 @@ impl Machine {
 
     /// Enqueues a topic message whose subscribers were chosen before the commit.
     fn enqueue_bound(&mut self, routed: RoutedMessage) {
+        self.report_if_unmatched(&routed);
         for (queue, copy) in routed.copies {
-            if self.destinations.queue(queue).is_some_and(Queue::is_closed) {
-                self.cache.release(copy);
-            } else {
+            if self.destinations.queue(queue).is_some_and(|queue| !queue.is_closed()) {
                 self.enqueue(queue, copy, EnqueueReason::Sent);
+                continue;
             }
+            if let Some(topic) = self.destinations.name(routed.target).cloned() {
+                self.report_discard(&topic, DiscardReason::SubscriberClosed);
+            }
+            self.cache.release(copy);
         }
         if let Some(body) = routed.message.body() {
             self.retain(routed.target, body);

@@ -1,5 +1,6 @@
 use std::time::Duration;
 
+use corriere_core::message::{BRIDGE_DUPLICATE_ID, BRIDGE_MARKER};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
 use corriere_core::{AcknowledgeMode, Destination, DestinationKind, Message, SendOptions};
@@ -238,4 +239,22 @@ async fn broker_checks_permissions_for_xa_transactions_and_advisory_topics() {
     send_text(&second, &queue("SECRET"), "x").await;
     second.end(&xid).await.unwrap();
     assert_fails(first.prepare(&xid).await, "no write permission");
+}
+
+#[tokio::test]
+async fn sending_as_a_bridge_needs_the_admin_permission() {
+    let app = start_example("imitated-bridge").await;
+    let mut peer = peer(&app).await;
+    peer.request(login(&peer, "guest")).await;
+    peer.session(1).await;
+    peer.producer(1, 1).await;
+    let mut forged = Message::text("forged");
+    forged.set_property(BRIDGE_DUPLICATE_ID, "ID:alice:1").unwrap();
+    for (name, is_admin) in [("TEST.Q", false), ("GUEST.A", true)] {
+        let mut message = peer.message(&(&queue(name)).into(), &forged, true);
+        let producer = message.message_id.as_mut().unwrap().producer_id.as_mut().unwrap();
+        producer.connection_id = format!("ID:eve{BRIDGE_MARKER}far").into();
+        let request = peer.send_request(message).await;
+        assert_eq!(matches!(peer.response(request).await, Structure::Response(_)), is_admin, "{name}");
+    }
 }

@@ -123,7 +123,17 @@ impl AuthorizedConnection {
         if let Some(Ok(request)) = SchedulerRequest::of(message) {
             return self.check_scheduler_request(&request, destination);
         }
-        self.principal.check(Permission::Write, destination)
+        self.principal.check(Permission::Write, destination)?;
+        // A bridge speaks for other senders, so an imitation could make their messages look like duplicates.
+        if message.is_bridged()
+            && !destination.is_temporary()
+            && self.principal.check(Permission::Admin, destination).is_err()
+        {
+            let reason =
+                format!("needs the admin permission on {destination} to forward messages as a bridge");
+            return Err(self.principal.denial(reason));
+        }
+        Ok(())
     }
 
     fn check_scheduler_request(
