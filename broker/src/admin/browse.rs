@@ -6,7 +6,7 @@ use std::sync::Arc;
 use corriere_core::Message;
 use tokio::sync::oneshot;
 
-use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, job};
+use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
 use crate::runtime::BrokerRuntime;
 use crate::status::MessageState;
 use crate::store::{Recipient, StoreError, StoredId};
@@ -89,7 +89,7 @@ impl QueueCursor {
     pub(super) fn over_jobs(runtime: Arc<BrokerRuntime>, source: Recipient, ids: &HashSet<String>) -> Self {
         Self {
             job_keys: ids.iter().map(|id| job::key(id)).collect(),
-            last_job: runtime.query(|machine| machine.last_stored_id()),
+            last_job: runtime.query(Machine::last_stored_id),
             ..Self::at(runtime, source, None)
         }
     }

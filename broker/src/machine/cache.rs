@@ -376,10 +376,10 @@ impl MessageCache {
         }
     }
 
-    pub(crate) fn page_in(&mut self, message: &mut Arc<MessageRef>, body: Arc<Message>) {
+    pub(crate) fn page_in(&mut self, message: &mut Arc<MessageRef>, body: &Arc<Message>) {
         if let Some(message) = Arc::get_mut(message).filter(|message| message.body.is_none()).expected() {
             let header = body.headers().destination.as_ref();
-            message.body = Some(self.allocate_shared(&body, header, message.target, message.size));
+            message.body = Some(self.allocate_shared(body, header, message.target, message.size));
         }
     }
 

@@ -159,9 +159,18 @@ impl<C: Continuation> StoreWrites<C> {
             }
         }
         if count > 0 {
-            self.requests.insert(request, (count, None));
+            self.hold(request, count);
         }
         count > 0
+    }
+
+    pub(crate) fn is_held(&self, request: RequestId) -> bool {
+        self.requests.contains_key(&request)
+    }
+
+    /// Makes the response to `request` wait for `count` more calls of [`StoreWrites::count_down`].
+    pub(crate) fn hold(&mut self, request: RequestId, count: usize) {
+        self.requests.entry(request).or_default().0 += count;
     }
 
     /// Moves the recorded batches to `output`. Adjacent batches are merged if they contain only removals and

@@ -61,6 +61,8 @@ pub(crate) enum Deferred {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     deferred: Vec<Deferred>,
+    /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
+    pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
     /// The partial results of admin requests in progress.
     requests: BTreeMap<RequestId, OperationCounts>,
 }

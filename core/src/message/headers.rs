@@ -88,7 +88,7 @@ impl Headers {
     /// ```
     #[must_use]
     pub fn jms_message_id(&self) -> Option<String> {
-        self.display_id().map(|id| id.to_string())
+        self.display_id().map(ToString::to_string)
     }
 
     /// Returns [`JMSMessageID`](Self::jms_message_id) for formatting, without allocating.

@@ -224,17 +224,14 @@ async fn delivery_fails_if_the_handler_returns_a_nested_result() {
     assert_eq!((fixture.counts("replies").enqueued, fixture.counts("DLQ.q").pending), (0, 2));
 }
 
-#[jms_listener(queue = "q", ack = "transacted", send_to = "replies")]
-async fn ignores_send_error(
-    text: String,
-    delivery: Delivery,
-    session: Session,
-) -> Result<String, ListenerError> {
+#[jms_listener(queue = "q", ack = "transacted")]
+async fn ignores_send_error(text: String, delivery: Delivery, session: Session) -> Result<(), ListenerError> {
+    session.send(&queue("replies"), &json(&text), &SendOptions::default()).await?;
     let size = if delivery.delivery_count() == 1 { 2_000_000 } else { 10 };
     let options = SendOptions { timeout: Some(secs(0)), ..SendOptions::default() };
     let sent = session.send(&queue("audit"), &Message::bytes(vec![0; size]), &options).await;
     assert_eq!(sent.is_ok(), delivery.delivery_count() > 1);
-    Ok(text)
+    Ok(())
 }
 
 #[tokio::test]

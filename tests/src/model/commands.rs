@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_core::id::Xid;
-use corriere_core::provider::{Cause, Command, Credit, Subscribe};
+use corriere_core::provider::{AckKind, Cause, Command, Credit, Subscribe};
 use corriere_core::{SessionId, Timestamp, TransactionId};
 
 use super::entry::{DeadLetterCause, QueueKey, SubscriptionKey, transaction_key};
@@ -216,7 +216,11 @@ impl Model {
             Command::Acknowledge(ack) => match self.acknowledge(connection, ack) {
                 ExpectedResponse::Done => {
                     self.current_ack = Some(request_id);
-                    return self.requests.expect_eventually(connection, request_id);
+                    self.requests.expect_eventually(connection, request_id);
+                    if matches!(ack.kind, AckKind::Poison { .. }) {
+                        self.requests.allow_loads();
+                    }
+                    return;
                 }
                 response => response,
             },

@@ -66,6 +66,8 @@ struct PendingRequest {
     connection: ConnectionKey,
     request_id: RequestId,
     state: State,
+    /// Whether the broker may have to load a message before it can write the request's store batch.
+    may_load: bool,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -118,6 +120,13 @@ impl PendingRequests {
     /// Expects the request to succeed by the time the store is idle.
     pub(super) fn expect_eventually(&mut self, connection: ConnectionKey, request_id: RequestId) {
         self.set(connection, request_id, State::AfterBatches(Vec::new()));
+    }
+
+    /// Allows the latest request to wait for message loads as well.
+    pub(super) fn allow_loads(&mut self) {
+        if let Some(request) = self.0.last_mut() {
+            request.may_load = true;
+        }
     }
 
     /// Records that the request must succeed by the time the store has finished loading all requested
@@ -191,7 +200,7 @@ impl PendingRequests {
                     "{:?}: expected {response:?} in this step, got no response",
                     request.request_id
                 ),
-                State::AfterBatches(_) if is_idle => {
+                State::AfterBatches(_) if is_idle && !(request.may_load && is_loading) => {
                     violation!("{:?} is still pending although the store is idle", request.request_id);
                 }
                 State::AfterLoads if !is_loading => {
@@ -209,6 +218,6 @@ impl PendingRequests {
 
     fn set(&mut self, connection: ConnectionKey, request_id: RequestId, state: State) {
         self.0.retain(|request| request.request_id != request_id);
-        self.0.push(PendingRequest { connection, request_id, state });
+        self.0.push(PendingRequest { connection, request_id, state, may_load: false });
     }
 }

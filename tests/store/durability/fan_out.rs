@@ -134,7 +134,8 @@ async fn virtual_topic_spills_one_body_for_all_consumer_queues() {
     (env.config.memory_limit, env.config.temp_limit) = (12 * MIB as u64, 27 * MIB as u64);
     let broker = env.start();
     let sent = publish(&broker, &queues, DeliveryMode::NonPersistent).await;
-    assert_eq!(consume_at_once(&broker, &queues, &sent).await / MIB, 26);
+    // Delivered bodies may leave memory again, because they exceed the limit.
+    assert!(consume_at_once(&broker, &queues, &sent).await / MIB <= 26);
     broker.stop();
 }
 

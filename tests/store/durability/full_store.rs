@@ -78,7 +78,8 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
             break error;
         }
     };
-    assert!(is_full(&error), "{error:?}");
+    // If the store has already rejected an earlier send of the transaction, that failure is reported instead.
+    assert!(is_full(&error) || error.to_string().contains("the store is full"), "{error:?}");
     or_timeout(session.connection().close()).await.unwrap();
     assert_eq!(drain(&broker, &q).await, ["m1"], "draining works while the store is full");
     let session = broker.session(Transacted).await;

@@ -281,10 +281,11 @@ pub(crate) fn property(message: &Message, name: &str) -> Option<String> {
     message.property::<String>(name).unwrap()
 }
 
-/// Waits until the broker has processed every `MarkDelivered` command that the session has sent. The broker
-/// does not respond to `MarkDelivered`, so this function sends another request and waits for the response.
+/// Waits until the broker has recorded every delivery that the session has reported. The client does not wait for
+/// that, so this function closes another session, whose response follows the connection's pending records.
 pub(crate) async fn sync_with_broker(session: &Session) {
-    or_timeout(session.create_producer(None)).await.unwrap();
+    let other = or_timeout(session.connection().create_session(AcknowledgeMode::Auto)).await.unwrap();
+    or_timeout(other.close()).await.unwrap();
 }
 
 /// Reads a test size from the environment variable `name`, or returns `default`.

@@ -61,7 +61,7 @@ pub(crate) async fn serve(
         Ok(Some(receipt)) => writer.encoder.receipt(&receipt),
         Ok(None) => {}
         Err(error) if error.is_silent => {
-            tracing::debug!(peer = %client.address(), %error, "closing STOMP connection")
+            tracing::debug!(peer = %client.address(), %error, "closing STOMP connection");
         }
         Err(error) => {
             if !*client.stopping().borrow() {

@@ -12,7 +12,7 @@ use corriere_core::provider::{Ack, AckKind, Cause, ProviderError};
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, transaction_key};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, RequestId, transaction_key};
 use crate::machine::queue::{Entry, Failure};
 use crate::machine::state::Machine;
 use crate::machine::transactions::TransactedAck;
@@ -23,6 +23,7 @@ impl Machine {
     pub(super) fn acknowledge(
         &mut self,
         connection: ConnectionKey,
+        request: RequestId,
         ack: &Ack,
     ) -> Result<bool, ProviderError> {
         if let Some(transaction) = &ack.transaction {
@@ -50,8 +51,11 @@ impl Machine {
                 }
             },
             AckKind::Poison { cause } => self.settle_each(key, range, |machine, at| {
-                machine.destinations.entry_mut(at).into_iter().for_each(Entry::count_failure);
+                if let Some(entry) = machine.destinations.entry_mut(at) {
+                    entry.count_failure();
+                }
                 machine.dead_letter(at, cause);
+                machine.hold_ack_for_page_in(at, request);
             }),
             AckKind::Undeliverable { reason } => {
                 let cause = Cause::failure(Arc::clone(reason));

@@ -5,13 +5,13 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::Cause;
+use corriere_core::provider::{Cause, Confirmation};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, Target};
+use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
@@ -181,8 +181,42 @@ impl Machine {
         }
         let cause =
             self.destinations.backlog_mut(at.queue).and_then(|it| it.take_dead_letter_cause(at.position));
-        self.move_to_dlq(at, cause.as_ref());
+        match self.transfers.awaiting_page_in.get(&at) {
+            Some(&request) => {
+                let mark = self.writes.mark();
+                self.move_to_dlq(at, cause.as_ref());
+                self.writes.defer_confirmation(request, mark);
+            }
+            None => self.move_to_dlq(at, cause.as_ref()),
+        }
         true
+    }
+
+    /// Delays the response to a poison ack if its message is paged out. A confirmed ack must survive a crash, and
+    /// the move cannot be stored without the body.
+    pub(super) fn hold_ack_for_page_in(&mut self, at: EntryKey, request: RequestId) {
+        if request != RequestId::ONE_WAY && self.awaits_page_in(at) {
+            self.writes.hold(request, 1);
+            self.transfers.awaiting_page_in.insert(at, request);
+        }
+    }
+
+    /// Stops holding the poison acks whose messages have been moved, removed or quarantined.
+    pub(super) fn release_poison_acks(&mut self) {
+        if self.transfers.awaiting_page_in.is_empty() {
+            return;
+        }
+        for (at, request) in std::mem::take(&mut self.transfers.awaiting_page_in) {
+            if self.awaits_page_in(at) {
+                self.transfers.awaiting_page_in.insert(at, request);
+            } else if let Some(result) = self.writes.count_down(request, None) {
+                self.confirm(request, result.map(|()| Confirmation::Done));
+            }
+        }
+    }
+
+    fn awaits_page_in(&self, at: EntryKey) -> bool {
+        self.destinations.entry(at).is_some_and(|entry| entry.state() == EntryState::AwaitingDeadLetter)
     }
 
     /// Resumes message expiry and dead-lettering for a durable subscription's queue. Both are suspended while

@@ -91,7 +91,7 @@ impl Machine {
             match waiter {
                 ScanWaiter::Browser(key) => self.context.schedule_consumer(key),
                 ScanWaiter::Admin(request) | ScanWaiter::JobIds(request) => {
-                    self.confirm(request, Ok(Confirmation::Done))
+                    self.confirm(request, Ok(Confirmation::Done));
                 }
             }
         }

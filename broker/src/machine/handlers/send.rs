@@ -32,12 +32,12 @@ impl Machine {
         mut send: SendMessage,
     ) -> Result<(), ProviderError> {
         self.validate_send(connection, &send).inspect_err(|error| {
-            self.fail_active_transaction(connection, send.transaction.as_ref(), error)
+            self.fail_active_transaction(connection, send.transaction.as_ref(), error);
         })?;
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
         self.divert_if_scheduled(&mut send.message).inspect_err(|error| {
-            self.fail_active_transaction(connection, send.transaction.as_ref(), error)
+            self.fail_active_transaction(connection, send.transaction.as_ref(), error);
         })?;
         let request = self.admission.register(connection, request, &send, self.context.now());
         if !self.handle_duplicate(request, &send) {

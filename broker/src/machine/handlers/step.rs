@@ -76,6 +76,7 @@ impl Machine {
                 self.handle_input(input);
                 self.run_until_idle();
                 self.confirm_dispatched();
+                self.release_poison_acks();
             }
             self.writes.submit(&mut self.context.effects().store);
             follows_completion = is_completion;
@@ -85,6 +86,7 @@ impl Machine {
     fn take_effects(&mut self) -> Effects {
         self.run_until_idle();
         self.confirm_dispatched();
+        self.release_poison_acks();
         self.refresh_attempts();
         self.unload_excess();
         let mut effects = std::mem::take(self.context.effects());
@@ -174,7 +176,7 @@ impl Machine {
         match command {
             Command::Send(send) => return self.send(connection, request, send).map(|()| Reply::Deferred),
             Command::Acknowledge(ack) => {
-                let is_transacted = self.acknowledge(connection, &ack).inspect_err(|error| {
+                let is_transacted = self.acknowledge(connection, request, &ack).inspect_err(|error| {
                     self.fail_active_transaction(connection, ack.transaction.as_ref(), error);
                 })?;
                 if is_transacted {
@@ -371,7 +373,7 @@ impl Machine {
     /// Replies to `request` once every store write issued after `since` has completed. Replies immediately if
     /// there are no such writes.
     pub(super) fn confirm_when_stored(&mut self, request: RequestId, since: WriteMark) {
-        if !self.writes.defer_confirmation(request, since) {
+        if !self.writes.defer_confirmation(request, since) && !self.writes.is_held(request) {
             self.confirm(request, Ok(Confirmation::Done));
         }
     }

@@ -543,7 +543,7 @@ impl Backlog {
             if self.has_groups && entry.state == EntryState::Ready {
                 entry.group = group_key(&body);
             }
-            cache.page_in(&mut entry.message, body);
+            cache.page_in(&mut entry.message, &body);
             self.paged_out -= 1;
             self.update_evictable(position);
         }
