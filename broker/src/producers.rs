@@ -202,8 +202,8 @@ mod tests {
 
     use super::*;
 
-    fn name(user: &str, producer: impl ToString) -> Arc<str> {
-        qualify(user, &MessageId { producer: producer.to_string().into(), sequence: 1 }).producer
+    fn name(user: &str, producer: impl std::fmt::Display) -> Arc<str> {
+        qualify(user, &MessageId { producer: format!("{producer}").into(), sequence: 1 }).producer
     }
 
     proptest! {

@@ -275,7 +275,7 @@ mod tests {
         let request =
             |(id, message): (_, Arc<Message>)| SpillRequest { id, shared: Arc::clone(&message), message };
         store.write(messages.into_iter().map(request).collect(), move |written, error| {
-            sender.send((written, error)).unwrap()
+            sender.send((written, error)).unwrap();
         });
         result.recv().unwrap()
     }

@@ -108,15 +108,15 @@ async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() 
     let (audit, auditor) =
         (Destination::topic("audit").unwrap(), network.session_with(0, "&jms.clientID=auditor").await);
     auditor.create_durable_consumer(&audit, "audit").await.unwrap().close().await.unwrap();
-    for index in 1..3 {
+    for (index, name) in NAMES.into_iter().enumerate().skip(1) {
         // Wait until the demand has reached this broker.
         let (session, subscriber) =
             (network.session(index).await, auditor.create_durable_consumer(&audit, "audit").await.unwrap());
         or_timeout(async {
             loop {
-                send_text(&session, &audit, NAMES[index]).await;
+                send_text(&session, &audit, name).await;
                 let received = subscriber.receive_timeout(Duration::from_millis(100)).await.unwrap();
-                if received.is_some_and(|message| text(&message) == NAMES[index]) {
+                if received.is_some_and(|message| text(&message) == name) {
                     break;
                 }
             }

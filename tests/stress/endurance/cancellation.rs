@@ -232,6 +232,11 @@ impl Actor {
             let (message, options) = (message(key), self.options());
             match maybe_cancel(&mut self.random, session.send(to, &message, &options)).await {
                 Polled::Done(Ok(_)) => return true,
+                // An earlier send of the transaction has failed.
+                Polled::Done(Err(Error::TransactionRolledBack { reason })) => {
+                    assert!(reason.contains("memory limit reached"), "{reason}");
+                    return false;
+                }
                 Polled::Done(Err(error)) => {
                     assert_memory_full(&error);
                     return false;

@@ -168,7 +168,8 @@ fn forward(mut message: Message, destination: &str) -> Vec<u8> {
 
 #[test]
 fn message_id_of_every_type_is_preserved_and_returns_as_a_correlation_id() {
-    let ids: [(fn(&mut Writer<'_>), &str); 7] = [
+    type WriteId = fn(&mut Writer<'_>);
+    let ids: [(WriteId, &str); 7] = [
         (|id| id.string("ID:shop-1"), "ID:shop-1"),
         (|id| id.string("order-1"), "ID:AMQP_NO_PREFIX:order-1"),
         (|id| id.string("ID:AMQP_ULONG:1"), "ID:AMQP_STRING:ID:AMQP_ULONG:1"),
