@@ -195,9 +195,10 @@ impl Machine {
     /// Delays the response to a poison ack if its message is paged out. A confirmed ack must survive a crash, and
     /// the move cannot be stored without the body.
     pub(super) fn hold_ack_for_page_in(&mut self, at: EntryKey, request: RequestId) {
-        let is_stored =
-            self.destinations.queue(at.queue).is_some_and(|it| it.stored_entry(at.position).is_some());
-        if request != RequestId::ONE_WAY && is_stored && self.awaits_page_in(at) {
+        if request != RequestId::ONE_WAY
+            && self.awaits_page_in(at)
+            && self.destinations.queue(at.queue).is_some_and(|it| it.stored_entry(at.position).is_some())
+        {
             self.writes.hold(request, 1);
             self.transfers.awaiting_page_in.insert(at, request);
         }
