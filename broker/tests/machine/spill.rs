@@ -4,7 +4,7 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::Input;
+use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits};
 use corriere_core::Destination;
@@ -37,6 +37,8 @@ struct Reader {
     consumer: Consumer,
     inbox: Vec<Dispatch>,
     settled: Vec<u64>,
+    /// The response to a poison ack can wait for the message to be paged in.
+    acks: Vec<RequestId>,
 }
 
 impl Reader {
@@ -46,6 +48,7 @@ impl Reader {
             consumer: harness.consumer(connection, from, window(4)),
             inbox: Vec::new(),
             settled: Vec::new(),
+            acks: Vec::new(),
         }
     }
 
@@ -54,7 +57,8 @@ impl Reader {
         if !self.inbox.is_empty() {
             let dispatch = self.inbox.remove(0);
             self.settled.push(sequence_of(&dispatch));
-            harness.ack(self.consumer, dispatch.number, dispatch.number, kind);
+            let ack = acknowledge(self.consumer, dispatch.number, dispatch.number, kind, None);
+            self.acks.push(harness.submit(self.consumer.connection, ack));
         }
     }
 }
@@ -121,7 +125,8 @@ proptest! {
                 _ => {
                     harness.close_session(readers[last].consumer);
                     let settled = std::mem::take(&mut readers[last].settled);
-                    readers[last] = Reader { settled, ..Reader::new(harness, &to) };
+                    let acks = std::mem::take(&mut readers[last].acks);
+                    readers[last] = Reader { settled, acks, ..Reader::new(harness, &to) };
                 }
             }
         }
@@ -140,6 +145,9 @@ proptest! {
                 Some(Err(error)) => prop_assert!(error.to_string().contains("disk full"), "{error}"),
                 None => prop_assert!(false, "the commit of {sequences:?} hangs"),
             }
+        }
+        for ack in readers.iter().flat_map(|reader| &reader.acks) {
+            prop_assert!(matches!(harness.outcome(*ack), Some(Ok(_))), "{ack:?} was not confirmed");
         }
         prop_assert_eq!(&readers[0].settled, &expected);
         prop_assert!(readers[last].settled.is_sorted_by(|a, b| a < b) && harness.quarantined.is_empty());
