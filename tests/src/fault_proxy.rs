@@ -119,7 +119,7 @@ async fn accept_loop(listener: TcpListener, target: BrokerAddress, state: watch:
         tokio::spawn(async move {
             // A cut drops the sockets without forwarding buffered data.
             tokio::select! {
-                _ = relay(client, address, &state) => {}
+                _ = relay(client, address, &state, generation) => {}
                 _ = changes.wait_for(|state| state.generation != generation) => {}
             }
         });
@@ -132,6 +132,7 @@ async fn relay(
     client: TcpStream,
     address: SocketAddr,
     state: &watch::Receiver<ProxyState>,
+    generation: u64,
 ) -> io::Result<()> {
     let broker = TcpStream::connect(address).await?;
     // Disable Nagle's algorithm, as a direct connection does.
@@ -140,8 +141,8 @@ async fn relay(
     let (from_client, to_client) = client.into_split();
     let (from_broker, to_broker) = broker.into_split();
     tokio::try_join!(
-        forward(from_client, to_broker, state, |state| state.upstream_budget),
-        forward(from_broker, to_client, state, |state| state.downstream_budget),
+        forward(from_client, to_broker, state, generation, |state| state.upstream_budget),
+        forward(from_broker, to_client, state, generation, |state| state.downstream_budget),
     )?;
     Ok(())
 }
@@ -152,6 +153,7 @@ async fn forward(
     mut from: OwnedReadHalf,
     mut to: OwnedWriteHalf,
     state: &watch::Receiver<ProxyState>,
+    generation: u64,
     budget: fn(ProxyState) -> Option<usize>,
 ) -> io::Result<()> {
     let mut buffer = vec![0; 16 * 1024];
@@ -160,6 +162,10 @@ async fn forward(
     loop {
         let read @ 1.. = from.read(&mut buffer).await? else { return Ok(()) };
         let current = *state.borrow();
+        // The task may see this data before it sees the cut, although the data was written after the cut.
+        if current.generation != generation {
+            return Err(io::ErrorKind::ConnectionAborted.into());
+        }
         if current.is_blackholed {
             return std::future::pending().await;
         }

@@ -346,6 +346,28 @@ async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmation() {
+    let (activemq, work) = (ActiveMq::start(), queue("work"));
+    let proxy = FaultProxy::start(&activemq.url().replace("localhost", "127.0.0.1")).await;
+    let bridge = format!("url = '{}'\ndestinations = []\nstatic_destinations = ['work']", proxy.url());
+    let app = application(&format!("[broker]\nname = 'sender'\n[broker.bridges.classic]\n{bridge}")).await;
+    let is_forwarded = || app.broker().unwrap().counts(&work).unwrap_or_default().pending == 0;
+    let (sender, classic) = (session("vm://sender").await, session(activemq.url()).await);
+    let consumer = classic.create_consumer(&work).await.unwrap();
+    publish(&sender, &work, 0..1).await;
+    wait_until("the first message is forwarded", is_forwarded).await;
+
+    proxy.cut_after_receiving(0);
+    publish(&sender, &work, 1..2).await;
+    wait_until("the outage is reported", || app.health().liveness().status == HealthStatus::Degraded).await;
+    proxy.cut_after_receiving(usize::MAX);
+    publish(&sender, &work, 2..3).await;
+    expect(&consumer, 0..3).await;
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
     let activemq = ActiveMq::start();
     let bridge =

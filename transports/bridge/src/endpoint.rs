@@ -218,7 +218,8 @@ impl Endpoint {
 
     pub(crate) fn send(&self, producer: &mut Producer, mut message: Message) -> Receipt {
         producer.last_message.sequence += 1;
-        message.headers_mut().message_id = Some(producer.last_message.clone());
+        let repeatable = if self.is_corriere() { None } else { provenance::repeatable_id(&message) };
+        message.headers_mut().message_id = Some(repeatable.unwrap_or_else(|| producer.last_message.clone()));
         let message = Arc::new(message);
         self.submit(Command::Send(SendMessage {
             producer: producer.id,

@@ -2,7 +2,8 @@
 //!
 //! Each transfer is a new send with its own producer and sequence number, because brokers detect resends by
 //! those. With its old ones, a message would be discarded if it returned to a broker or arrived out of order. On a
-//! Corriere broker, the message keeps its `JMSMessageID` as its preserved id.
+//! Corriere broker, the message keeps its `JMSMessageID` as its preserved id. A transfer to a queue on ActiveMQ has
+//! a [`repeatable_id`].
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
@@ -10,7 +11,7 @@ use std::sync::Arc;
 use corriere_core::message::{
     BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_MESSAGE_ID, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
 };
-use corriere_core::{ConnectionId, Message, Value};
+use corriere_core::{ConnectionId, Message, MessageId, Value};
 
 use crate::counters::Reason;
 
@@ -22,6 +23,9 @@ const PATH: &str = "bridgePath";
 /// The number of hops after which a queue message is no longer forwarded on demand. This limit ends the loops
 /// that inconsistent broker names or overlapping selectors can cause.
 const MAX_TOTAL_HOPS: u8 = 64;
+/// The range of the sequence number of a [`repeatable_id`]. ActiveMQ's cost grows with the gap between two
+/// sequence numbers of a producer, and senders choose theirs freely.
+const REPEATABLE_SEQUENCES: u64 = 1 << 20;
 
 /// Returns a unique connection id that embeds the name of the bridge's `target` broker. Other bridges see the
 /// id in consumer advisories, and so learn where this bridge's consumers forward their messages.
@@ -103,6 +107,29 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     copy
 }
 
+/// Returns an id for the [`forwarded`] queue message `copy` that is the same whenever this transfer is repeated.
+/// ActiveMQ detects duplicates only by the message id, within a window of sequence numbers for each producer.
+///
+/// Returns `None` for other messages. ActiveMQ discards a repeated topic message by acknowledging it for each
+/// durable subscription, so that a restart would lose the first copy too, or with JDBC the whole backlog.
+pub(crate) fn repeatable_id(copy: &Message) -> Option<MessageId> {
+    let queue = copy.headers().destination.as_ref()?;
+    if queue.is_topic() || queue.is_temporary() {
+        return None;
+    }
+    let transfer = copy.properties().get(BRIDGE_DUPLICATE_ID)?.as_str()?;
+    let (producer, rest) = transfer.rsplit_once(':')?;
+    let (sequence, context) = rest.split_once('/').unwrap_or((rest, ""));
+    let sequence: u64 = sequence.parse().ok()?;
+    let mut hasher = DefaultHasher::new();
+    // ActiveMQ's dead-letter queue would keep only one of several queues' messages with the same id.
+    (producer, context, queue.name(), sequence / REPEATABLE_SEQUENCES).hash(&mut hasher);
+    Some(MessageId {
+        producer: format!("ID:{:x}{BRIDGE_MARKER}transfer:1:1", hasher.finish()).into(),
+        sequence: sequence % REPEATABLE_SEQUENCES + 1,
+    })
+}
+
 /// Returns why `message` must not be forwarded to the broker `target`, if there is a reason.
 pub(crate) fn reason_not_to_visit(message: &Message, target: &str, max_hops: u8) -> Option<Reason> {
     let path = property(message, PATH)?;
@@ -149,9 +176,29 @@ pub(crate) fn consumer_selector(combined: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
-    use corriere_core::MessageId;
-
     use super::*;
+
+    #[test]
+    fn only_a_repeated_transfer_to_the_same_queue_has_the_same_id() {
+        let id = |sequence, user: &str, destination: &str| {
+            let mut message = Message::text("order");
+            message.headers_mut().message_id = Some(MessageId { producer: "ID:shop:1:1".into(), sequence });
+            message.headers_mut().destination = Some(destination.parse().unwrap());
+            message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+            repeatable_id(&forwarded(&message, "a", false, false))
+        };
+        let first = id(1, "alice", "queue://work").unwrap();
+        assert_eq!(id(1, "alice", "queue://work").unwrap(), first);
+        for other in [
+            id(2, "alice", "queue://work"),
+            id(1 + REPEATABLE_SEQUENCES, "alice", "queue://work"),
+            id(1, "bob", "queue://work"),
+            id(1, "alice", "queue://audit"),
+        ] {
+            assert_ne!(other.unwrap(), first);
+        }
+        assert_eq!(id(1, "alice", "topic://work"), None);
+    }
 
     #[test]
     fn dead_letters_from_different_queues_get_different_deduplication_ids() {
