@@ -19,9 +19,27 @@ pub trait ManagedApplication: Debug + Send + Sync {
     /// Returns the reason if the listener's current state does not allow the change.
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String>;
 
+    /// Returns the broker's bridges, one for each direction. Default: none.
+    fn bridges(&self) -> Vec<BridgeMetrics> {
+        Vec::new()
+    }
+
     /// Returns `false` if the application has failed and must be restarted.
     fn is_live(&self) -> bool;
 
     /// Returns whether the application is able to process messages.
     async fn is_ready(&self) -> bool;
+}
+
+/// The state of one direction of a bridge to another broker.
+#[derive(Clone, Debug)]
+pub struct BridgeMetrics {
+    /// The other broker and the direction, such as `milan.outbound`.
+    pub name: String,
+    /// Whether the bridge is connected and all of its routes work.
+    pub is_up: bool,
+    /// The number of messages that the bridge has forwarded since it started.
+    pub forwarded: u64,
+    /// How often the bridge has not forwarded a message, by reason.
+    pub not_forwarded: Vec<(&'static str, u64)>,
 }

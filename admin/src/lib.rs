@@ -30,6 +30,6 @@ pub mod model;
 mod server;
 
 pub use address::AdminAddress;
-pub use application::ManagedApplication;
+pub use application::{BridgeMetrics, ManagedApplication};
 pub use error::StartError;
 pub use server::{AdminOptions, AdminServer};

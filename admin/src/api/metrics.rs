@@ -12,6 +12,7 @@ use corriere_broker::{BranchState, DestinationStatus, DurableSubscription};
 use corriere_core::DiscardReason;
 
 use super::destinations::describe;
+use crate::application::BridgeMetrics;
 use crate::context::Caller;
 use crate::model::DestinationInfo;
 
@@ -59,6 +60,7 @@ pub(super) async fn metrics(caller: Caller) -> Response {
             "Messages dropped without being consumed or dead-lettered.",
             totals,
         );
+        add_bridges(&mut text, &context.application.as_ref().map(|it| it.bridges()).unwrap_or_default());
     }
     let mut by_protocol = BTreeMap::new();
     for connection in context.broker.connections() {
@@ -95,6 +97,22 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     text.add("subscription_active", "Whether the durable subscription has a consumer.", active);
 
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
+}
+
+fn add_bridges(text: &mut Exposition, bridges: &[BridgeMetrics]) {
+    let up = bridges.iter().map(|it| (labels(&[("bridge", &it.name)]), it.is_up.into()));
+    text.add("bridge_up", "Whether the bridge is connected and all of its routes work.", up);
+    let forwarded = bridges.iter().map(|it| (labels(&[("bridge", &it.name)]), it.forwarded));
+    text.add("bridge_forwarded_total", "Messages that the bridge forwarded.", forwarded);
+    let not_forwarded = bridges.iter().flat_map(|it| {
+        let reasons = it.not_forwarded.iter();
+        reasons.map(|&(reason, count)| (labels(&[("bridge", &it.name), ("reason", reason)]), count))
+    });
+    text.add(
+        "bridge_not_forwarded_total",
+        "Messages that the bridge skipped, dead-lettered or had to send again.",
+        not_forwarded,
+    );
 }
 
 #[derive(Default)]

@@ -78,6 +78,13 @@ impl Health {
         self.set_phase(Phase::Standby(reason.to_owned()));
     }
 
+    /// Returns the bridges with their component names, or nothing unless the application is running.
+    #[cfg(all(feature = "admin", feature = "bridge"))]
+    pub(crate) fn bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
+        let Phase::Running(components) = self.phase() else { return Vec::new() };
+        components.bridges.clone()
+    }
+
     /// Checks whether the application can continue without a restart. This method does no I/O.
     ///
     /// The status is [`HealthStatus::Down`] if the embedded broker has failed, a listener has given up

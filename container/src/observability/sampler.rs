@@ -72,6 +72,9 @@ impl Sampler {
                 "Whether the bridge is connected and all of its routes work."
             );
             gauge!("corriere_bridge_up", "bridge" => name.clone()).set(f64::from(bridge.problem().is_none()));
+            describe_counter!("corriere_bridge_forwarded_total", "Messages that the bridge forwarded.");
+            counter!("corriere_bridge_forwarded_total", "bridge" => name.clone())
+                .absolute(bridge.forwarded());
             metrics::describe_counter!(
                 "corriere_bridge_not_forwarded_total",
                 "Messages that the bridge skipped, dead-lettered or had to send again."

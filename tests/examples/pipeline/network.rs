@@ -13,6 +13,7 @@ use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_core::provider::{Command, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination};
+use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
 use corriere_tests::java::ActiveMq;
@@ -190,6 +191,25 @@ async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation()
     assert_eq!(pending(&target), 2);
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn admin_port_has_the_metrics_of_a_bridge() {
+    let target = application("[broker]\nname = 'counted'\nlisten = ['tcp://127.0.0.1:0']").await;
+    let bridge = format!(
+        "bridges.counted = {{ url = '{}', static_destinations = ['work'] }}",
+        target.listen_urls()[0]
+    );
+    let source = admin_application(&bridge).start().await.unwrap();
+    let client = AdminClient::new(&source);
+    client.send("queues/work", 3);
+    for sample in [
+        r#"corriere_bridge_up{bridge="counted.outbound"} 1"#,
+        r#"corriere_bridge_forwarded_total{bridge="counted.outbound"} 3"#,
+        r#"corriere_bridge_not_forwarded_total{bridge="counted.outbound",reason="retried"} 0"#,
+    ] {
+        wait_until(sample, || client.call("GET /metrics", "").1.lines().any(|line| line == sample)).await;
+    }
+}
+
 async fn wait_for_bridges(app: &Application) {
     wait_until("the bridges are up", || app.health().liveness().status == HealthStatus::Up).await;
 }
@@ -264,6 +284,29 @@ async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a
         wait_until("the demand ends", || apps[0].broker().unwrap().durable_subscriptions().is_empty()).await;
         join_all(apps.into_iter().map(Application::stop)).await;
     }
+}
+
+/// The runtime has one thread, so the bridge's task has no head start on the first publication.
+#[tokio::test]
+async fn static_topic_reaches_a_subscription_of_which_the_bridge_has_not_learned() {
+    let (topic, proxy) =
+        (Destination::topic("audit").unwrap(), FaultProxy::with_target(BrokerAddress::default()).await);
+    let far = application("[broker]\nname = 'archive'\nlisten = ['tcp://127.0.0.1:0']").await;
+    let auditor = session("vm://archive?jms.clientID=auditor").await;
+    let subscriber = auditor.create_durable_consumer(&topic, "audit").await.unwrap();
+    let bridge = format!("url = '{}'\nstatic_destinations = ['topic://audit']", proxy.url());
+    let near = application(&format!("[broker]\nname = 'till'\n[broker.bridges.archive]\n{bridge}")).await;
+    assert_eq!(near.broker().unwrap().durable_subscriptions().len(), 1);
+    let publisher = session("vm://till").await;
+    publish(&publisher, &topic, 0..10).await;
+    proxy.set_target(&far.listen_urls()[0]);
+    expect(&subscriber, 0..10).await;
+
+    subscriber.close().await.unwrap();
+    auditor.unsubscribe("audit").await.unwrap();
+    let subscriber = auditor.create_durable_consumer(&topic, "new").await.unwrap();
+    publish(&publisher, &topic, 10..20).await;
+    expect(&subscriber, 10..20).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -363,6 +406,28 @@ async fn queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmat
     proxy.cut_after_receiving(usize::MAX);
     publish(&sender, &work, 2..3).await;
     expect(&consumer, 0..3).await;
+    app.stop().await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
+    let (activemq, topic) = (ActiveMq::start(), Destination::topic("VirtualTopic.orders").unwrap());
+    let billing = queue("Consumer.billing.VirtualTopic.orders");
+    let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
+    let subscriber = classic.create_durable_consumer(&topic, "orders").await.unwrap();
+    let consumer = classic.create_consumer(&billing).await.unwrap();
+    let bridge = format!("url = '{}'\ndirection = 'both'", activemq.url());
+    let app = application(&format!("[broker]\nname = 'shop'\n[broker.bridges.classic]\n{bridge}")).await;
+    wait_for_bridges(&app).await;
+
+    let shop = session("vm://shop").await;
+    publish(&shop, &topic, 0..20).await;
+    expect(&subscriber, 0..20).await;
+    // This message follows every copy that ActiveMQ has made or that the bridge forwards.
+    publish(&shop, &billing, 20..21).await;
+    expect(&consumer, 0..21).await;
+    assert_eq!(app.health().liveness().status, HealthStatus::Up);
     app.stop().await;
 }
 

@@ -3,13 +3,16 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use corriere_core::Error;
+use corriere_core::provider::Command;
 use parking_lot::Mutex;
+use tokio::sync::mpsc::unbounded_channel;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 use tracing::Instrument;
 
 use crate::counters::Counters;
-use crate::link::Link;
+use crate::link::{Link, open_source};
 use crate::options::{BridgeOptions, Peer, Settings};
 
 const CONNECTING: &str = "connecting";
@@ -41,6 +44,12 @@ impl BridgeStatus {
         self.problem.lock().clone()
     }
 
+    /// Returns how many messages the bridge has forwarded since it started, including replies.
+    #[must_use]
+    pub fn forwarded(&self) -> u64 {
+        self.counters.forwarded()
+    }
+
     /// Returns how often the bridge has not forwarded a message since it started, by reason. The reasons are
     /// `excluded`, `hop_limit`, `already_visited`, `other_route`, `requester_gone`, `dead_lettered` and
     /// `retried`.
@@ -51,6 +60,21 @@ impl BridgeStatus {
 }
 
 impl Bridge {
+    /// Makes `source` collect the messages of the static topics, without connecting to `target`. A bridge does
+    /// this in the background when it starts. Call this method first so that it cannot miss an early message.
+    ///
+    /// # Errors
+    /// Fails if `source` is unavailable or rejects a subscription, or if the bridge is already running.
+    pub async fn prepare(source: Peer, target: Peer, options: BridgeOptions) -> Result<(), Error> {
+        if !options.has_static_topics() {
+            return Ok(());
+        }
+        let (settings, (sender, _inputs)) = (Settings::new(source, target, options), unbounded_channel());
+        let (source, ..) = Box::pin(open_source(&settings, 1, sender)).await?;
+        source.submit(Command::Close).await?;
+        Ok(())
+    }
+
     /// Starts to forward messages from `source` to `target`. The bridge connects in the background, and retries
     /// at intervals of up to 2 s while a broker is unavailable.
     ///

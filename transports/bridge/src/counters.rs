@@ -1,5 +1,6 @@
-//! Counts and logs the messages that a bridge receives but does not forward.
+//! Counts the messages that a bridge forwards, and counts and logs those that it does not.
 
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use corriere_core::Destination;
@@ -32,15 +33,26 @@ const REASONS: [(&str, &str); 7] = [
     ("retried", "the target rejected it, so it is sent again"),
 ];
 
-/// The count of each reason, and the time of its latest log line.
 #[derive(Debug, Default)]
-pub(crate) struct Counters(Mutex<[(u64, Option<Instant>); REASONS.len()]>);
+pub(crate) struct Counters {
+    forwarded: AtomicU64,
+    /// The count of each reason, and the time of its latest log line.
+    reasons: Mutex<[(u64, Option<Instant>); REASONS.len()]>,
+}
 
 impl Counters {
+    pub(crate) fn record_forwarded(&self) {
+        self.forwarded.fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn forwarded(&self) -> u64 {
+        self.forwarded.load(Ordering::Relaxed)
+    }
+
     /// Counts one message. Logs a warning if the target returned an `error`.
     pub(crate) fn record(&self, reason: Reason, destination: &Destination, error: Option<&ProviderError>) {
         let total = {
-            let (count, logged_at) = &mut self.0.lock()[reason as usize];
+            let (count, logged_at) = &mut self.reasons.lock()[reason as usize];
             *count += 1;
             if logged_at.is_some_and(|time| time.elapsed() < LOG_INTERVAL) {
                 return;
@@ -58,7 +70,7 @@ impl Counters {
     }
 
     pub(crate) fn snapshot(&self) -> Vec<(&'static str, u64)> {
-        let counts = *self.0.lock();
+        let counts = *self.reasons.lock();
         REASONS.into_iter().zip(counts).map(|((label, _), (count, _))| (label, count)).collect()
     }
 }

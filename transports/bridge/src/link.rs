@@ -7,9 +7,9 @@ use std::time::{Duration, Instant};
 
 use corriere_core::advisory::{Advisory, CONSUMER_TOPICS};
 use corriere_core::provider::{AckKind, Command, ListedSubscription, ProviderError};
-use corriere_core::{Destination, Error, SessionId, SubscriptionId};
+use corriere_core::{Error, SessionId, SubscriptionId};
 use futures_util::future::BoxFuture;
-use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
+use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio_util::sync::CancellationToken;
 
 use crate::counters::Counters;
@@ -47,28 +47,7 @@ impl<'a> Link<'a> {
     /// Connects to both brokers. `attempt` must differ from that of the bridge's earlier links.
     pub(crate) async fn open(settings: &'a Settings, attempt: u64) -> Result<Self, Error> {
         let (sender, inputs) = unbounded_channel();
-        let source = Endpoint::connect_source(settings, SessionId(attempt), sender.clone()).await?;
-        let options = &settings.options;
-        let forwards_only_static_queues = options.destinations.is_empty()
-            && options.static_destinations.iter().flat_map(Destination::members).all(|it| !it.is_topic());
-        let listed = match Box::pin(listing::list(settings, &source)).await {
-            Ok(listed) => listed,
-            // Such a bridge lists only to remove the subscriptions of an earlier configuration.
-            Err(error) if forwards_only_static_queues => {
-                tracing::debug!(%error, "cannot list the durable subscriptions of the bridge's source");
-                Vec::new()
-            }
-            Err(error) => return Err(error),
-        };
-        let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed));
-        // The source must retain the static topics even if the target has never been reachable.
-        for route in demand.routes() {
-            if !stored.values().any(|it| *it == route) {
-                let id = SubscriptionId(last_route(&stored).0 + 1);
-                source.create(id, &route).await?;
-                stored.insert(id, route);
-            }
-        }
+        let (source, demand, stored) = open_source(settings, attempt, sender.clone()).await?;
         let target = Endpoint::connect(&settings.target, Side::Target, sender).await?;
         if !settings.options.destinations.is_empty() {
             // The consumers of the source must be known first, because they restrict the routes.
@@ -170,6 +149,37 @@ impl<'a> Link<'a> {
         };
         tokio::time::timeout(STOP_TIMEOUT, finish).await.unwrap_or(Ok(()))
     }
+}
+
+/// Connects to the source and creates the subscriptions of the static topics. Returns the connection, the demand,
+/// and the routes that are stored on the source.
+pub(crate) async fn open_source(
+    settings: &Settings,
+    attempt: u64,
+    inputs: UnboundedSender<Input>,
+) -> Result<(Endpoint, DurableDemand<'_>, BTreeMap<SubscriptionId, Route>), Error> {
+    let source = Endpoint::connect_source(settings, SessionId(attempt), inputs).await?;
+    let options = &settings.options;
+    let forwards_only_static_queues = options.destinations.is_empty() && !options.has_static_topics();
+    let listed = match Box::pin(listing::list(settings, &source)).await {
+        Ok(listed) => listed,
+        // Such a bridge lists only to remove the subscriptions of an earlier configuration.
+        Err(error) if forwards_only_static_queues => {
+            tracing::debug!(%error, "cannot list the durable subscriptions of the bridge's source");
+            Vec::new()
+        }
+        Err(error) => return Err(error),
+    };
+    let (mut demand, mut stored) = (DurableDemand::new(settings, &listed), stored_routes(&listed));
+    // The source must retain the static topics even if the target has never been reachable.
+    for route in demand.routes() {
+        if !stored.values().any(|it| *it == route) {
+            let id = SubscriptionId(last_route(&stored).0 + 1);
+            source.create(id, &route).await?;
+            stored.insert(id, route);
+        }
+    }
+    Ok((source, demand, stored))
 }
 
 fn last_route(stored: &BTreeMap<SubscriptionId, Route>) -> SubscriptionId {

@@ -84,6 +84,10 @@ impl BridgeOptions {
         self.is_dynamic(destination) || self.is_listed_as_static(destination)
     }
 
+    pub(crate) fn has_static_topics(&self) -> bool {
+        self.static_destinations.iter().flat_map(Destination::members).any(|it| it.is_topic())
+    }
+
     fn is_listed_as_static(&self, destination: &Destination) -> bool {
         patterns(&self.static_destinations).any(|pattern| pattern.matches(destination))
     }

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use corriere_core::message::{
     BRIDGE_DUPLICATE_ID, BRIDGE_MARKER, BRIDGE_MESSAGE_ID, BRIDGE_ORIGINAL_ID, BRIDGE_SUBSCRIBERS_ONLY,
 };
-use corriere_core::{ConnectionId, Message, MessageId, Value};
+use corriere_core::{ConnectionId, Message, MessageId, Value, advisory};
 
 use crate::counters::Reason;
 
@@ -88,8 +88,11 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     if !preserves_id && headers.reply_to.is_some() && headers.correlation_id.is_none() {
         headers.correlation_id.clone_from(&jms_id);
     }
-    let properties = copy.properties_mut_unchecked();
     // The filters of an earlier bridge do not apply to this transfer.
+    if message.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some() {
+        headers.message_type.take_if(|name| &**name == advisory::MESSAGE_TYPE);
+    }
+    let properties = copy.properties_mut_unchecked();
     properties.remove(BRIDGE_SUBSCRIBERS_ONLY);
     // ActiveMQ leaves these properties on a due message, and the target would schedule the message again.
     for name in message.properties().names().filter(|name| name.starts_with("AMQ_SCHEDULED_")) {
@@ -105,6 +108,20 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
     properties.set_unchecked(HOPS, Value::Int(i32::try_from(hops(&path)).unwrap_or(i32::MAX)));
     properties.set_unchecked(PATH, Value::String(path.into()));
     copy
+}
+
+/// Tells the receiving broker not to copy a message of a virtual topic to its consumer queues. Returns `false` if
+/// the broker will copy it anyway.
+///
+/// ActiveMQ exempts only messages with the `JMSType` of an advisory. A message keeps a type of its own, because
+/// subscribers may select by it.
+pub(crate) fn restrict_to_subscribers(copy: &mut Message, is_for_corriere: bool) -> bool {
+    copy.properties_mut_unchecked().set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
+    if is_for_corriere {
+        return true;
+    }
+    let name = copy.headers_mut().message_type.get_or_insert_with(|| advisory::MESSAGE_TYPE.into());
+    &**name == advisory::MESSAGE_TYPE
 }
 
 /// Returns an id for the [`forwarded`] queue message `copy` that is the same whenever this transfer is repeated.
@@ -198,6 +215,16 @@ mod tests {
             assert_ne!(other.unwrap(), first);
         }
         assert_eq!(id(1, "alice", "topic://work"), None);
+    }
+
+    #[test]
+    fn message_for_subscribers_on_activemq_has_its_own_type_on_the_next_broker() {
+        for own_type in [None, Some(Arc::from("order"))] {
+            let mut message = Message::text("order");
+            message.headers_mut().message_type.clone_from(&own_type);
+            assert_eq!(restrict_to_subscribers(&mut message, false), own_type.is_none());
+            assert_eq!(forwarded(&message, "a", true, true).headers().message_type, own_type);
+        }
     }
 
     #[test]

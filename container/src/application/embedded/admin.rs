@@ -91,6 +91,20 @@ impl ManagedApplication for ApplicationView {
         result.map_err(|error| error.to_string())
     }
 
+    #[cfg(feature = "bridge")]
+    fn bridges(&self) -> Vec<corriere_admin::BridgeMetrics> {
+        let bridges = self.0.get().map(|(_, health)| health.bridges()).unwrap_or_default();
+        bridges
+            .into_iter()
+            .map(|(component, bridge)| corriere_admin::BridgeMetrics {
+                name: component.strip_prefix("bridges.").unwrap_or(&component).to_owned(),
+                is_up: bridge.problem().is_none(),
+                forwarded: bridge.forwarded(),
+                not_forwarded: bridge.not_forwarded(),
+            })
+            .collect()
+    }
+
     fn is_live(&self) -> bool {
         self.0.get().is_none_or(|(_, health)| !health.liveness().is_down())
     }

@@ -21,6 +21,18 @@ impl Bridges {
             .for_each(|error| problems.push(error));
     }
 
+    /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
+    pub(super) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
+        for config in table.bridges.iter().filter(|config| config.is_outbound) {
+            let (local, remote) = peers(table, config)?;
+            // A broker with a full store must still start, so that its consumers can empty it.
+            if let Err(error) = Bridge::prepare(local, remote, options(config)).await {
+                tracing::warn!(%error, "bridge `{}` cannot collect its static topics yet", config.name);
+            }
+        }
+        Ok(())
+    }
+
     pub(super) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
         let mut bridges = Vec::new();
         for config in &table.bridges {

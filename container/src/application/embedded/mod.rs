@@ -144,6 +144,8 @@ impl EmbeddedBroker {
         }
         // Wrap the broker first, so that it is stopped on drop if binding fails.
         let mut embedded = Self::new(broker);
+        #[cfg(feature = "bridge")]
+        bridges::Bridges::prepare(table).await?;
         embedded.acceptors = Some(Acceptors::start(table, &embedded.broker).await?);
         #[cfg(feature = "admin")]
         if let (Some(setting), Some(acceptors)) = (&table.admin, &embedded.acceptors) {

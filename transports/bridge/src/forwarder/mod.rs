@@ -7,11 +7,10 @@ use std::collections::{BTreeMap, HashSet};
 use std::future::pending;
 use std::time::{Duration, Instant};
 
-use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::{
     AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, ProviderError,
 };
-use corriere_core::{Destination, Error, Message, ProducerId, SubscriptionId, Value};
+use corriere_core::{Destination, Error, Message, ProducerId, SubscriptionId};
 use futures_util::future::BoxFuture;
 use futures_util::stream::{FuturesUnordered, StreamExt};
 use hashlink::LinkedHashMap;
@@ -343,11 +342,10 @@ impl<'a> Forwarder<'a> {
         }
         let mut message =
             provenance::forwarded(&original, &origin.name, destination.is_topic(), to.is_corriere());
-        if options.forwards_consumer_queues(&destination) {
-            message.properties_mut_unchecked().set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
-            if !to.is_corriere() {
-                self.check_virtual_topic(&destination);
-            }
+        if options.forwards_consumer_queues(&destination)
+            && !provenance::restrict_to_subscribers(&mut message, to.is_corriere())
+        {
+            self.check_virtual_topic(&destination);
         }
         if let Some(reply_to) =
             headers.reply_to.as_ref().filter(|to| to.is_temporary() && !destination.is_temporary())
@@ -365,14 +363,14 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Reports a problem if ActiveMQ will copy a message of `topic` to a consumer queue that is forwarded too.
-    /// Withholding the message instead would lose it for the topic's ordinary subscribers.
+    /// Withholding the message, or replacing its `JMSType`, could lose it for the topic's ordinary subscribers.
     fn check_virtual_topic(&mut self, topic: &Destination) {
         if self.conflict.is_none()
             && self.created_queues.iter().any(|it| it.virtual_topic().as_ref() == Some(topic))
         {
             let conflict = format!(
-                "ActiveMQ receives the messages of {topic} twice in its consumer queues; add the topic or \
-                 `Consumer.*.{}` to `excluded_destinations`",
+                "ActiveMQ receives the messages of {topic} that have a `JMSType` twice in its consumer queues; \
+                 add the topic or `Consumer.*.{}` to `excluded_destinations`",
                 topic.name()
             );
             tracing::warn!("{conflict}");
@@ -502,6 +500,9 @@ impl<'a> Forwarder<'a> {
     }
 
     fn on_sent(&mut self, mut transfer: Transfer<'a>, outcome: &Result<(), ProviderError>) {
+        if outcome.is_ok() {
+            self.counters.record_forwarded();
+        }
         let ack = match (self.routes.get_mut(&transfer.dispatch.subscription), outcome) {
             (Some(open), Ok(())) => {
                 open.confirmed += 1;
