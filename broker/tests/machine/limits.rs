@@ -120,6 +120,18 @@ fn handler_can_send_even_if_its_prefetched_messages_far_exceed_the_memory_limit(
 }
 
 #[test]
+fn prefetched_message_that_exceeds_the_memory_limit_does_not_block_other_destinations() {
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 20_000, ..BrokerConfig::default() });
+    let (connection, [videos, orders]) = (harness.connect(), ["videos", "orders"].map(queue));
+    harness.consumer(connection, &videos, window(1));
+    harness.send(connection, with_size(message(&videos, 1), 30_000));
+    assert!(harness.machine.memory_used() > 30_000);
+    let producer = harness.connect();
+    let send = harness.send(producer, with_size(message(&orders, 2), 1_000));
+    assert_eq!(harness.outcome(send), DONE);
+}
+
+#[test]
 fn each_stage_of_a_backed_up_pipeline_leaves_room_for_the_next() {
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: 200_000, ..BrokerConfig::default() });
     let (producer, stages) = (harness.connect(), ["a", "b", "c", "d", "e"].map(queue));

@@ -74,6 +74,18 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
     let request_id = harness.last_id + 1;
     harness.send(harness.clients.sessions.len() - 1, &destination(Target::A), &spec)?;
     run_until_idle(harness)?;
+    // This broker has no temporary storage and is too small for a reserve. Only a non-durable subscriber can
+    // therefore hold memory that the broker cannot free, and flow control then rightly waits for it.
+    while harness.oracle.outcome(RequestId(request_id)).is_none()
+        && let Some(subscriber) = harness
+            .clients
+            .consumers
+            .iter()
+            .position(|it| it.from.destination.is_topic() && it.from.durable.is_none())
+    {
+        harness.close_consumer(subscriber)?;
+        run_until_idle(harness)?;
+    }
     match harness.oracle.outcome(RequestId(request_id)) {
         Some(Ok(_)) => Ok(()),
         outcome => Err(Violation(format!("space is available, but a send returned {outcome:?}"))),

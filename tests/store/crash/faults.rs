@@ -124,6 +124,13 @@ fn full_disk_blocks_producers_but_not_consumers() {
     println!("{coverage:?}");
 }
 
+/// In this history, a durable and a non-durable subscriber hold a prefetched message that is larger than the memory limit.
+#[test]
+fn sends_resume_after_a_full_disk_although_consumers_hold_all_the_memory() {
+    let (seed, disk_fault) = (13_984_104_490_236_757_490, DiskFault::FreeSpace(212_992));
+    run_case(seed, 0, disk_fault, CrashMode::Process, &mut Coverage::default());
+}
+
 #[test]
 fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
     let mut coverage = Coverage::default();

@@ -74,8 +74,9 @@ impl Machine {
             return Some(limit);
         }
         self.page_out_for(demand.size);
-        if demand.is_from_handler && !self.fits_reserve_or_overdraft(demand, target) {
-            // Consumers never wait for memory, so what they have prefetched can exceed even the overdraft.
+        let exceeds_limit = self.cache.used() + demand.size > self.cache.limit();
+        if (exceeds_limit || demand.is_from_handler) && !self.fits_reserve_or_overdraft(demand, target) {
+            // Consumers never wait for memory, so what they have prefetched can take the reserve and the overdraft.
             self.release_prefetched();
         }
         let fits = (!is_memory_claimed && self.cache.fits(demand.size))
