@@ -8,8 +8,8 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
-use crate::soak;
 use crate::workspace::Workspace;
+use crate::{deny, soak};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
@@ -64,6 +64,7 @@ const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
+    deny::run(workspace)?;
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
     build_connection_pool(workspace)?;
@@ -144,7 +145,17 @@ fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
         return std::fs::canonicalize(&directory)
             .with_context(|| format!("cannot open {RABBITMQ4_VARIABLE}={}", directory.display()));
     }
-    let directory = workspace.metadata.target_directory.join("rabbitmq4");
+    install_from_conda_forge(workspace, "rabbitmq4", RABBITMQ4_PACKAGE).with_context(|| {
+        format!(
+            "cannot install RabbitMQ 4; set {RABBITMQ4_VARIABLE} to a conda environment with `{RABBITMQ4_PACKAGE}` \
+             or to RabbitMQ's unpacked generic Unix package"
+        )
+    })
+}
+
+/// Installs `package` in the subdirectory `name` of the target directory, unless an earlier run has done so.
+pub(crate) fn install_from_conda_forge(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
+    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join(name));
     // The scripts of a conda environment contain its path, so a moved or incomplete one is created again.
     let marker = directory.join("installed-at");
     if shell.read_file(&marker).is_ok_and(|path| path == directory.as_str()) {
@@ -152,18 +163,12 @@ fn find_or_install_rabbitmq4(workspace: &Workspace) -> Result<PathBuf> {
     }
     ensure!(
         succeeds(&cmd!(shell, "micromamba --version")),
-        "installing RabbitMQ 4 requires micromamba; get it from \
-         https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html, or set \
-         {RABBITMQ4_VARIABLE} to a conda environment with `{RABBITMQ4_PACKAGE}` or to RabbitMQ's unpacked generic \
-         Unix package"
+        "installing `{package}` requires micromamba; get it from \
+         https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
     );
     shell.remove_path(&directory)?;
-    cmd!(
-        shell,
-        "micromamba create --yes --quiet --prefix {directory} --channel conda-forge {RABBITMQ4_PACKAGE}"
-    )
-    .run()
-    .with_context(|| format!("cannot install RabbitMQ 4; set {RABBITMQ4_VARIABLE} to an installation"))?;
+    cmd!(shell, "micromamba create --yes --quiet --prefix {directory} --channel conda-forge {package}")
+        .run()?;
     shell.write_file(marker, directory.as_str())?;
     Ok(directory.into())
 }

@@ -1,6 +1,7 @@
 //! Development tasks, run as `cargo xtask <COMMAND>`.
 
 mod checks;
+mod deny;
 mod dependencies;
 mod interop;
 mod soak;
@@ -22,6 +23,8 @@ enum Task {
     Test(checks::Options),
     /// Install Java, ActiveMQ, Spring and an SMTP server, then run the tests that need them.
     Interop,
+    /// Check the licences, sources and security advisories of the dependencies. `interop` does this too.
+    Deny,
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
@@ -46,6 +49,7 @@ fn run(task: Task) -> Result<()> {
     match task {
         Task::Test(options) => checks::run(&workspace, &options),
         Task::Interop => interop::run(&workspace),
+        Task::Deny => deny::run(&workspace),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }
