@@ -25,7 +25,9 @@ function recurrence(entry) {
 }
 
 const SCHEDULE_COLUMNS = [
-  column("Next delivery", (it) => h("time", dateTime(Number(property(it, "scheduledNextTime"))))),
+  column("Next delivery", (it) => (it.message.properties.scheduledSuspended
+    ? badge(`Suspended: ${property(it, "scheduledBy")} may not send`, "danger")
+    : h("time", dateTime(Number(property(it, "scheduledNextTime")))))),
   column("Schedule", recurrence),
   numberColumn("Deliveries", (it) => Number(property(it, "scheduledDeliveries"))),
 ];

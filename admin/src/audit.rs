@@ -6,6 +6,7 @@ use std::sync::Arc;
 use axum::extract::Request;
 use axum::http::StatusCode;
 use axum::response::Response;
+use corriere_core::text::Escaped;
 use corriere_net::security::Principal;
 use parking_lot::Mutex;
 use serde::Serialize;
@@ -68,7 +69,7 @@ impl Drop for AuditRecord {
                 peer = %self.peer,
                 action = self.action,
                 outcome = self.outcome,
-                %details,
+                details = %Escaped(details),
                 "admin request"
             );
         }

@@ -1,5 +1,6 @@
 //! The shared state of the request handlers, and permission-checked access to that state.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -10,16 +11,18 @@ use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueHandle};
 use corriere_core::provider::Provider;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
 use corriere_net::Network;
-use corriere_net::security::{Permission, Principal};
+use corriere_net::security::{AccessDenied, Permission, Principal};
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
 use crate::audit::AuditDetails;
+use crate::body::Turns;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
 use crate::model::{ListenerInfo, ScheduleInfo};
+use crate::slots::RequestGuard;
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -31,6 +34,7 @@ pub(crate) struct Context {
     pub(crate) started: Instant,
     pub(crate) history: Mutex<History>,
     pub(crate) leases: Leases,
+    pub(crate) turns: Turns,
 }
 
 impl Context {
@@ -38,8 +42,8 @@ impl Context {
         self.broker.clock().now()
     }
 
-    /// Returns a factory for in-process connections. These connections bypass authorisation, so the handler
-    /// must check the user's permissions first.
+    /// Returns a factory for in-process connections. These connections bypass authorisation, so only an import
+    /// may use them. Other requests use a [`CallerConnection`](crate::connection::CallerConnection).
     pub(crate) fn connection_factory(&self) -> ApiResult<ConnectionFactory> {
         Ok(ConnectionFactory::from_url(&format!("vm://{}", self.broker.name()))?)
     }
@@ -50,10 +54,55 @@ impl Context {
 pub(crate) struct Caller {
     pub(crate) context: Arc<Context>,
     pub(crate) principal: Principal,
+    pub(crate) peer: SocketAddr,
     pub(crate) audit: AuditDetails,
+    /// The permissions that the request depends on.
+    required: Arc<Mutex<Vec<(Permission, Destination)>>>,
+    _guard: Arc<RequestGuard>,
 }
 
 impl Caller {
+    pub(crate) fn new(
+        context: Arc<Context>,
+        principal: Principal,
+        peer: SocketAddr,
+        audit: AuditDetails,
+        guard: RequestGuard,
+    ) -> Self {
+        Self { context, principal, peer, audit, required: Arc::default(), _guard: Arc::new(guard) }
+    }
+
+    /// Checks that the user has a permission. The request is cancelled if the user loses it later.
+    pub(crate) fn require(
+        &self,
+        permission: Permission,
+        destination: &Destination,
+    ) -> Result<(), AccessDenied> {
+        // The lock makes a concurrent `recheck` wait for the new entry.
+        let mut required = self.required.lock();
+        self.principal.check(permission, destination)?;
+        required.push((permission, destination.clone()));
+        Ok(())
+    }
+
+    /// Checks that the user is still logged in and still has the permissions that the request has required.
+    pub(crate) fn recheck(&self) -> Result<(), AccessDenied> {
+        self.principal.check_login()?;
+        self.required.lock().iter().try_for_each(|(permission, it)| self.principal.check(*permission, it))
+    }
+
+    /// Waits until [`Caller::recheck`] fails.
+    pub(crate) async fn access_lost(&self) -> AccessDenied {
+        let mut changes = self.principal.changes();
+        loop {
+            if let Err(denial) = self.recheck() {
+                return denial;
+            }
+            // The principal keeps the sender alive.
+            _ = changes.changed().await;
+        }
+    }
+
     pub(crate) fn broker(&self) -> &Broker {
         &self.context.broker
     }
@@ -130,7 +179,7 @@ impl Caller {
         {
             return Ok(temporary);
         }
-        permissions.iter().try_for_each(|permission| self.principal.check(*permission, &regular))?;
+        permissions.iter().try_for_each(|permission| self.require(*permission, &regular))?;
         Ok(regular)
     }
 
@@ -146,14 +195,20 @@ impl Caller {
 
     /// Looks up a durable subscription and checks that the user has admin permission on its topic. Read
     /// permission is not enough, because a subscription is private to its subscriber.
+    ///
+    /// The error is the same as for a missing subscription, so that it reveals neither the subscription nor its topic.
     pub(crate) fn subscription(&self, client_id: &str, name: &str) -> ApiResult<QueueHandle> {
-        let handle = self.broker().subscription(client_id, name).map_err(|_| {
-            ApiError::not_found(format!(
-                "durable subscription `{name}` of client `{client_id}` does not exist"
-            ))
-        })?;
-        self.principal.check(Permission::Admin, handle.destination())?;
-        Ok(handle)
+        if let Ok(handle) = self.broker().subscription(client_id, name) {
+            match self.require(Permission::Admin, handle.destination()) {
+                Ok(()) => return Ok(handle),
+                Err(denial) => self.audit.add("denied", denial.to_string()),
+            }
+        }
+        let hint =
+            if self.principal.is_admin() { "" } else { ", or the user has no admin permission on its topic" };
+        Err(ApiError::not_found(format!(
+            "durable subscription `{name}` of client `{client_id}` does not exist{hint}"
+        )))
     }
 }
 

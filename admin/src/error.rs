@@ -88,6 +88,7 @@ impl From<ProviderError> for ApiError {
             {
                 StatusCode::BAD_REQUEST
             }
+            ProviderError::Security { .. } => StatusCode::FORBIDDEN,
             ProviderError::UnknownSubscription { .. } => StatusCode::NOT_FOUND,
             ProviderError::InvalidDestination { .. }
             | ProviderError::Xa { .. }

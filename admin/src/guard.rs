@@ -3,17 +3,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use axum::Extension;
 use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
-use axum::response::Response;
+use axum::response::{IntoResponse, Response};
 use corriere_net::security::AuthenticationError;
 use corriere_net::web;
 
 use crate::audit::AuditRecord;
 use crate::context::{Caller, Context};
 use crate::error::{ApiError, ApiResult};
-use crate::eviction::Eviction;
+use crate::slots::Slot;
 
 /// The security headers added to every response. The Content Security Policy forbids inline code. It also
 /// requires Trusted Types, so the browser rejects any attempt by a script to parse a string as HTML.
@@ -37,10 +38,11 @@ pub(crate) async fn add_security_headers(mut response: Response) -> Response {
 }
 
 /// Authenticates a request before its body is read. Also passes the [`Caller`] to the handler and writes the
-/// request's audit record.
+/// request's audit record. Cancels the request if the user loses a permission that it depends on.
 pub(crate) async fn authenticate(
     State(context): State<Arc<Context>>,
     ConnectInfo(peer): ConnectInfo<SocketAddr>,
+    Extension(slot): Extension<Arc<Slot>>,
     mut request: Request,
     next: Next,
 ) -> ApiResult<Response> {
@@ -61,12 +63,15 @@ pub(crate) async fn authenticate(
     if !request.method().is_safe() && request.uri().query().is_some() {
         return Err(ApiError::bad_request("only GET requests accept query parameters; use the JSON body"));
     }
-    if let Some(eviction) = request.extensions().get::<Eviction>() {
-        eviction.exempt();
-    }
+    let guard = slot.begin_request(principal.user())?;
     let record = AuditRecord::begin(principal.clone(), peer, &request);
-    request.extensions_mut().insert(Caller { context, principal, audit: record.details.clone() });
-    let response = next.run(request).await;
+    let caller = Caller::new(context, principal, peer, record.details.clone(), guard);
+    request.extensions_mut().insert(caller.clone());
+    let response = tokio::select! {
+        biased;
+        response = next.run(request) => response,
+        denial = caller.access_lost() => ApiError::from(denial).into_response(),
+    };
     record.finish(&response);
     Ok(response)
 }

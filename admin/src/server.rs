@@ -16,23 +16,20 @@ use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{oneshot, watch};
+use tokio::sync::oneshot;
 use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::MissedTickBehavior;
 
 use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
+use crate::body::Turns;
 use crate::context::Context;
 use crate::error::StartError;
-use crate::eviction::Eviction;
 use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
+use crate::slots::{MAX_CONNECTIONS, Slot, Slots};
 use crate::{api, console, guard};
 
-/// The maximum number of open HTTP connections. The limit prevents HTTP clients from exhausting the file
-/// descriptors that the message store needs. Excess connections wait in the listen backlog until a
-/// connection closes or is evicted.
-const MAX_CONNECTIONS: usize = 64;
 /// The time within which a new or idle connection must send the headers of a request.
 const HEADER_TIMEOUT: Duration = Duration::from_secs(20);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -89,6 +86,7 @@ impl AdminServer {
             started: Instant::now(),
             history: Mutex::default(),
             leases: Leases::default(),
+            turns: Turns::new(),
         };
         let (stop, stopped) = oneshot::channel();
         Ok(Self { url, stop, task: tokio::spawn(run(listener, tls, Arc::new(context), stopped)) })
@@ -121,9 +119,8 @@ async fn run(
     let mut connections = JoinSet::new();
     let mut ticks = tokio::time::interval(SAMPLE_INTERVAL);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let is_full = watch::Sender::new(false);
+    let slots = Arc::new(Slots::default());
     loop {
-        is_full.send_replace(connections.len() >= MAX_CONNECTIONS);
         tokio::select! {
             _ = &mut stop => break,
             _ = ticks.tick() => {
@@ -132,15 +129,16 @@ async fn run(
                 context.leases.remove_expired();
             }
             Some(_) = connections.join_next() => {}
-            accepted = listener.accept(), if connections.len() < MAX_CONNECTIONS => match accepted {
+            () = slots.make_room(), if slots.is_overfull() => {}
+            accepted = listener.accept(), if connections.len() <= MAX_CONNECTIONS => match accepted {
                 Ok((socket, peer)) => {
-                    let (eviction, is_full) = (Eviction::default(), is_full.subscribe());
-                    let served = serve(socket, peer, tls.clone(), router.clone(), eviction.clone());
+                    let slot = slots.add(peer.ip());
+                    let served = serve(socket, peer, tls.clone(), router.clone(), Arc::clone(&slot));
                     connections.spawn(async move {
                         let result = tokio::select! {
                             biased;
                             result = served => result,
-                            () = eviction.due(is_full) => Err("evicted because the server is full".into()),
+                            () = slot.evicted() => Err("evicted because the server is full".into()),
                         };
                         if let Err(error) = result {
                             tracing::debug!(%peer, %error, "admin connection failed");
@@ -162,20 +160,23 @@ async fn serve(
     peer: SocketAddr,
     tls: Option<ServerTls>,
     router: Router,
-    eviction: Eviction,
+    slot: Arc<Slot>,
 ) -> Result<(), axum::BoxError> {
     socket.set_nodelay(true)?;
-    let stream = match tls {
+    let mut stream = match tls {
         Some(tls) => tls.accept(socket, false).await?,
         None => Stream::from(socket),
     };
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
-        request.extensions_mut().insert(eviction.clone());
+        request.extensions_mut().insert(Arc::clone(&slot));
         router.call(request)
     });
     let mut builder = http1::Builder::new();
     builder.timer(TokioTimer::new()).header_read_timeout(HEADER_TIMEOUT);
-    Ok(builder.serve_connection(TokioIo::new(stream), service).await?)
+    builder.serve_connection(TokioIo::new(&mut stream), service).await?;
+    // A client that is still sending a rejected body would otherwise miss the response.
+    stream.close_with(b"").await;
+    Ok(())
 }

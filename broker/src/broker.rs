@@ -18,7 +18,7 @@ use crate::stats::DestinationStats;
 use crate::status::{
     BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
 };
-use crate::store::{LifetimeStats, MessageStore, Recipient, StoreError, SubscriptionName};
+use crate::store::{LifetimeStats, MessageStore, StoreError, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 use crate::validation::InvalidSetting;
 use crate::vm::VmConnection;
@@ -222,8 +222,29 @@ impl Broker {
     /// Returns [`ProviderError::UnknownSubscription`] if the subscription does not exist.
     pub fn subscription(&self, client_id: &str, name: &str) -> Result<QueueHandle, ProviderError> {
         let name = SubscriptionName { client_id: client_id.into(), name: name.into() };
-        let topic = self.0.query(|machine| machine.subscribed_topic(&name))?;
-        Ok(QueueHandle::new(Arc::clone(&self.0), Recipient::Subscription(name), topic))
+        let (recipient, topic) = self.0.query(|machine| machine.find_subscription(&name))?;
+        Ok(QueueHandle::new(Arc::clone(&self.0), recipient, topic))
+    }
+
+    /// Gives a durable subscription another client id or name. The subscription keeps its messages, their order and
+    /// their delivery counts. The change is atomic, is durable when this method returns, and takes the same time for
+    /// any backlog.
+    ///
+    /// # Errors
+    /// Fails if the subscription does not exist or has a consumer, if `to` exists, or if only one of the two names
+    /// is that of a shared subscription. Also fails if the store is full or the broker stops.
+    pub async fn rename_subscription(
+        &self,
+        from: SubscriptionName,
+        to: SubscriptionName,
+    ) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::RenameSubscription(from, to)).await.map(drop)
+    }
+
+    /// Resumes the suspended schedules that [`BrokerConfig::schedule_guard`] now permits. Call this method after
+    /// users or permissions have changed. Overdue messages are delivered as after a restart.
+    pub fn resume_schedules(&self) {
+        self.0.post(crate::machine::Input::ResumeSchedules);
     }
 
     /// Returns the number of scheduled messages for each destination that has any, sorted by kind and name.

@@ -6,6 +6,7 @@ use std::time::Duration;
 use corriere_core::RedeliveryPolicy;
 
 use crate::policy::{DeadLetterStrategy, DestinationPolicy};
+use crate::schedule_guard::ScheduleGuard;
 
 /// The configuration of a broker.
 #[derive(Clone, Debug, PartialEq)]
@@ -66,6 +67,9 @@ pub struct BrokerConfig {
     pub duplicate_id_window: Duration,
     /// The time zone of cron expressions: `UTC`, `system`, or an IANA name such as `Europe/Rome`. Default: `UTC`.
     pub scheduler_time_zone: String,
+    /// The check that suspends the schedules of users who have lost their permission. Default: `None`, which
+    /// suspends nothing.
+    pub schedule_guard: Option<ScheduleGuard>,
     /// Policies that override these settings for matching destinations. No two policies may have the same
     /// destination pattern.
     pub policies: Vec<DestinationPolicy>,
@@ -90,6 +94,7 @@ impl Default for BrokerConfig {
             duplicate_id_cache_size: 20_000,
             duplicate_id_window: Duration::from_hours(24),
             scheduler_time_zone: "UTC".to_owned(),
+            schedule_guard: None,
             policies: Vec::new(),
         }
     }

@@ -16,6 +16,7 @@ mod operation_counts;
 mod policy;
 mod producers;
 mod runtime;
+mod schedule_guard;
 mod spill;
 mod stats;
 mod status;
@@ -29,6 +30,7 @@ pub use broker::{Broker, StartError};
 pub use config::BrokerConfig;
 pub use operation_counts::OperationCounts;
 pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
+pub use schedule_guard::ScheduleGuard;
 pub use stats::DestinationStats;
 pub use status::{
     BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,

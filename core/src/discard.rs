@@ -96,6 +96,7 @@ impl DiscardReason {
                 if tracing::enabled!(target: "corriere::discard", $level)
                     && LOG_LIMITS[self as usize].lock().admit(destination.to_string(), Instant::now())
                 {
+                    let destination = crate::text::Escaped(&destination);
                     tracing::event!(
                         target: "corriere::discard", $level, %destination, reason, count,
                         "messages discarded: {explanation}"

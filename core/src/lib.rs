@@ -16,7 +16,6 @@ pub mod provider;
 pub mod redelivery;
 pub mod schedule;
 pub mod selector;
-mod text;
 pub mod time;
 pub mod xa;
 
@@ -25,6 +24,8 @@ pub mod xa;
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;
+#[doc(hidden)]
+pub mod text;
 #[doc(hidden)]
 pub mod url_option;
 #[doc(hidden)]

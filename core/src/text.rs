@@ -1,21 +1,42 @@
-//! Sanitises untrusted strings for error messages.
+//! Sanitises untrusted strings for error messages and logs.
+
+use std::fmt::{self, Display, Write};
+
+/// Displays a value with its control characters escaped, so that it cannot forge a line of a log.
+///
+/// `tracing` escapes a field that is a string, but neither a message nor a field that is written as `%value`.
+#[derive(Clone, Copy, Debug)]
+pub struct Escaped<T>(pub T);
+
+impl<T: Display> Display for Escaped<T> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(EscapingWriter(f), "{}", self.0)
+    }
+}
+
+/// A writer that escapes control characters and Unicode's line separators.
+#[derive(Debug)]
+pub struct EscapingWriter<W>(pub W);
+
+impl<W: Write> Write for EscapingWriter<W> {
+    fn write_str(&mut self, text: &str) -> fmt::Result {
+        let needs_escape = |it: char| it.is_control() || matches!(it, '\u{2028}' | '\u{2029}');
+        let mut written = 0;
+        for (at, found) in text.match_indices(needs_escape) {
+            write!(self.0, "{}{}", &text[written..at], found.escape_default())?;
+            written = at + found.len();
+        }
+        self.0.write_str(&text[written..])
+    }
+}
 
 /// Truncates `text` and escapes its control characters, so that untrusted input is safe to log.
 pub(crate) fn sanitize(text: &str) -> String {
     const MAX_CHARS: usize = 60;
-    let mut sanitized = String::new();
-    for (index, character) in text.chars().enumerate() {
-        if index == MAX_CHARS {
-            sanitized.push('…');
-            break;
-        }
-        if character.is_control() {
-            sanitized.extend(character.escape_default());
-        } else {
-            sanitized.push(character);
-        }
+    match text.char_indices().nth(MAX_CHARS) {
+        Some((end, _)) => format!("{}…", Escaped(&text[..end])),
+        None => Escaped(text).to_string(),
     }
-    sanitized
 }
 
 #[cfg(test)]

@@ -46,8 +46,8 @@ enum Command {
     Queues(resources::Manage<resources::DestinationName>),
     /// List or delete topics.
     Topics(resources::Manage<resources::DestinationName>),
-    /// List or delete durable subscriptions.
-    Subscriptions(resources::Manage<resources::SubscriptionName>),
+    /// List or delete durable subscriptions, or assign them to a user.
+    Subscriptions(resources::Subscriptions),
     /// List or close client connections.
     Connections(resources::Manage<resources::ConnectionNumber>),
     /// List or resolve in-doubt XA transactions.
@@ -94,7 +94,7 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
         Command::Browse(command) => command.run(terminal),
         Command::Queues(command) => command.run("queue", terminal),
         Command::Topics(command) => command.run("topic", terminal),
-        Command::Subscriptions(command) => command.run("subscription", terminal),
+        Command::Subscriptions(command) => command.run(terminal),
         Command::Connections(command) => command.run("connection", terminal),
         Command::Transactions(options) => options.run(terminal),
         Command::Purge(selection) => selection.purge(terminal),

@@ -1,6 +1,7 @@
 //! Database URLs and connection pools.
 
 use std::fmt;
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -80,9 +81,13 @@ impl DataSource {
                 return self.options.connect().await;
             }
             if let Some(directory) = Path::new(sqlite_path(self.options.database_url.as_str())).parent() {
-                std::fs::create_dir_all(directory)?;
+                let mut builder = fs::DirBuilder::new();
+                #[cfg(unix)]
+                std::os::unix::fs::DirBuilderExt::mode(&mut builder, 0o700);
+                builder.recursive(true).create(directory)?;
             }
             let mut connection = self.options.connect().await?;
+            self.protect_new_file();
             loop {
                 match connection.execute(SQLITE_SETUP).await {
                     // SQLite ignores the busy timeout when two connections switch a new file to write-ahead logging.
@@ -99,6 +104,18 @@ impl DataSource {
             .map_err(self.error("connect to"))
     }
 
+    /// Makes a SQLite file that the driver has just created private. Call this before the first statement, because
+    /// SQLite gives the write-ahead log the mode of the database.
+    fn protect_new_file(&self) {
+        #[cfg(unix)]
+        if let Some(path) = self.sqlite_files().first()
+            && fs::metadata(path).is_ok_and(|file| file.is_file() && file.len() == 0)
+            && let Err(error) = fs::set_permissions(path, std::os::unix::fs::PermissionsExt::from_mode(0o600))
+        {
+            tracing::warn!(database = %self, %error, "cannot make the new database file private");
+        }
+    }
+
     /// Returns the paths of an open SQLite database, its write-ahead log and that log's index. Returns no paths for
     /// a database server.
     pub(crate) fn sqlite_files(&self) -> Vec<PathBuf> {
@@ -106,8 +123,7 @@ impl DataSource {
             return Vec::new();
         }
         let path = percent_decode_str(sqlite_path(self.options.database_url.as_str())).decode_utf8_lossy();
-        let (Ok(database), Ok(resolved)) = (std::path::absolute(&*path), std::fs::canonicalize(&*path))
-        else {
+        let (Ok(database), Ok(resolved)) = (std::path::absolute(&*path), fs::canonicalize(&*path)) else {
             return Vec::new();
         };
         // SQLite puts the other files next to the target of a symbolic link.
@@ -124,7 +140,9 @@ impl DataSource {
         for<'c> &'c mut DB::Connection: Executor<'c>,
     {
         if self.dialect == Dialect::Sqlite {
-            options = options.after_connect(|connection, _| {
+            let source = self.clone();
+            options = options.after_connect(move |connection, _| {
+                source.protect_new_file();
                 let setup = connection.execute(SQLITE_SETUP);
                 Box::pin(async move { setup.await.map(drop) })
             });

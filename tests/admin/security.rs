@@ -96,8 +96,11 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
     ] {
         for (name, client) in [("user", &user), ("guest", &guest), ("monitor", &monitor)] {
             let (status, text) = client.call(line, body);
+            // A 403 would reveal that the subscription exists.
+            let denied = if line.contains("subscriptions/") { 404 } else { 403 };
+            assert!(status != 404 || !text.contains("NEWS"), "{name}: {line}: {text}");
             assert!(
-                if allowed.contains(name) { status < 300 } else { status == 403 },
+                if allowed.contains(name) { status < 300 } else { status == denied },
                 "{name}: {line}: {text}"
             );
         }

@@ -42,7 +42,7 @@ pub(super) async fn browse_subscription(
     Query(query): Query<BrowseQuery>,
 ) -> ApiResult<Json<BrowsePage>> {
     let subscription = caller.subscription(&client_id, &name)?;
-    caller.principal.check(Permission::Read, subscription.destination())?;
+    caller.require(Permission::Read, subscription.destination())?;
     browse(&subscription, query).await.map(Json)
 }
 

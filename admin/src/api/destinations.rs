@@ -1,14 +1,19 @@
 //! Listing, creating and deleting queues, topics and durable subscriptions.
 
 use axum::http::StatusCode;
+use corriere_broker::store::SubscriptionName;
 use corriere_broker::{DestinationStats, DestinationStatus, WaitReason};
+use corriere_core::provider::SHARED_CLIENT_ID;
 use corriere_core::{DestinationKind, Timestamp};
-use corriere_net::security::Permission;
+use corriere_net::security::{Permission, scoped_name};
 
+use crate::body::JsonBody;
 use crate::context::{Caller, Context, missing};
-use crate::error::ApiResult;
+use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path};
-use crate::model::{Counts, DestinationInfo, Stall, StallReason, SubscriptionInfo};
+use crate::model::{
+    AssignRequest, AssignResponse, Counts, DestinationInfo, Stall, StallReason, SubscriptionInfo,
+};
 
 /// Lists the queues.
 #[utoipa::path(get, path = "/queues", tag = "queues", responses((status = 200, body = Vec<DestinationInfo>)))]
@@ -73,6 +78,7 @@ pub(super) async fn delete_topic(caller: Caller, Path(name): Path<String>) -> Ap
 )]
 pub(super) async fn list_subscriptions(caller: Caller) -> Json<Vec<SubscriptionInfo>> {
     let subscriptions = caller.subscriptions().into_iter().map(|it| SubscriptionInfo {
+        owner: caller.context.network.subscription_owner(&it.client_id, &it.name).map(str::to_owned),
         client_id: it.client_id.to_string(),
         name: it.name.to_string(),
         topic: it.topic.name().to_owned(),
@@ -97,6 +103,38 @@ pub(super) async fn delete_subscription(
     caller.audit.add("pending", caller.subscription(&client_id, &name)?.counts().pending);
     caller.broker().delete_subscription(&client_id, &name).await?;
     Ok(StatusCode::NO_CONTENT)
+}
+
+/// Assigns a durable subscription to a user, who can then resume it with its messages.
+///
+/// The user's name becomes the prefix of the client id, or of the name of a shared subscription. Responds with HTTP
+/// 409 if the subscription has a consumer, or if the user already has a subscription with that client id and name.
+#[utoipa::path(
+    post, path = "/subscriptions/{client_id}/{name}/assign", tag = "subscriptions", request_body = AssignRequest,
+    responses((status = 200, body = AssignResponse)),
+)]
+pub(super) async fn assign_subscription(
+    caller: Caller,
+    Path((client_id, name)): Path<(String, String)>,
+    body: JsonBody<AssignRequest>,
+) -> ApiResult<Json<AssignResponse>> {
+    caller.require_admin()?;
+    let (request, _turn) = body.read(&caller).await?;
+    caller.audit.add("request", &request);
+    let from = SubscriptionName { client_id: client_id.into(), name: name.into() };
+    let mut to = from.clone();
+    let part = if &*from.client_id == SHARED_CLIENT_ID { &mut to.name } else { &mut to.client_id };
+    let prefix = request.previous_user.map(|user| scoped_name(user, "")).unwrap_or_default();
+    let Some(unscoped) = part.strip_prefix(&*prefix) else {
+        return Err(ApiError::bad_request(format!("`{part}` does not start with `{prefix}`")));
+    };
+    *part = scoped_name(&request.user, unscoped);
+    if caller.context.network.subscription_owner(&to.client_id, &to.name) != Some(request.user.as_str()) {
+        return Err(ApiError::bad_request(format!("user `{}` does not exist", request.user)));
+    }
+    let response = AssignResponse { client_id: to.client_id.to_string(), name: to.name.to_string() };
+    caller.broker().rename_subscription(from, to).await?;
+    Ok(Json(response))
 }
 
 fn get(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<Json<DestinationInfo>> {

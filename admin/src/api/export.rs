@@ -32,7 +32,7 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
     let only: Option<Destination> = query.destination.map(|it| it.parse()).transpose()?;
     let schedules = broker.schedules();
     if let Some(destination) = &only {
-        caller.principal.check(Permission::Read, destination)?;
+        caller.require(Permission::Read, destination)?;
         let exists =
             broker.counts(destination).is_some() || schedules.iter().any(|(it, _)| it == destination);
         if !exists || destination.is_temporary() {
@@ -47,7 +47,10 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
         sections.push_back((Record::Queue { name: queue.name().to_owned() }, broker.browse(queue)));
     }
     for subscription in broker.durable_subscriptions().iter().filter(|it| is_included(&it.topic)) {
-        let cursor = caller.subscription(&subscription.client_id, &subscription.name)?.browse();
+        if let Some(topic) = &only {
+            caller.require(Permission::Admin, topic)?;
+        }
+        let cursor = broker.subscription(&subscription.client_id, &subscription.name)?.browse();
         sections.push_back((Record::Subscription(definition(subscription)), cursor));
     }
     for (destination, _) in schedules.iter().filter(|(destination, _)| is_included(destination)) {
@@ -62,7 +65,8 @@ pub(super) async fn export(caller: Caller, Query(query): Query<DestinationQuery>
         broker: broker.name().to_owned(),
         time: caller.context.now().0,
     };
-    let exporter = Exporter { header: Some(header), sections, cursor: None, messages: 0, is_finished: false };
+    let exporter =
+        Exporter { caller, header: Some(header), sections, cursor: None, messages: 0, is_finished: false };
     let body = Body::from_stream(futures_util::stream::try_unfold(exporter, Exporter::next_chunk));
     Ok(([(header::CONTENT_TYPE, "application/x-ndjson")], body).into_response())
 }
@@ -79,6 +83,7 @@ pub(super) fn definition(subscription: &DurableSubscription) -> SubscriptionDefi
 
 /// Produces the records of an export on demand, so that a slow client does not make the broker buffer them.
 struct Exporter {
+    caller: Caller,
     header: Option<Record>,
     /// The queues and subscriptions that remain to be exported. Each entry holds the record that starts the
     /// section and a cursor over the section's messages.
@@ -90,6 +95,7 @@ struct Exporter {
 
 impl Exporter {
     async fn next_chunk(mut self) -> Result<Option<(Vec<u8>, Self)>, BoxError> {
+        self.caller.recheck()?;
         let mut chunk = Vec::new();
         while !self.is_finished && chunk.len() < CHUNK_BYTES {
             let record =

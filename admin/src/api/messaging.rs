@@ -1,4 +1,4 @@
-//! Sending and receiving messages. These handlers are ordinary JMS clients of the broker, so flow control,
+//! Sending and receiving messages. These handlers are ordinary clients of the broker, so permissions, flow control,
 //! message groups and redelivery apply to them.
 
 use std::time::{Duration, Instant};
@@ -7,6 +7,8 @@ use axum::http::StatusCode;
 use corriere_core::{AcknowledgeMode, ConsumerOptions, DestinationKind, Message, SendOptions};
 use corriere_net::security::Permission;
 
+use crate::body::JsonBody;
+use crate::connection::CallerConnection;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, in_range, parse_selector};
@@ -19,44 +21,44 @@ const MAX_LEASE_BYTES: usize = 4 * 1024 * 1024;
 
 /// Sends messages to a queue in one transaction. The queue is created if it does not exist.
 #[utoipa::path(
-    post, path = "/queues/{name}/messages", tag = "queues",
+    post, path = "/queues/{name}/messages", tag = "queues", request_body = SendRequest,
     responses((status = 200, body = SendResponse)),
 )]
 pub(super) async fn send(
     caller: Caller,
     Path(name): Path<String>,
-    Json(request): Json<SendRequest>,
+    body: JsonBody<SendRequest>,
 ) -> ApiResult<Json<SendResponse>> {
-    send_to(&caller, DestinationKind::Queue, &name, request).await.map(Json)
+    send_to(&caller, DestinationKind::Queue, &name, body).await.map(Json)
 }
 
 /// Publishes messages to a topic in one transaction.
 #[utoipa::path(
-    post, path = "/topics/{name}/messages", tag = "topics",
+    post, path = "/topics/{name}/messages", tag = "topics", request_body = SendRequest,
     responses((status = 200, body = SendResponse)),
 )]
 pub(super) async fn publish(
     caller: Caller,
     Path(name): Path<String>,
-    Json(request): Json<SendRequest>,
+    body: JsonBody<SendRequest>,
 ) -> ApiResult<Json<SendResponse>> {
-    send_to(&caller, DestinationKind::Topic, &name, request).await.map(Json)
+    send_to(&caller, DestinationKind::Topic, &name, body).await.map(Json)
 }
 
 async fn send_to(
     caller: &Caller,
     kind: DestinationKind,
     name: &str,
-    request: SendRequest,
+    body: JsonBody<SendRequest>,
 ) -> ApiResult<SendResponse> {
     let destination = caller.destination(kind, name, &[Permission::Write])?;
+    let (request, _turn) = body.read(caller).await?;
     caller.audit.add("messages", request.messages.len());
     let messages = request.messages.into_iter().map(outgoing_message).collect::<ApiResult<Vec<_>>>()?;
-    let connection = caller.context.connection_factory()?.create_connection().await?;
-    let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+    let connection = CallerConnection::open(caller).await?;
+    let session = connection.jms.create_session(AcknowledgeMode::Transacted).await?;
     let mut ids = Vec::new();
-    for mut message in messages {
-        corriere_net::set_user_id(&mut message, caller.principal.user());
+    for message in messages {
         let options = SendOptions {
             delivery_mode: Some(message.headers().delivery_mode),
             priority: Some(message.headers().priority),
@@ -97,24 +99,25 @@ fn outgoing_message(mut data: MessageData) -> ApiResult<Message> {
 /// The messages stay in the queue until the client acknowledges the lease. If the lease expires or the client
 /// releases it, the broker records a failed delivery attempt for each message.
 #[utoipa::path(
-    post, path = "/queues/{name}/receive", tag = "queues",
+    post, path = "/queues/{name}/receive", tag = "queues", request_body = ReceiveRequest,
     responses((status = 200, body = ReceiveResponse)),
 )]
 pub(super) async fn receive(
     caller: Caller,
     Path(name): Path<String>,
-    Json(request): Json<ReceiveRequest>,
+    body: JsonBody<ReceiveRequest>,
 ) -> ApiResult<Json<ReceiveResponse>> {
     let queue = caller.destination(DestinationKind::Queue, &name, &[Permission::Read])?;
+    let (request, _turn) = body.read(&caller).await?;
     let limit = in_range("limit", request.limit.unwrap_or(1), 1..=1000)? as usize;
     let timeout = in_range("timeout_ms", request.timeout_ms.unwrap_or(0), 0..=60_000)?;
     let lease_time = in_range("lease_ms", request.lease_ms.unwrap_or(30_000), 1..=600_000)?;
     let selector = parse_selector(request.selector.as_deref())?;
     caller.context.leases.check_capacity(caller.principal.user())?;
 
-    let connection = caller.context.connection_factory()?.create_connection().await?;
-    connection.start()?;
-    let session = connection.create_session(AcknowledgeMode::Client).await?;
+    let connection = CallerConnection::open(&caller).await?;
+    connection.jms.start()?;
+    let session = connection.jms.create_session(AcknowledgeMode::Client).await?;
     let options = ConsumerOptions { prefetch: Some(0), selector, ..ConsumerOptions::default() };
     let consumer = session.create_consumer_with(&queue, &options).await?;
     let (mut messages, mut bytes) = (Vec::new(), 0);
@@ -131,10 +134,10 @@ pub(super) async fn receive(
     consumer.close().await?;
 
     caller.audit.add("messages", messages.len());
-    let (user, deadline) =
-        (caller.principal.user().cloned(), Instant::now() + Duration::from_millis(lease_time));
+    let (principal, deadline) =
+        (caller.principal.clone(), Instant::now() + Duration::from_millis(lease_time));
     let lease = (!messages.is_empty())
-        .then(|| caller.context.leases.insert(Lease { session, connection, user, deadline }));
+        .then(|| caller.context.leases.insert(Lease { session, connection, principal, queue, deadline }));
     Ok(Json(ReceiveResponse { lease, messages }))
 }
 
@@ -150,6 +153,6 @@ pub(super) async fn acknowledge_lease(caller: Caller, Path(id): Path<String>) ->
 #[utoipa::path(delete, path = "/leases/{id}", tag = "queues", responses((status = 204)))]
 pub(super) async fn release_lease(caller: Caller, Path(id): Path<String>) -> ApiResult<StatusCode> {
     let lease = caller.context.leases.take(&id, caller.principal.user())?;
-    lease.connection.close().await?;
+    lease.connection.jms.close().await?;
     Ok(StatusCode::NO_CONTENT)
 }

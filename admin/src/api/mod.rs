@@ -47,6 +47,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(destinations::get_topic, destinations::create_topic, destinations::delete_topic))
         .routes(routes!(destinations::list_subscriptions))
         .routes(routes!(destinations::delete_subscription))
+        .routes(routes!(destinations::assign_subscription))
         .routes(routes!(browse::browse_queue, messaging::send))
         .routes(routes!(browse::browse_subscription))
         .routes(routes!(messaging::publish))

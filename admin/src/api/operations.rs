@@ -11,6 +11,7 @@ use corriere_core::{Destination, Headers, Message};
 use corriere_net::security::Permission;
 
 use super::dead_letters::cause_group;
+use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::ApiResult;
 use crate::extract::{Json, Path, parse_selector};
@@ -18,28 +19,32 @@ use crate::model::{MessageFilter, MoveRequest, OperationResult};
 
 /// Deletes messages from a queue. Messages that are in flight are skipped.
 #[utoipa::path(
-    post, path = "/queues/{name}/purge", tag = "queues",
+    post, path = "/queues/{name}/purge", tag = "queues", request_body = MessageFilter,
     responses((status = 200, body = OperationResult)),
 )]
 pub(super) async fn purge_queue(
     caller: Caller,
     Path(name): Path<String>,
-    Json(filter): Json<MessageFilter>,
+    body: JsonBody<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
-    purge(&caller, caller.queue(&name, &[Permission::Admin])?, filter).await
+    let queue = caller.queue(&name, &[Permission::Admin])?;
+    let (filter, _turn) = body.read(&caller).await?;
+    purge(&caller, queue, filter).await
 }
 
 /// Deletes messages from a durable subscription. Messages that are in flight are skipped.
 #[utoipa::path(
-    post, path = "/subscriptions/{client_id}/{name}/purge", tag = "subscriptions",
+    post, path = "/subscriptions/{client_id}/{name}/purge", tag = "subscriptions", request_body = MessageFilter,
     responses((status = 200, body = OperationResult)),
 )]
 pub(super) async fn purge_subscription(
     caller: Caller,
     Path((client_id, name)): Path<(String, String)>,
-    Json(filter): Json<MessageFilter>,
+    body: JsonBody<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
-    purge(&caller, caller.subscription(&client_id, &name)?, filter).await
+    let subscription = caller.subscription(&client_id, &name)?;
+    let (filter, _turn) = body.read(&caller).await?;
+    purge(&caller, subscription, filter).await
 }
 
 pub(super) async fn purge(
@@ -55,20 +60,21 @@ pub(super) async fn purge(
 
 /// Moves or copies messages to another queue or topic.
 #[utoipa::path(
-    post, path = "/queues/{name}/move", tag = "queues",
+    post, path = "/queues/{name}/move", tag = "queues", request_body = MoveRequest,
     responses((status = 200, body = OperationResult)),
 )]
 pub(super) async fn move_messages(
     caller: Caller,
     Path(name): Path<String>,
-    Json(request): Json<MoveRequest>,
+    body: JsonBody<MoveRequest>,
 ) -> ApiResult<Json<OperationResult>> {
-    caller.audit.add("request", &request);
     // Without the read permission, a user could read the messages by moving them to another queue.
-    let queue =
-        caller.queue(&name, &[Permission::Admin, Permission::Read])?.with_limit(limit(&request.filter));
+    let queue = caller.queue(&name, &[Permission::Admin, Permission::Read])?;
+    let (request, _turn) = body.read(&caller).await?;
+    caller.audit.add("request", &request);
+    let queue = queue.with_limit(limit(&request.filter));
     let target: Destination = request.to.parse()?;
-    caller.principal.check(Permission::Write, &target)?;
+    caller.require(Permission::Write, &target)?;
     let matches = compile_filter(request.filter)?;
     let counts = if request.copy {
         queue.copy_to(&target, matches).await
@@ -80,16 +86,18 @@ pub(super) async fn move_messages(
 
 /// Moves dead letters back to their original destinations and resets their delivery counts.
 #[utoipa::path(
-    post, path = "/queues/{name}/retry", tag = "queues",
+    post, path = "/queues/{name}/retry", tag = "queues", request_body = MessageFilter,
     responses((status = 200, body = OperationResult)),
 )]
 pub(super) async fn retry(
     caller: Caller,
     Path(name): Path<String>,
-    Json(filter): Json<MessageFilter>,
+    body: JsonBody<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
+    let queue = caller.queue(&name, &[Permission::Admin])?;
+    let (filter, _turn) = body.read(&caller).await?;
     caller.audit.add("filter", &filter);
-    let queue = caller.queue(&name, &[Permission::Admin])?.with_limit(limit(&filter));
+    let queue = queue.with_limit(limit(&filter));
     authorize_filter(&caller, &queue, &filter)?;
     let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
     // The original destination is a message property, which any sender can set.
@@ -107,7 +115,7 @@ pub(super) async fn retry(
 /// Without this check, a user could infer message properties from the number of matches.
 fn authorize_filter(caller: &Caller, queue: &QueueHandle, filter: &MessageFilter) -> ApiResult<()> {
     if filter.selector.is_some() || filter.cause.is_some() {
-        caller.principal.check(Permission::Read, queue.destination())?;
+        caller.require(Permission::Read, queue.destination())?;
     }
     Ok(())
 }

@@ -5,6 +5,7 @@ use corriere_net::security::Permission;
 
 use super::browse::browse;
 use super::operations::purge;
+use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::ApiResult;
 use crate::extract::{Json, Path, Query};
@@ -19,6 +20,7 @@ pub(super) async fn list_scheduled(caller: Caller) -> Json<Vec<ScheduleInfo>> {
 /// Returns a page of the messages that are scheduled for a queue, or for `topic://NAME`.
 ///
 /// The properties `scheduledNextTime` and `scheduledDeliveries` report the progress of each schedule.
+/// `scheduledBy` names its user, and `scheduledSuspended` is `true` if that user may no longer send the message.
 #[utoipa::path(
     get, path = "/scheduled/{destination}/messages", tag = "scheduled",
     params(("destination" = String, Path), BrowseQuery),
@@ -34,15 +36,16 @@ pub(super) async fn browse_scheduled(
 
 /// Cancels the future deliveries of messages that are scheduled for a queue, or for `topic://NAME`.
 #[utoipa::path(
-    post, path = "/scheduled/{destination}/purge", tag = "scheduled",
+    post, path = "/scheduled/{destination}/purge", tag = "scheduled", request_body = MessageFilter,
     responses((status = 200, body = OperationResult)),
 )]
 pub(super) async fn purge_scheduled(
     caller: Caller,
     Path(destination): Path<String>,
-    Json(filter): Json<MessageFilter>,
+    body: JsonBody<MessageFilter>,
 ) -> ApiResult<Json<OperationResult>> {
     let mut jobs = scheduled(&caller, &destination, Permission::Admin)?;
+    let (filter, _turn) = body.read(&caller).await?;
     if let Some(ids) = &filter.ids {
         jobs = jobs.with_ids(ids.iter().cloned());
     }
@@ -51,6 +54,6 @@ pub(super) async fn purge_scheduled(
 
 fn scheduled(caller: &Caller, destination: &str, permission: Permission) -> ApiResult<QueueHandle> {
     let destination = destination.parse()?;
-    caller.principal.check(permission, &destination)?;
+    caller.require(permission, &destination)?;
     Ok(caller.broker().scheduled(&destination)?)
 }

@@ -187,3 +187,23 @@ pub struct DeadLetterGroup {
     /// The time at which the group's newest message was dead-lettered, in milliseconds since the Unix epoch.
     pub last_failure: Option<u64>,
 }
+
+/// A request to assign a durable subscription to a user.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+#[serde(deny_unknown_fields)]
+pub struct AssignRequest {
+    /// The new owner.
+    pub user: String,
+    /// The user who created the subscription, whose prefix is removed. Default: none, for a subscription that was
+    /// created before the broker had users.
+    pub previous_user: Option<String>,
+}
+
+/// The new identity of an assigned subscription.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct AssignResponse {
+    /// The client id under which the subscription is now listed.
+    pub client_id: String,
+    /// The name under which the subscription is now listed.
+    pub name: String,
+}

@@ -190,6 +190,8 @@ pub struct SubscriptionInfo {
     pub client_id: String,
     /// The subscription name.
     pub name: String,
+    /// The user who can resume the subscription. Absent if the broker has no users, or if none of them owns it.
+    pub owner: Option<String>,
     /// The topic name, without the `topic://` prefix.
     pub topic: String,
     /// The message selector.

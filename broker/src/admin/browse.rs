@@ -3,7 +3,8 @@
 use std::collections::{BTreeSet, HashSet, VecDeque};
 use std::sync::Arc;
 
-use corriere_core::Message;
+use corriere_core::schedule::SUSPENDED;
+use corriere_core::{Message, Value};
 use tokio::sync::oneshot;
 
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
@@ -48,11 +49,16 @@ pub struct PendingMessage {
 }
 
 impl PendingMessage {
-    fn new(entry: &BrowsedMessage, message: Arc<Message>) -> Self {
+    fn new(entry: &BrowsedMessage, message: Arc<Message>, runtime: &BrokerRuntime) -> Self {
         if let Some((target, due)) = &entry.job {
-            let message = Arc::new(job::listing(&message, target, *due, entry.failed_deliveries));
+            let mut listing = job::listing(&message, target, *due, entry.failed_deliveries);
+            if let (Some(guard), Some(owner)) = (runtime.schedule_guard(), job::owner(&message))
+                && !guard.permits(owner, target)
+            {
+                listing.properties_mut_unchecked().set_unchecked(SUSPENDED, Value::Boolean(true));
+            }
             return Self {
-                message,
+                message: Arc::new(listing),
                 state: MessageState::Delayed,
                 failed_deliveries: 0,
                 location: entry.location,
@@ -131,7 +137,7 @@ impl QueueCursor {
             }
             match self.entries.front() {
                 Some(entry @ BrowsedMessage { body: Some(message), .. }) => {
-                    let found = Ok(PendingMessage::new(entry, Arc::clone(message)));
+                    let found = Ok(PendingMessage::new(entry, Arc::clone(message), &self.runtime));
                     self.entries.pop_front();
                     return Some(found);
                 }
@@ -212,7 +218,8 @@ impl QueueCursor {
         });
         // The store returns results in request order.
         let results = self.entries.drain(..count).zip(messages);
-        let results = results.map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?)));
+        let results =
+            results.map(|(entry, (_, outcome))| Ok(PendingMessage::new(&entry, outcome?, &self.runtime)));
         self.loaded.extend(results.filter(|outcome| !matches!(outcome, Err(StoreError::NotFound { .. }))));
     }
 }

@@ -1,8 +1,8 @@
 //! The `FileSystem` implementation backed by the operating system.
 
-use std::fs::{self, File, FileType, Metadata, OpenOptions, TryLockError};
+use std::fs::{self, DirBuilder, File, FileType, Metadata, OpenOptions, TryLockError};
 use std::io::{self, Read, Write};
-use std::os::unix::fs::MetadataExt;
+use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,11 @@ use parking_lot::Mutex;
 
 use super::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
 
-/// A [`FileSystem`] backed by the operating system.
+const DIRECTORY_MODE: u32 = 0o700;
+const FILE_MODE: u32 = 0o600;
+
+/// A [`FileSystem`] backed by the operating system. Only their owner can access the files and directories that it
+/// creates.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Disk;
 
@@ -76,7 +80,11 @@ impl FileSystem for Disk {
         let missing =
             path.ancestors().take_while(|ancestor| !ancestor.as_os_str().is_empty() && !ancestor.is_dir());
         let created: Vec<&Path> = missing.collect();
-        fs::create_dir_all(path).map_err(|error| non_directory_error(path).unwrap_or(error))?;
+        DirBuilder::new()
+            .recursive(true)
+            .mode(DIRECTORY_MODE)
+            .create(path)
+            .map_err(|error| non_directory_error(path).unwrap_or(error))?;
         for directory in created {
             let parent = directory.parent().filter(|parent| !parent.as_os_str().is_empty());
             self.sync_directory(parent.unwrap_or(Path::new(".")))?;
@@ -104,7 +112,7 @@ impl FileSystem for Disk {
     fn open(&self, path: &Path, mode: OpenMode) -> io::Result<Arc<dyn DataFile>> {
         check_is_file(path)?;
         let mut options = OpenOptions::new();
-        options.read(true).write(mode != OpenMode::ReadOnly);
+        options.read(true).write(mode != OpenMode::ReadOnly).mode(FILE_MODE);
         match mode {
             OpenMode::Existing | OpenMode::ReadOnly => {}
             OpenMode::CreateNew => drop(options.create_new(true)),
@@ -128,7 +136,13 @@ impl FileSystem for Disk {
     fn lock(&self, path: &Path, holder: &str) -> Result<Box<dyn Lock>, LockError> {
         check_is_file(path)?;
         // Do not truncate before locking: the contents identify the current holder.
-        let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
+        let file = OpenOptions::new()
+            .read(true)
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .mode(FILE_MODE)
+            .open(path)?;
         let mut file = try_lock(file)?;
         file.set_len(0)?;
         file.write_all(holder.as_bytes())?;

@@ -6,6 +6,7 @@ use corriere_core::{Destination, Message};
 
 use super::admission::{DuplicateKey, SendRequest};
 use super::cache::RoutedMessage;
+use super::destinations::Swap;
 use super::ids::{ConsumerKey, QueueKey, RequestId, TransactionKey};
 use super::scheduler::Firing;
 use super::store_writes::Continuation;
@@ -37,6 +38,8 @@ pub(crate) enum OnStored {
     TransactedAck { transaction: TransactionKey },
     /// Reply to the client after a new durable subscription has been stored.
     Subscribe { consumer: ConsumerKey, queue: QueueKey, request: RequestId },
+    /// Rename a durable subscription.
+    Rename(Box<Swap>),
     /// Log a warning if the store failed to record a virtual topic's new consumer queue.
     VirtualQueue(Destination),
     /// Reply to a subscribe request that created a consumer queue of a virtual topic.

@@ -111,6 +111,8 @@ pub enum Input {
         /// The new prefetch, in messages. 0 is treated as 1.
         prefetch: u32,
     },
+    /// The answers of the schedule guard may have changed.
+    ResumeSchedules,
     /// The time in [`Effects::wake_at`] was reached.
     Tick,
 }
@@ -260,6 +262,8 @@ pub enum AdminRequest {
     ResolveBranch(corriere_core::Xid, crate::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.
     DeleteSubscription(SubscriptionName),
+    /// Gives an inactive durable subscription the second name, which must be unused.
+    RenameSubscription(SubscriptionName, SubscriptionName),
     /// Closes a connection as if it had been lost, and notifies its client.
     CloseConnection(ConnectionKey),
 }

@@ -211,10 +211,16 @@ impl Machine {
         self.queue_of(source).map_or(0, |queue| queue.backlog().pages().quarantined())
     }
 
-    /// Returns the topic of a durable subscription.
-    pub(crate) fn subscribed_topic(&self, name: &SubscriptionName) -> Result<Destination, ProviderError> {
-        let queue = self.queue_of(&Recipient::Subscription(name.clone()));
-        queue.map(|queue| queue.destination().clone()).ok_or_else(|| self.durables.not_found(name))
+    /// Returns the name under which a durable subscription is stored, and its topic.
+    pub(crate) fn find_subscription(
+        &self,
+        name: &SubscriptionName,
+    ) -> Result<(Recipient, Destination), ProviderError> {
+        let stored = self.durables.stored_name(name);
+        let recipient = Recipient::Subscription(stored.clone());
+        let topic =
+            self.queue_of(&recipient).ok_or_else(|| self.durables.not_found(stored))?.destination().clone();
+        Ok((recipient, topic))
     }
 
     /// Returns a cursor at the start of a queue, or `None` if the queue does not exist.

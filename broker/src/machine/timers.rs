@@ -32,6 +32,8 @@ pub(crate) enum Timer {
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.
     ExpireDuplicateIds,
+    /// Continues the search for suspended schedules that can be resumed.
+    ReviewSuspendedJobs,
 }
 
 #[derive(Debug, Default)]

@@ -3,6 +3,7 @@
 
 use corriere_core::panic::catch_panic_sync;
 use corriere_core::provider::{Event, ProviderError};
+use corriere_core::text::Escaped;
 
 use super::BrokerRuntime;
 use super::recorder::Records;
@@ -78,7 +79,7 @@ impl BrokerRuntime {
                 }
             }
             Work::FlowWarning(FlowWarning { destination, consumer, text }) => {
-                tracing::warn!(broker = self.name, %destination, consumer, "{text}");
+                tracing::warn!(broker = self.name, %destination, consumer, "{}", Escaped(text));
             }
             Work::Discards(discards) => {
                 for Discard { reason, destination, subscription, count } in discards {
@@ -90,7 +91,7 @@ impl BrokerRuntime {
             }
             Work::LogDeadLetter(message) => tracing::warn!(
                 broker = self.name,
-                message_id = message.headers().display_id().map(tracing::field::display),
+                message_id = message.headers().jms_message_id(),
                 queue = message.headers().destination.as_ref().map(corriere_core::Destination::name),
                 "moving failed message to its dead-letter queue"
             ),
@@ -120,7 +121,7 @@ impl BrokerRuntime {
             // The send only fails if the caller dropped the future.
             Work::AdminReply(reply, outcome) => drop(reply.send(outcome)),
             Work::Warn(error) => {
-                tracing::warn!(broker = self.name, %error, "request rejected (logged once per minute)");
+                tracing::warn!(broker = self.name, error = %Escaped(error), "request rejected (logged once per minute)");
             }
             Work::Release(sink) => drop(sink),
             Work::Drop(confirmers) => drop(confirmers),

@@ -32,6 +32,7 @@ use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
 use crate::operation_counts::OperationCounts;
+use crate::schedule_guard::ScheduleGuard;
 use crate::spill::SpillStore;
 use crate::store::{
     CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
@@ -51,6 +52,7 @@ pub(crate) struct BrokerRuntime {
     store: Arc<dyn MessageStore>,
     opened: OpenedStore,
     spill: Option<SpillStore>,
+    schedule_guard: Option<ScheduleGuard>,
     /// The tokio runtime in which the broker was started. Used to spawn tasks from non-tokio client threads.
     tasks: Option<Handle>,
     state: Mutex<State>,
@@ -90,6 +92,7 @@ impl BrokerRuntime {
             recovered.queues.extract_if(.., |it| it.destination.name() == DUPLICATE_ID_QUEUE).next();
         let spill = start_spill_store(&mut config);
         let send_timeout = config.send_timeout;
+        let schedule_guard = config.schedule_guard.clone();
         let mut machine = Machine::recovered(config, recovered, opened.can_load, clock.now());
         if records.is_some() {
             machine.await_duplicate_ids();
@@ -102,6 +105,7 @@ impl BrokerRuntime {
             store,
             opened,
             spill,
+            schedule_guard,
             tasks: Handle::try_current().ok(),
             io_wakeup,
             state: Mutex::new(State::new(machine, records_deliveries, send_timeout)),
@@ -217,6 +221,10 @@ impl BrokerRuntime {
 
     pub(crate) fn name(&self) -> &str {
         &self.name
+    }
+
+    pub(crate) fn schedule_guard(&self) -> Option<&ScheduleGuard> {
+        self.schedule_guard.as_ref()
     }
 
     pub(crate) fn clock(&self) -> Clock {

@@ -454,6 +454,8 @@ impl SubscriptionName {
     /// The reserved client id of placeholder subscriptions. Each placeholder records in the store that a
     /// virtual topic has a particular consumer queue.
     const VIRTUAL_CLIENT_ID: &str = "@virtual";
+    /// The reserved client id of the placeholder subscriptions that each record the renaming of a subscription.
+    const RENAME_CLIENT_ID: &str = "@renamed";
 
     pub(crate) fn shared(name: &Arc<str>) -> Self {
         Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }
@@ -465,6 +467,14 @@ impl SubscriptionName {
 
     pub(crate) fn for_virtual_queue(queue: &Destination) -> Self {
         Self { client_id: Self::VIRTUAL_CLIENT_ID.into(), name: queue.name().into() }
+    }
+
+    pub(crate) fn for_rename_record(number: u64) -> Self {
+        Self { client_id: Self::RENAME_CLIENT_ID.into(), name: number.to_string().into() }
+    }
+
+    pub(crate) fn is_rename_record(&self) -> bool {
+        &*self.client_id == Self::RENAME_CLIENT_ID
     }
 
     pub(crate) fn is_virtual_queue(&self) -> bool {

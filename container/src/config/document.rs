@@ -24,8 +24,8 @@ pub struct Document {
     files: Vec<ConfigFile>,
     /// Base directory for `${file:PATH}` placeholders.
     directory: PathBuf,
-    /// Whether profile files can be used, which is only the case if the document was loaded from a file.
-    supports_profiles: bool,
+    /// The main file, if the document was loaded from one. Only such a document can have profile files.
+    path: Option<PathBuf>,
     environment: HashMap<String, String>,
     overrides: Vec<(String, Value)>,
     listeners: Vec<ListenerDefaults>,
@@ -87,7 +87,19 @@ impl Document {
         let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
         let files = file::read_all(path, &environment)?;
         let directory = path.parent().unwrap_or(Path::new("")).to_owned();
-        Ok(Self { files, directory, supports_profiles: true, environment, ..Self::default() })
+        let path = Some(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+        Ok(Self { files, directory, path, environment, ..Self::default() })
+    }
+
+    /// Returns the document with the current contents of its files, or `None` if they have not changed.
+    #[cfg(all(feature = "embedded", feature = "security"))]
+    pub(crate) fn reread(&self) -> Result<Option<Self>, ConfigError> {
+        let Some(path) = &self.path else { return Ok(None) };
+        let files = file::read_all(path, &self.environment)?;
+        if files.iter().map(|it| &it.named.source).eq(self.files.iter().map(|it| &it.named.source)) {
+            return Ok(None);
+        }
+        Ok(Some(Self { files, ..self.clone() }))
     }
 
     /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file name to
@@ -188,7 +200,7 @@ impl Document {
         for file in &self.files {
             merge(&mut tree, &file.tree);
         }
-        if environment::profiles(&self.environment).is_some() && !self.supports_profiles {
+        if environment::profiles(&self.environment).is_some() && self.path.is_none() {
             problems.push(ConfigError::ProfileWithoutFile);
         }
         let mut overrides = Vec::new();

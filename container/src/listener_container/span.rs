@@ -32,7 +32,7 @@ pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[
         messaging.destination.subscription.name = settings.subscription.name().map(|name| &**name),
         messaging.consumer.group.name = listener,
         messaging.batch.message_count = single.is_none().then_some(deliveries.len() as i64),
-        messaging.message.id = single.and_then(|delivery| delivery.headers().display_id()).map(tracing::field::display),
+        messaging.message.id = single.and_then(|delivery| delivery.headers().display_id()).map(|id| tracing::field::display(corriere_core::text::Escaped(id))),
         messaging.message.conversation_id = single.and_then(|delivery| delivery.headers().correlation_id.as_deref()),
         messaging.message.delivery_count = single.map(|delivery| i64::from(delivery.delivery_count())),
         messaging.outcome = Empty,

@@ -21,7 +21,7 @@ pub(super) async fn watch(shared: Arc<Shared>) {
             if is_stalled_at(now) && !is_stalled_at(previous_check) {
                 tracing::warn!(
                     listener = shared.listener.id,
-                    message_id = invocation.delivery.headers().display_id().map(tracing::field::display),
+                    message_id = invocation.delivery.headers().jms_message_id(),
                     "handler has not returned after {threshold:?}; set `timeout` to cancel stalled handlers, \
                      or raise `stall_threshold`"
                 );

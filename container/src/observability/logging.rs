@@ -7,11 +7,13 @@
 use std::cell::Cell;
 use std::io::IsTerminal;
 
+use corriere_core::text::EscapingWriter;
 use tracing::level_filters::LevelFilter;
 use tracing::subscriber::{DefaultGuard, NoSubscriber, set_default, set_global_default};
 use tracing::{Event, Subscriber};
+use tracing_subscriber::field::RecordFields;
 use tracing_subscriber::filter::{FilterExt, Targets, filter_fn};
-use tracing_subscriber::fmt::format::Writer;
+use tracing_subscriber::fmt::format::{DefaultFields, Writer};
 use tracing_subscriber::fmt::time::{FormatTime, SystemTime};
 use tracing_subscriber::fmt::{FmtContext, FormatEvent, FormatFields};
 use tracing_subscriber::layer::{Layer, SubscriberExt};
@@ -64,6 +66,7 @@ fn standard_error() -> impl Subscriber + for<'a> LookupSpan<'a> + Send + Sync {
         .with_ansi(std::io::stderr().is_terminal())
         // Ignore write errors (full disk, closed pipe): reporting them on the same stream would panic.
         .log_internal_errors(false)
+        .fmt_fields(EscapedFields)
         .event_format(SingleLineFormat);
     tracing_subscriber::registry().with(layer.with_filter(log_filter().and(events)))
 }
@@ -84,6 +87,21 @@ pub(crate) fn install(subscriber: impl Subscriber + Send + Sync) {
             "ignoring invalid RUST_LOG `{value}`: expected a level (error, warn, info, debug, trace, off) or \
              per-module levels such as `warn,corriere_broker=debug`"
         );
+    }
+}
+
+/// The default field format of `tracing_subscriber`, but with control characters escaped. No message or field can
+/// then forge a line of the log, whichever code has logged it.
+///
+/// ```no_run
+/// tracing_subscriber::fmt().fmt_fields(corriere_container::observability::EscapedFields).init();
+/// ```
+#[derive(Clone, Copy, Debug, Default)]
+pub struct EscapedFields;
+
+impl<'writer> FormatFields<'writer> for EscapedFields {
+    fn format_fields<R: RecordFields>(&self, writer: Writer<'writer>, fields: R) -> std::fmt::Result {
+        DefaultFields::new().format_fields(Writer::new(&mut EscapingWriter(writer)), fields)
     }
 }
 
@@ -127,6 +145,23 @@ mod tests {
     use tracing::Level;
 
     use super::*;
+
+    #[test]
+    fn message_and_fields_cannot_forge_a_log_line() {
+        struct Capture(std::sync::mpsc::Sender<String>);
+        impl<S: Subscriber> Layer<S> for Capture {
+            fn on_event(&self, event: &Event<'_>, _: tracing_subscriber::layer::Context<'_, S>) {
+                let mut line = String::new();
+                EscapedFields.format_fields(Writer::new(&mut line), event).unwrap();
+                self.0.send(line).unwrap();
+            }
+        }
+        let (sender, lines) = std::sync::mpsc::channel();
+        let _guard = set_default(tracing_subscriber::registry().with(Capture(sender)));
+        let forged = "a\nINFO b\u{2028}";
+        tracing::warn!(id = %forged, "rejected {forged}");
+        assert_eq!(lines.try_recv().unwrap(), r"rejected a\nINFO b\u{2028} id=a\nINFO b\u{2028}");
+    }
 
     #[test]
     fn log_level_defaults_to_info() {

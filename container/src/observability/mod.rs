@@ -20,5 +20,5 @@ mod sampler;
 pub use corriere_templates::telemetry::propagation::continue_trace;
 pub(crate) use health::Components;
 pub use health::{ComponentHealth, Health, HealthReport, HealthStatus};
-pub use logging::log_filter;
+pub use logging::{EscapedFields, log_filter};
 pub(crate) use monitor::Monitor;

@@ -220,9 +220,14 @@ impl ConnectionFactory {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(Error::IllegalState { operation: "create_connection", reason });
         }
-        let provider = self.provider()?;
+        self.create_connection_to(&*self.provider()?).await
+    }
+
+    /// Opens a connection to `provider` instead of the provider that the URL names.
+    #[doc(hidden)]
+    pub async fn create_connection_to(&self, provider: &dyn Provider) -> Result<Connection, Error> {
         let clock = self.clock.clone().unwrap_or_else(|| provider.clock());
-        Connection::connect(self.clone(), &*provider, self.connect_options(), clock).await
+        Connection::connect(self.clone(), provider, self.connect_options(), clock).await
     }
 
     /// Returns the provider for the factory's URL, for code that uses the [provider SPI](crate::provider).

@@ -88,6 +88,6 @@ where
         }
     };
     if let Err(error) = settled {
-        tracing::warn!(message_id = delivery.headers().jms_message_id(), %error, "failed to settle message; it will be redelivered");
+        tracing::warn!(message_id = delivery.headers().jms_message_id(), error = %crate::text::Escaped(&error), "failed to settle message; it will be redelivered");
     }
 }

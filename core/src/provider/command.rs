@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::{Ack, Cause, SubscriptionKind};
+use super::{AccessCheck, Ack, Cause, SubscriptionKind};
 use crate::destination::Destination;
 use crate::id::{ProducerId, SessionId, SubscriptionId, TransactionId};
 use crate::message::Message;
@@ -274,6 +274,9 @@ pub enum Command {
     /// temporary destinations. An acceptor submits this command if its client has
     /// gone, but the connection must stay open for blocked sends. The sessions must already be closed.
     ReleaseClientId,
+    /// Ends the subscriptions, browsers and blocked sends that the client is no longer permitted to have. Only the
+    /// broker's network layer submits this command, after the permissions have changed.
+    Reauthorize(Arc<dyn AccessCheck>),
     /// Closes the connection. Completes when all of its resources are closed.
     Close,
 }

@@ -8,6 +8,7 @@
 //! [`Command::Drain`], dispatch messages. Those messages reach the sink before the command's [`Receipt`]
 //! completes.
 
+mod access;
 mod ack;
 mod capability;
 mod command;
@@ -24,6 +25,7 @@ use std::sync::Arc;
 
 use async_trait::async_trait;
 
+pub use access::AccessCheck;
 pub use ack::{Ack, AckKind, Cause, CauseKind};
 pub use capability::{Capabilities, Capability};
 pub use command::{

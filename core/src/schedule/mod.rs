@@ -30,6 +30,12 @@ pub const ORIGINAL_JOB_ID: &str = "corriereOriginalJobId";
 pub const NEXT_TIME: &str = "scheduledNextTime";
 /// Name of the property that holds how many times a browsed job has already been delivered.
 pub const DELIVERIES: &str = "scheduledDeliveries";
+/// Name of the property that holds the user who scheduled a browsed job. It is absent if the sender ran in the
+/// broker's process, or if the broker had no users.
+pub const OWNER: &str = "scheduledBy";
+/// Name of the property that is `true` if a browsed job is suspended, because its [`OWNER`] may no longer send to
+/// its destination. Other jobs do not have this property.
+pub const SUSPENDED: &str = "scheduledSuspended";
 
 /// The common prefix of ActiveMQ's scheduling properties.
 const PREFIX: &str = "AMQ_SCHEDULED_";

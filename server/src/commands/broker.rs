@@ -48,7 +48,9 @@ impl Options {
         let log = if terminal.json {
             log.json().flatten_event(true).boxed()
         } else {
-            log.with_ansi(io::stderr().is_terminal()).boxed()
+            log.with_ansi(io::stderr().is_terminal())
+                .fmt_fields(corriere::observability::EscapedFields)
+                .boxed()
         };
         tracing_subscriber::registry().with(log).with(corriere::observability::log_filter()).init();
         let Some(app) = self.application()?.start_unless_stopped().await? else { return Ok(()) };

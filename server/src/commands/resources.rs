@@ -2,7 +2,9 @@
 
 use anyhow::Result;
 use clap::{Args, Subcommand};
-use corriere_admin::model::{ConnectionInfo, DestinationInfo, SubscriptionInfo};
+use corriere_admin::model::{
+    AssignRequest, AssignResponse, ConnectionInfo, DestinationInfo, SubscriptionInfo,
+};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::json;
@@ -85,6 +87,52 @@ impl Resource for DestinationName {
 }
 
 #[derive(Debug, Args)]
+pub(crate) struct Subscriptions {
+    #[command(subcommand)]
+    action: Option<SubscriptionAction>,
+    #[command(flatten)]
+    endpoint: Endpoint,
+}
+
+#[derive(Debug, Subcommand)]
+enum SubscriptionAction {
+    #[command(flatten)]
+    Manage(Action<SubscriptionName>),
+    /// Assign a subscription and its messages to a user.
+    Assign {
+        #[command(flatten)]
+        subscription: SubscriptionName,
+        /// The new owner.
+        #[arg(long, value_name = "USER")]
+        to: String,
+        /// The user who created the subscription. Omit this option if the broker had no users then.
+        #[arg(long, value_name = "USER")]
+        from: Option<String>,
+    },
+}
+
+impl Subscriptions {
+    pub(crate) fn run(self, terminal: Terminal) -> Result<()> {
+        let action = match self.action {
+            None => None,
+            Some(SubscriptionAction::Manage(action)) => Some(action),
+            Some(SubscriptionAction::Assign { subscription, to, from }) => {
+                let path = format!(
+                    "subscriptions/{}/{}/assign",
+                    encode(&subscription.client_id),
+                    encode(&subscription.name)
+                );
+                let request = AssignRequest { user: to, previous_user: from };
+                let assigned: AssignResponse = self.endpoint.client()?.post(&path, &request)?;
+                let text = format!("The subscription is now {}:{}.", assigned.client_id, assigned.name);
+                return terminal.print(&assigned, text);
+            }
+        };
+        Manage { action, endpoint: self.endpoint }.run("subscription", terminal)
+    }
+}
+
+#[derive(Debug, Args)]
 pub(crate) struct SubscriptionName {
     /// Client id of the subscriber.
     client_id: String,
@@ -94,7 +142,7 @@ pub(crate) struct SubscriptionName {
 
 impl Resource for SubscriptionName {
     type Info = SubscriptionInfo;
-    const HEADER: &[&str] = &["CLIENT ID", "NAME", "TOPIC", "PENDING", "CONSUMERS", "SELECTOR"];
+    const HEADER: &[&str] = &["CLIENT ID", "NAME", "TOPIC", "PENDING", "CONSUMERS", "OWNER", "SELECTOR"];
 
     fn row(info: &SubscriptionInfo) -> Vec<String> {
         vec![
@@ -103,6 +151,7 @@ impl Resource for SubscriptionName {
             info.topic.clone(),
             info.counts.pending.to_string(),
             info.consumers.to_string(),
+            info.owner.clone().unwrap_or_default(),
             info.selector.clone().unwrap_or_default(),
         ]
     }

@@ -1,7 +1,7 @@
 //! The `corriere scheduled` command, which manages scheduled messages.
 
 use anyhow::Result;
-use corriere::core::schedule::{DELIVERIES, NEXT_TIME};
+use corriere::core::schedule::{DELIVERIES, NEXT_TIME, SUSPENDED};
 use corriere::core::{Message, Schedule};
 use corriere_admin::model::{BrowsedMessage, ScheduleInfo};
 
@@ -83,7 +83,11 @@ fn row(entry: &BrowsedMessage) -> Option<Vec<String>> {
     let next = jiff::Timestamp::from_millisecond(message.property(NEXT_TIME).ok()??).ok()?;
     Some(vec![
         entry.message.id.clone()?,
-        format!("{next:.0}"),
+        if message.properties().get(SUSPENDED).is_some() {
+            "suspended".to_owned()
+        } else {
+            format!("{next:.0}")
+        },
         Schedule::of(&message).ok()?.unwrap_or_default().to_string(),
         message.property(DELIVERIES).ok()??,
         preview(&entry.message),

@@ -106,3 +106,32 @@ fn audit_log_can_be_searched_for_a_queue_name() {
     server.run("send new_orders.eu-west hello", 0);
     assert!(server.terminate().contains("queues/new_orders.eu-west/messages"));
 }
+
+#[test]
+fn subscription_can_be_assigned_and_the_assignment_survives_a_kill() {
+    let directory = tempdir().unwrap();
+    let export = [
+        json!({ "header": { "version": 1, "broker": "", "time": 0 } }),
+        json!({ "subscription": { "client_id": "shop", "name": "audit", "topic": "news", "no_local": false } }),
+        json!({ "end": { "messages": 0 } }),
+    ];
+    std::fs::write(directory.path().join("in.jsonl"), export.map(|it| it.to_string()).join("\n")).unwrap();
+    let config = "[broker]\nusers.ada = { password = 'secret', groups = ['admins'] }";
+    std::fs::write(directory.path().join("users.toml"), config).unwrap();
+    let run = |server: &Server, arguments: &str| {
+        finish(server.command(&format!("{arguments} --user ada")).env("CORRIERE_PASSWORD", "secret"), "", 0)
+    };
+    let server = Server::start(directory.path(), "--config users.toml");
+    run(&server, "import in.jsonl");
+    run(&server, "send topic://news hello");
+    assert!(run(&server, "subscriptions assign shop audit --to ada").contains("ada/shop:audit"));
+    drop(server);
+
+    let server = Server::start(directory.path(), "--config users.toml");
+    run(&server, "export out.jsonl");
+    let path = directory.path().join("out.jsonl");
+    let exported = std::fs::read_to_string(&path).unwrap();
+    assert!(exported.contains("ada/shop") && exported.contains("hello"), "{exported}");
+    #[cfg(unix)]
+    assert_eq!(std::os::unix::fs::MetadataExt::mode(&path.metadata().unwrap()) & 0o777, 0o600);
+}

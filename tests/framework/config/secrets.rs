@@ -268,3 +268,16 @@ async fn strings_in_bean_settings_can_be_parsed_as_numbers_and_booleans() {
     };
     assert_eq!(settings, expected);
 }
+
+#[test]
+fn password_under_a_mistyped_key_is_masked() {
+    for keys in [
+        "[broker.users.ada]\nlogin = 'hunter2'",
+        "[broker.users]\nada = 'hunter2'",
+        "[broker]\nuser = { ada = { kennwort = 'hunter2' } }",
+        "[connection_factories]\ndefault = { url = 5, auth = ['hunter2'] }",
+    ] {
+        let error = crate::read(keys).unwrap_err();
+        assert!(!format!("{error} {error:?}").contains("hunter2"), "{error}");
+    }
+}

@@ -123,6 +123,13 @@ async fn credentials_and_permissions_apply_to_stomp_and_to_each_http_request() {
     for (credentials, status) in [(ANN, "200"), ("a: b", "401"), (BOB, "403")] {
         http.http("POST /api/message/q?type=queue", &[credentials], "").await.expect(status, "");
     }
+    let mut large = Peer::open(url).await;
+    large
+        .write(format!(
+            "POST /api/message/q?type=queue HTTP/1.1\r\n{BOB}\r\ncontent-length: 90000000\r\n\r\n"
+        ))
+        .await;
+    large.read().await.expect("403", "denied");
     http.http(receive, &[BOB], "").await.expect("403", "denied");
     let leased = http.http(receive, &[ANN], "").await.expect("200", "order");
     assert_eq!(leased.header("jmsxuserid"), "ann");
@@ -148,10 +155,13 @@ async fn removing_a_user_closes_their_stomp_connections_and_long_polls() {
     let mut stomp = Peer::stomp_with(server.url(), "login:ann\npasscode:secret").await;
     let mut http = Peer::open(server.url()).await;
     http.write(format!("GET /api/message/t?readTimeout=600000 HTTP/1.1\r\n{ANN}\r\n\r\n")).await;
-    server.wait_for_consumers(1).await;
+    let idle = "GET /api/message/t?readTimeout=0&clientId=c";
+    Peer::open(server.url()).await.http(idle, &[ANN], "").await.expect("204", "");
+    server.wait_for_consumers(2).await;
 
     Users::default().save(&path).unwrap();
     network.reload_users().unwrap();
     stomp.read().await.expect("ERROR", "modified or removed");
     http.read().await.expect("403", "modified or removed");
+    server.wait_for_consumers(0).await;
 }

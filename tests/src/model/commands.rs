@@ -57,6 +57,7 @@ impl Model {
             | Input::Spilled { .. }
             | Input::DuplicateIdsLoaded { .. }
             | Input::StartCleanup
+            | Input::ResumeSchedules
             | Input::DeleteDestination { .. } => {}
             Input::SetPrefetch { queue, prefetch } => self.set_prefetch(queue, *prefetch),
             Input::Admin { request_id, request } => self.apply_admin_request(*request_id, request),

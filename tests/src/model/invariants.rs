@@ -46,6 +46,7 @@ impl Model {
             | Input::Spilled { .. }
             | Input::DuplicateIdsLoaded { .. }
             | Input::StartCleanup
+            | Input::ResumeSchedules
             | Input::DeleteDestination { .. }
             | Input::Tick
             | Input::Loaded { .. }

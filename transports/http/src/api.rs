@@ -4,13 +4,14 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use axum::body::Body;
+use axum::body::{Body, HttpBody};
 use axum::extract::{Path, RawQuery};
 use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use axum::routing::get;
 use axum::{Json, Router};
 use corriere_core::Selector;
+use corriere_net::SMALL_FRAME_BYTES;
 use serde_json::json;
 use utoipa::OpenApi;
 use utoipa_axum::router::OpenApiRouter;
@@ -87,12 +88,24 @@ async fn send(
     let Context { broker, options, registry, .. } = &*caller.context;
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
+    let name = name.as_ref().map(|it| it.as_str());
+    // The fields of a form can name the destination, so its permission is known only after the body.
+    let mut destination = None;
+    if !message::is_form(content_type) {
+        let destination = destination.insert(parameters.take_destination(name, &headers)?);
+        if body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_FRAME_BYTES as u64) {
+            caller.check_write(destination).await?;
+        }
+    }
     let (content, reservation) =
         body::read(body, options.max_body_bytes, broker.network.frame_budget()).await?;
-    if message::is_form(content_type) {
-        parameters.add_form(&content)?;
-    }
-    let destination = parameters.take_destination(name.as_ref().map(|it| it.as_str()), &headers)?;
+    let destination = match destination {
+        Some(destination) => destination,
+        None => {
+            parameters.add_form(&content)?;
+            parameters.take_destination(name, &headers)?
+        }
+    };
     if parameters.has("action", "unsubscribe")
         && let Some(client_id) = parameters.take("clientId")
     {

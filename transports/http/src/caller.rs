@@ -87,6 +87,26 @@ impl FromRequestParts<Arc<Context>> for Caller {
 }
 
 impl Caller {
+    /// Returns the socket's provider connection if it belongs to this user, or opens a new one.
+    async fn take_producer(&self) -> Result<Upstream> {
+        let Peer { client, producer } = &*self.peer;
+        let is_evicted = client.eviction().notified().now_or_never().is_some();
+        let cached = producer.lock().take().filter(|(user, _)| *user == self.user && !is_evicted);
+        if let Some((_, upstream)) = cached {
+            return Ok(upstream);
+        }
+        let provider = &*self.context.broker.provider;
+        Ok(Upstream::open(client, provider, self.credentials.clone(), inbound_channel().0).await?)
+    }
+
+    /// Checks that the user may send to `destination`, before the broker spends memory on a large body.
+    pub(crate) async fn check_write(&self, destination: &Destination) -> Result {
+        let upstream = self.take_producer().await?;
+        upstream.check_write(destination).await?;
+        *self.peer.producer.lock() = Some((self.user.clone(), upstream));
+        Ok(())
+    }
+
     /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
     /// is blocking the send, the message is discarded.
     pub(crate) async fn send(
@@ -94,16 +114,7 @@ impl Caller {
         mut message: Message,
         mut reservation: FrameReservation,
     ) -> Result<MessageId> {
-        let Peer { client, producer } = &*self.peer;
-        let is_evicted = client.eviction().notified().now_or_never().is_some();
-        let cached = producer.lock().take().filter(|(user, _)| *user == self.user && !is_evicted);
-        let upstream = match cached {
-            Some((_, upstream)) => upstream,
-            None => {
-                Upstream::open(client, &*self.context.broker.provider, self.credentials, inbound_channel().0)
-                    .await?
-            }
-        };
+        let upstream = self.take_producer().await?;
         let id = upstream.next_message_id();
         message.headers_mut().message_id = Some(id.clone());
         // A blocked send must not keep its frame reservation, because that would delay the large messages of
@@ -114,7 +125,7 @@ impl Caller {
             reservation.release();
         }
         upstream.send(message, None, permit.is_none().then_some(Duration::ZERO)).await?;
-        *producer.lock() = Some((self.user, upstream));
+        *self.peer.producer.lock() = Some((self.user, upstream));
         Ok(id)
     }
 

@@ -80,8 +80,13 @@ impl Consumer {
     }
 
     /// Returns whether the user has been modified or removed since the consumer was authorized.
-    fn is_revoked(&self) -> bool {
-        let is_evicted = self.client.eviction().notified().now_or_never().is_some();
+    pub(crate) fn is_revoked(&self) -> bool {
+        let eviction = self.client.eviction();
+        let is_evicted = eviction.notified().now_or_never().is_some();
+        if is_evicted {
+            // A receive request may be about to wait for the signal.
+            eviction.notify_one();
+        }
         self.is_revoked.fetch_or(is_evicted, Ordering::Relaxed) || is_evicted
     }
 
@@ -114,10 +119,12 @@ impl Consumer {
     /// Revokes unused credit, and returns the message that was dispatched in the meantime, if any.
     async fn drain(&self, inbound: &mut UnboundedReceiver<Inbound>) -> Result<Option<Dispatch>> {
         self.check_access()?;
-        self.upstream.submit(Command::Drain { subscription: SUBSCRIPTION }).await?;
+        let drained = self.upstream.submit(Command::Drain { subscription: SUBSCRIPTION }).await;
+        // If the broker has ended the subscription, the event gives the reason.
         while let Ok(item) = inbound.try_recv() {
             self.store(item)?;
         }
+        drained?;
         Ok(self.accept_next())
     }
 

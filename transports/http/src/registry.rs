@@ -115,7 +115,11 @@ impl Registry {
 
     fn remove_expired(&self) {
         let now = self.clock.now();
-        let expired: Vec<_> = self.leases.lock().extract_if(|_, (_, expiry)| *expiry <= now).collect();
+        let expired: Vec<_> = self
+            .leases
+            .lock()
+            .extract_if(|_, (lease, expiry)| *expiry <= now || lease.consumer.is_revoked())
+            .collect();
         for (_, (lease, _)) in expired {
             drop(lease.consumer.release(lease.number, "the lease of the HTTP client expired"));
         }
@@ -124,7 +128,7 @@ impl Registry {
             if is_in_use {
                 subscriber.last_used = now;
             }
-            now.since(subscriber.last_used) < IDLE_TIMEOUT
+            now.since(subscriber.last_used) < IDLE_TIMEOUT && !subscriber.consumer.is_revoked()
         });
     }
 }

@@ -23,6 +23,9 @@ pub struct Client {
     stopping: watch::Receiver<bool>,
     eviction: Arc<Notify>,
     is_authenticated: AtomicBool,
+    /// The identity that a server with its own accept loop has already verified.
+    #[cfg(feature = "security")]
+    verified: Option<Box<crate::security::Principal>>,
 }
 
 impl Client {
@@ -34,7 +37,17 @@ impl Client {
             stopping,
             eviction: Arc::default(),
             is_authenticated: AtomicBool::new(false),
+            #[cfg(feature = "security")]
+            verified: None,
         }
+    }
+
+    /// Creates the client of a server that runs its own accept loop and has called [`Network::authenticate`].
+    /// [`Client::connect`] then ignores the credentials in its options.
+    #[cfg(feature = "security")]
+    #[must_use]
+    pub fn authenticated(network: Network, peer: RemotePeer, principal: crate::security::Principal) -> Self {
+        Self { verified: Some(Box::new(principal)), ..Self::new(network, peer, watch::channel(false).1) }
     }
 
     /// Returns the client's socket address.
@@ -100,6 +113,9 @@ impl Client {
 
     #[cfg(feature = "security")]
     async fn principal(&self, options: &ConnectOptions) -> Result<crate::security::Principal, ProviderError> {
+        if let Some(principal) = &self.verified {
+            return Ok(principal.as_ref().clone());
+        }
         let password = options.password.as_ref().map(|password| &*password.0);
         Ok(self.network.authenticate(options.user.as_deref(), password, self.address().ip()).await?)
     }
@@ -123,17 +139,14 @@ impl Client {
         #[cfg(feature = "security")]
         if let Some(security) = self.network.security() {
             let principal = self.principal(&options).await?;
-            // The broker keys durable subscriptions by client id. The prefix gives each user a namespace that
-            // other users cannot reach, even while the user is offline or after a restart.
-            let client_id = options.client_id.map(|id| format!("{principal}/{id}").into());
+            let client_id = options.client_id.map(|id| crate::security::scoped_name(&principal, &id));
             let options = ConnectOptions { client_id, password: None, ..options };
             let (connection, registration) =
                 self.open(provider, options, principal.user().cloned(), sink).await?;
-            // A reload during authentication could not evict this connection, which was not registered yet.
-            if principal.is_revoked() {
-                self.eviction.notify_one();
-            }
-            return Ok((security.authorize(connection, principal, self.address()), registration));
+            return Ok((
+                security.authorize(connection, principal, self.address(), self.eviction()),
+                registration,
+            ));
         }
         self.open(provider, options, None, sink).await
     }
@@ -145,6 +158,11 @@ impl Client {
         user: Option<Arc<str>>,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
+        // Logs, errors and the ids of messages and temporary destinations repeat this id.
+        if options.connection.as_str().contains(char::is_control) {
+            let reason = "the connection id contains a control character".to_owned();
+            return Err(ProviderError::Security { reason });
+        }
         let registration = self.network.registry().register(user.as_ref(), &options, &self.eviction).await?;
         options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer() });
         let inner = provider.connect(options, sink).await?;

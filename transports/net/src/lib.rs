@@ -47,4 +47,3 @@ pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
 pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
-pub use user_id::set_user_id;

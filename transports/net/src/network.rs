@@ -5,6 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+#[cfg(feature = "security")]
+use corriere_core::{Destination, provider::SHARED_CLIENT_ID};
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
@@ -13,7 +15,7 @@ use crate::descriptors;
 use crate::frame_budget::FrameBudget;
 use crate::registry::Registry;
 #[cfg(feature = "security")]
-use crate::security::{AuthenticationError, Principal, Security, UsersError};
+use crate::security::{ANONYMOUS, AuthenticationError, Permission, Principal, Rule, Security, UsersError};
 #[cfg(feature = "tls")]
 use crate::tls::ServerTls;
 
@@ -242,16 +244,43 @@ impl Network {
         }
     }
 
-    /// Reloads the users file. Closes the connections of any user who was removed or whose group membership
-    /// changed. This method blocks on file I/O.
+    /// Reloads the users file, and returns whether any user has changed. Ends the connections and requests of any
+    /// user who was removed or whose group membership changed. This method blocks on file I/O.
     ///
     /// # Errors
     /// Fails if the file is unreadable or invalid. The previous users then remain in effect.
-    pub fn reload_users(&self) -> Result<(), UsersError> {
-        if let Some(security) = self.security() {
-            security.reload()?.iter().for_each(|user| self.0.registry.evict_user(user));
+    pub fn reload_users(&self) -> Result<bool, UsersError> {
+        self.security().map_or(Ok(false), Security::reload)
+    }
+
+    /// Replaces the permission rules, and returns whether they have changed. Ends the consumers and waiting requests
+    /// that the new rules do not permit. Connections stay open. A broker without users has no rules to replace.
+    #[must_use = "the broker must resume its schedules after a change"]
+    pub fn set_rules(&self, rules: Vec<Rule>) -> bool {
+        self.security().is_some_and(|security| security.set_rules(rules))
+    }
+
+    /// Returns whether `user`, who need not be connected, may send to `destination`. `None` stands for an anonymous
+    /// client.
+    #[must_use]
+    pub fn may_send(&self, user: Option<&str>, destination: &Destination) -> bool {
+        match (self.security(), user) {
+            (None, _) => true,
+            (Some(security), Some(user)) => security.may_send(user, destination),
+            (Some(security), None) => {
+                self.0.options.allow_anonymous && security.anonymous().may(Permission::Write, destination)
+            }
         }
-        Ok(())
+    }
+
+    /// Returns the user who can resume a durable subscription, or `None` if only an in-process client can. That is
+    /// the case if the subscription was created before the broker had users, or if its user has been removed.
+    #[must_use]
+    pub fn subscription_owner<'a>(&self, client_id: &'a str, name: &'a str) -> Option<&'a str> {
+        let security = self.security()?;
+        let (user, _) = if client_id == SHARED_CLIENT_ID { name } else { client_id }.split_once('/')?;
+        let exists = if user == ANONYMOUS { self.0.options.allow_anonymous } else { security.knows(user) };
+        exists.then_some(user)
     }
 }
 

@@ -72,14 +72,6 @@ impl Registry {
             let _ = earlier.changed().await;
         }
     }
-
-    /// Signals all connections of `user` to close.
-    #[cfg(feature = "security")]
-    pub(crate) fn evict_user(&self, user: &str) {
-        for entry in self.0.lock().values().filter(|entry| entry.options.user.as_deref() == Some(user)) {
-            entry.eviction.notify_one();
-        }
-    }
 }
 
 impl Drop for Registration {

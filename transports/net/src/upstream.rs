@@ -150,6 +150,19 @@ impl Upstream {
         self.submit(Command::Send(SendMessage { producer: PRODUCER, message, transaction, timeout }))
     }
 
+    /// Checks that the client may send to `destination`, by opening and closing a producer. Drop the connection if
+    /// this call is cancelled.
+    ///
+    /// # Errors
+    /// Fails if the user lacks the permission, or if nobody can send to `destination`.
+    pub async fn check_write(&self, destination: &Destination) -> Result<(), ProviderError> {
+        let (producer, session) = (ProducerId(PRODUCER.0 + 1), Self::SESSION);
+        let (identity, destination) = (Arc::clone(&self.producer), Some(destination.clone()));
+        self.submit(Command::OpenProducer { producer, session, identity, destination }).await?;
+        self.submit_oneway(Command::CloseProducer { producer });
+        Ok(())
+    }
+
     /// Creates a temporary queue or topic. If this call is cancelled, the destination may exist until the
     /// connection closes.
     ///

@@ -1,6 +1,7 @@
 //! The errors that the broker reports in an `ERROR` frame.
 
 use corriere_core::provider::ProviderError;
+use corriere_core::text::Escaped;
 use corriere_core::{DestinationError, SelectorError};
 use corriere_net::mapping::MappingError;
 
@@ -9,7 +10,8 @@ pub(crate) type Result<T = ()> = std::result::Result<T, Error>;
 /// An error that is reported to the client in an `ERROR` frame. STOMP requires the server to close the
 /// connection after that frame.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
-#[error("{message}")]
+// The message may quote the client, and this form is logged.
+#[error("{}", Escaped(.message))]
 pub(crate) struct Error {
     pub(crate) message: String,
     /// The `receipt` header of the frame that caused the error.

@@ -123,6 +123,10 @@ impl Admission {
         self.for_memory.iter().chain(self.for_store.iter())
     }
 
+    pub(crate) fn blocked(&self, number: u64) -> Option<&BlockedSend> {
+        self.for_memory.get(number).or_else(|| self.for_store.get(number)).map(|(blocked, _)| blocked)
+    }
+
     pub(crate) fn memory_waiters(&self) -> &BlockedSends {
         &self.for_memory
     }

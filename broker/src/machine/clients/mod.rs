@@ -132,6 +132,10 @@ impl Clients {
         self.connections.get(&key)?.client_id.as_ref()
     }
 
+    pub(crate) fn peer(&self, key: ConnectionKey) -> Option<&RemotePeer> {
+        self.connections.get(&key)?.peer.as_deref()
+    }
+
     /// Qualifies the name of a durable subscription with the connection's client id.
     pub(crate) fn durable_name(
         &self,
@@ -141,7 +145,7 @@ impl Clients {
         let client_id =
             self.client_id(key).ok_or_else(|| ProviderError::NoClientId { name: name.to_string() })?;
         let name = SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) };
-        if name.is_shared() || name.is_virtual_queue() {
+        if name.is_shared() || name.is_virtual_queue() || name.is_rename_record() {
             return Err(ProviderError::Security { reason: format!("client id `{client_id}` is reserved") });
         }
         Ok(name)
@@ -271,6 +275,14 @@ impl Clients {
     pub(crate) fn browsers_of(&self, key: ConnectionKey, queue: QueueKey) -> Vec<ConsumerKey> {
         let browsers = self.browsers.range(keys_of(key));
         browsers.filter(|(_, browser)| browser.queue() == Some(queue)).map(|(key, _)| *key).collect()
+    }
+
+    /// Returns the browsers of a connection that have not reached the end, and their queues.
+    pub(crate) fn active_browsers(
+        &self,
+        key: ConnectionKey,
+    ) -> impl Iterator<Item = (ConsumerKey, QueueKey)> {
+        self.browsers.range(keys_of(key)).filter_map(|(key, browser)| Some((*key, browser.queue()?)))
     }
 
     /// Closes a browser. Returns `false` if `key` is not a browser.

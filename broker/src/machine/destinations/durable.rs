@@ -7,6 +7,7 @@
 //! - `no_local` excludes messages from any connection with the same client id, even while the subscription is
 //!   inactive (Jakarta Messaging 3.1, section 8.3.3). ActiveMQ, by contrast, excludes only messages from the
 //!   subscriber's own connection.
+//! - Names are stored names, unless they are called public. See `renames`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -16,11 +17,12 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Selector, Timestamp};
 
 use super::registry::Destinations;
+use super::renames::{Renames, Swap};
 use super::topic::Filter;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
-use crate::store::SubscriptionName;
+use crate::store::{RecoveredSubscription, SubscriptionName};
 use crate::subscriptions::DurableSubscription;
 
 #[derive(Debug)]
@@ -41,9 +43,47 @@ pub(crate) struct DurableSubscriptions {
     /// version. The older versions are kept until the new version is persisted, so that the change can be
     /// undone.
     versions: BTreeMap<SubscriptionName, Vec<Durable>>,
+    renames: Renames,
 }
 
 impl DurableSubscriptions {
+    pub(crate) fn stored_name<'a>(&'a self, public: &'a SubscriptionName) -> &'a SubscriptionName {
+        self.renames.stored(public)
+    }
+
+    pub(crate) fn public_name<'a>(&'a self, stored: &'a SubscriptionName) -> &'a SubscriptionName {
+        self.renames.public(stored)
+    }
+
+    /// Starts to swap two public names. Returns `None` while another rename is being stored.
+    pub(crate) fn begin_rename(&mut self, names: [SubscriptionName; 2]) -> Option<Swap> {
+        self.renames.begin(names)
+    }
+
+    pub(crate) fn end_rename(&mut self, swap: &Swap, is_stored: bool, destinations: &mut Destinations) {
+        self.renames.end();
+        if !is_stored {
+            return;
+        }
+        self.renames.apply(swap);
+        for public in &swap.names {
+            let versions = self.versions.get(self.renames.stored(public));
+            for version in versions.into_iter().flatten().filter(|version| version.no_local) {
+                destinations.set_durable_client_id(version.queue, Arc::clone(&public.client_id));
+            }
+        }
+    }
+
+    /// Repeats the renames that are recorded among `subscriptions`. Call this before creating any subscription.
+    pub(crate) fn recover_renames(&mut self, subscriptions: &[RecoveredSubscription]) {
+        let records = subscriptions.iter().filter(|it| it.subscription.is_rename_record());
+        let mut swaps: Vec<_> = records.filter_map(|record| Swap::recovered(record).expected()).collect();
+        swaps.sort_unstable_by_key(|swap| swap.number);
+        for swap in &swaps {
+            self.renames.apply(swap);
+        }
+    }
+
     pub(crate) fn get(&self, name: &SubscriptionName) -> Option<&Durable> {
         self.versions.get(name)?.last()
     }
@@ -59,7 +99,8 @@ impl DurableSubscriptions {
         destinations: &mut Destinations,
     ) -> Option<QueueKey> {
         let queue = destinations.add_subscription(topic, |key| QueueKind::Durable(key, name.clone()))?;
-        destinations.set_durable_filter(queue, Filter::new(no_local, Arc::clone(&name.client_id), selector));
+        let client_id = Arc::clone(&self.public_name(name).client_id);
+        destinations.set_durable_filter(queue, Filter::new(no_local, client_id, selector));
         let versions = self.versions.entry(name.clone()).or_default();
         if let Some(replaced) = versions.last() {
             destinations.set_durable_suspended(replaced.queue, true);
@@ -142,9 +183,10 @@ impl DurableSubscriptions {
     /// Builds the error for an unknown subscription. If the same client id has a subscription with a similar
     /// name, the error suggests that name.
     pub(crate) fn not_found(&self, name: &SubscriptionName) -> ProviderError {
+        let name = self.public_name(name);
+        let all = self.versions.keys().map(|other| self.public_name(other));
         // A shared subscription with a similar name may belong to another user.
-        let candidates =
-            self.versions.keys().filter(|other| !name.is_shared() && other.client_id == name.client_id);
+        let candidates = all.filter(|other| !name.is_shared() && other.client_id == name.client_id);
         ProviderError::UnknownSubscription {
             name: name.name.to_string(),
             client_id: name.client_id.to_string(),
@@ -154,6 +196,7 @@ impl DurableSubscriptions {
 
     pub(crate) fn list(&self, destinations: &Destinations) -> Vec<DurableSubscription> {
         let all = self.versions.iter().filter_map(|(name, versions)| {
+            let name = self.public_name(name);
             let current = versions.last().expected()?;
             let queue = destinations.queue(current.queue).expected()?;
             Some(DurableSubscription {
@@ -168,6 +211,8 @@ impl DurableSubscriptions {
                 totals: queue.lifetime_stats(),
             })
         });
-        all.collect()
+        let mut all: Vec<_> = all.collect();
+        all.sort_by(|a, b| (&a.client_id, &a.name).cmp(&(&b.client_id, &b.name)));
+        all
     }
 }

@@ -300,6 +300,14 @@ impl Destinations {
         }
     }
 
+    /// Changes the publisher whose messages a `no_local` subscription excludes.
+    pub(super) fn set_durable_client_id(&mut self, queue: QueueKey, client_id: Arc<str>) {
+        if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
+        {
+            filter.no_local = Some(client_id);
+        }
+    }
+
     pub(super) fn set_durable_suspended(&mut self, queue: QueueKey, is_suspended: bool) {
         if let Some(filter) = self.topic_of(queue).and_then(|topic| topic.durable.get_mut(&queue)).expected()
         {

@@ -27,7 +27,7 @@ pub(super) struct Topic {
 #[derive(Debug)]
 pub(super) struct Filter<P> {
     /// For a JMS `noLocal` subscription, the publisher whose messages the subscriber must not receive.
-    no_local: Option<P>,
+    pub(super) no_local: Option<P>,
     pub(super) selector: Option<Selector>,
     /// Whether the filter rejects all messages, because the subscription is closed or is being replaced.
     pub(super) is_suspended: bool,

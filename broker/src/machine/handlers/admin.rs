@@ -54,7 +54,8 @@ impl Machine {
             AdminRequest::CreateDestination(destination) => {
                 internal::check(&destination).and_then(|()| self.create_destination(&destination)).map(drop)
             }
-            AdminRequest::DeleteSubscription(name) => self.unsubscribe(name),
+            AdminRequest::DeleteSubscription(name) => self.unsubscribe(&name),
+            AdminRequest::RenameSubscription(from, to) => self.rename_subscription(from, to),
             AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),
             AdminRequest::CloseConnection(connection) => {
                 self.close_by_operator(id, connection);
@@ -203,6 +204,7 @@ impl Machine {
     fn apply_action(&mut self, request: RequestId, action: &AdminAction, at: EntryKey, message: &Message) {
         let destination = match action {
             AdminAction::Purge => {
+                self.scheduler.suspended().remove(at);
                 self.discard(at, DiscardReason::Purged);
                 return self.transfers.count(request, |counts| counts.done += 1);
             }

@@ -73,7 +73,7 @@ impl Machine {
     /// Publishes an advisory if the queue `key`, which is about to be deleted, backs a durable subscription.
     pub(super) fn advise_subscription_deleted(&mut self, key: QueueKey) {
         let Some(queue) = self.destinations.queue(key) else { return };
-        let Some(subscription) = queue.durable_name() else { return };
+        let Some(subscription) = queue.durable_name().map(|it| self.durables.public_name(it)) else { return };
         for topic in queue.destination().members() {
             let (client_id, name) = (Arc::clone(&subscription.client_id), Arc::clone(&subscription.name));
             let advisory = Advisory::SubscriptionDeleted { client_id, name };

@@ -24,7 +24,8 @@ impl Machine {
     /// Reports `count` messages of a queue. Call this before deleting the queue.
     pub(super) fn report_discards_from(&mut self, key: QueueKey, reason: DiscardReason, count: u64) {
         if let Some(queue) = self.destinations.queue(key) {
-            let (destination, subscription) = (queue.destination().clone(), queue.durable_name().cloned());
+            let destination = queue.destination().clone();
+            let subscription = queue.durable_name().map(|it| self.durables.public_name(it).clone());
             self.push_discard(reason, destination, subscription, count);
         }
     }

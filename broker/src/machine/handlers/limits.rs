@@ -410,7 +410,7 @@ impl Machine {
     fn describe_slowest_consumer(&self, queue: &Queue) -> String {
         let unacked = |key: &_| self.clients.consumer(*key).map(|it| it.unacked_positions().count());
         let slowest = queue.dispatcher().consumers().max_by_key(unacked);
-        let consumer = match (queue.durable_name(), slowest) {
+        let consumer = match (queue.durable_name().map(|it| self.durables.public_name(it)), slowest) {
             (Some(name), _) => format!("durable subscription `{}` of client `{}`", name.name, name.client_id),
             (None, Some((connection, id))) => {
                 let client = self.clients.client_id(connection).map(|id| format!(" (client `{id}`)"));

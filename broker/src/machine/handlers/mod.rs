@@ -9,6 +9,7 @@
 //! 3. `dispatch` passes the message to a consumer.
 //! 4. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
 
+mod access;
 mod ack;
 mod admin;
 mod advisory;
@@ -25,6 +26,7 @@ mod limits;
 mod pages;
 mod paging;
 mod recovery;
+mod rename;
 mod requeue;
 mod routing;
 mod schedule;

@@ -54,7 +54,11 @@ impl Machine {
                 );
             }
         }
+        machine.durables.recover_renames(&recovered.subscriptions);
         for durable in recovered.subscriptions {
+            if durable.subscription.is_rename_record() {
+                continue;
+            }
             if durable.subscription.is_virtual_queue() {
                 if let Ok(queue) = Destination::queue(&durable.subscription.name) {
                     machine.destinations.find_or_create(&queue);

@@ -15,11 +15,12 @@ use corriere_core::provider::ProviderError;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
 use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
 
+use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
 use crate::machine::admission::{Demand, Limit};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey};
+use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
 use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
 use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
@@ -133,7 +134,11 @@ impl Machine {
 
     /// If `message` is scheduled for later delivery, readdresses it to an internal queue, where it waits as a
     /// scheduler job.
-    pub(super) fn divert_if_scheduled(&self, message: &mut Arc<Message>) -> Result<(), ProviderError> {
+    pub(super) fn divert_if_scheduled(
+        &self,
+        sender: ConnectionKey,
+        message: &mut Arc<Message>,
+    ) -> Result<(), ProviderError> {
         let now = self.context.now();
         let (Some(schedule), Some(target)) = (Schedule::of(message)?, &message.headers().destination) else {
             return Ok(());
@@ -143,6 +148,7 @@ impl Machine {
                 (internal::job_queue(target)?, self.scheduler.calendar().first(&schedule, now)?);
             let newest = schedule.is_delivery_time().then(|| self.destinations.last_key());
             job::wrap(Arc::make_mut(message), queue, due, newest);
+            job::set_owner(Arc::make_mut(message), self.schedule_owner(sender));
         } else if job::original_id(message).is_some() {
             // A consumer that schedules the message again must get a job id of its own.
             Arc::make_mut(message).properties_mut_unchecked().remove(ORIGINAL_JOB_ID);
@@ -190,6 +196,7 @@ impl Machine {
     /// write for the queue completes.
     pub(super) fn fire_due_jobs(&mut self, key: QueueKey, target: &Destination) {
         let now = self.context.now();
+        let mut suspended = 0;
         while let Some(queue) = self.destinations.queue(key)
             && queue.usage().consumers() < MAX_FIRINGS as u64
         {
@@ -211,7 +218,12 @@ impl Machine {
             let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
                 return self.load_due_jobs(key);
             };
-            if !self.fire(key.at(position), &job, target) {
+            if self.suspend_if_denied(key.at(position), &job, target) {
+                suspended += 1;
+                if suspended == MAX_JOBS_PER_STEP {
+                    return self.timers.insert(now.saturating_add(STEP_INTERVAL), Timer::ResumeDispatch(key));
+                }
+            } else if !self.fire(key.at(position), &job, target) {
                 // Rounding lets repeated attempts share one timer.
                 let retry = Timestamp((now.0 + 1).next_multiple_of(FULL_POLL_MILLIS));
                 return self.timers.insert(retry, Timer::ResumeDispatch(key));

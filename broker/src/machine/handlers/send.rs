@@ -36,7 +36,7 @@ impl Machine {
         })?;
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
-        self.divert_if_scheduled(&mut send.message).inspect_err(|error| {
+        self.divert_if_scheduled(connection, &mut send.message).inspect_err(|error| {
             self.fail_active_transaction(connection, send.transaction.as_ref(), error);
         })?;
         let request = self.admission.register(connection, request, &send, self.context.now());

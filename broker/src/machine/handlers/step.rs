@@ -120,6 +120,7 @@ impl Machine {
                 Timer::CheckSlowConsumers => self.check_slow_consumers(),
                 Timer::Cleanup => self.clean_up(),
                 Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
+                Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
                 Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
             }
         }
@@ -161,6 +162,10 @@ impl Machine {
                 self.handle_admin_deletion(request_id, &destination);
             }
             Input::StartCleanup => self.schedule_cleanup(),
+            Input::ResumeSchedules => {
+                self.scheduler.suspended().begin_review();
+                self.review_suspended_jobs();
+            }
             Input::Tick => {}
         }
     }
@@ -268,9 +273,9 @@ impl Machine {
                 self.abort_consumer(key, &cause);
             }
             Command::Unsubscribe { name } => {
-                self.unsubscribe(self.clients.durable_name(connection, &name)?)?;
+                self.unsubscribe(&self.clients.durable_name(connection, &name)?)?;
             }
-            Command::UnsubscribeShared { name } => self.unsubscribe(SubscriptionName::shared(&name))?,
+            Command::UnsubscribeShared { name } => self.unsubscribe(&SubscriptionName::shared(&name))?,
             Command::ListSubscriptions => {
                 return Ok(Reply::Now(Confirmation::Subscriptions(self.list_subscriptions(connection))));
             }
@@ -289,6 +294,7 @@ impl Machine {
                     .notifications
                     .extend(self.destinations.temporaries().watch(connection));
             }
+            Command::Reauthorize(access) => self.reauthorize(connection, &*access),
             // The runtime keeps track of client ids.
             Command::ReleaseClientId => self.release_departed_client(connection),
             Command::Close => {
@@ -343,6 +349,9 @@ impl Machine {
                 }
                 OnStored::Subscribe { consumer, queue, request } => {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
+                }
+                OnStored::Rename(swap) => {
+                    self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations)
                 }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {

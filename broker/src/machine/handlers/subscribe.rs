@@ -42,7 +42,10 @@ impl Machine {
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
         let queues = match durable_name {
-            Some(name) => BTreeSet::from([self.activate_durable(key, request, subscribe, name)?]),
+            Some(name) => {
+                let name = self.durables.stored_name(&name).clone();
+                BTreeSet::from([self.activate_durable(key, request, subscribe, name)?])
+            }
             None if destination.is_topic() => BTreeSet::from([self.join_non_durable(connection, subscribe)?]),
             None => self.destinations.bind_consumer(key, destination),
         };
@@ -150,7 +153,8 @@ impl Machine {
                 durable.queue
             }
             None => {
-                self.check_inactive(&name).map_err(|_| in_use(&name, CONFLICTING_CONSUMER.to_owned()))?;
+                self.check_inactive(&name)
+                    .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
                 let queue = self.durables.create(
                     &name,
@@ -208,7 +212,8 @@ impl Machine {
     }
 
     /// Deletes a durable subscription and its messages.
-    pub(super) fn unsubscribe(&mut self, name: SubscriptionName) -> Result<(), ProviderError> {
+    pub(super) fn unsubscribe(&mut self, public: &SubscriptionName) -> Result<(), ProviderError> {
+        let name = self.durables.stored_name(public).clone();
         self.durables.get(&name).ok_or_else(|| self.durables.not_found(&name))?;
         self.check_inactive(&name)?;
         self.check_settled(&name)?;
@@ -222,7 +227,7 @@ impl Machine {
         let own = self.clients.client_id(requester);
         let mut listed = Vec::new();
         for queue in self.destinations.all_queues() {
-            let (client_id, name) = match queue.durable_name() {
+            let (client_id, name) = match queue.durable_name().map(|it| self.durables.public_name(it)) {
                 Some(it) if Some(&it.client_id) == own => (None, Arc::clone(&it.name)),
                 Some(it) => (Some(Arc::clone(&it.client_id)), Arc::clone(&it.name)),
                 None if queue.destination().virtual_topic().is_some() => (None, Arc::default()),
@@ -233,11 +238,14 @@ impl Machine {
         listed
     }
 
-    fn check_inactive(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
+    pub(super) fn check_inactive(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
         let Some(&(connection, _)) = self.durables.get(name).and_then(|it| it.consumers.first()) else {
             return Ok(());
         };
-        Err(in_use(name, format!("a consumer of {}", self.clients.describe(connection))))
+        Err(in_use(
+            self.durables.public_name(name),
+            format!("a consumer of {}", self.clients.describe(connection)),
+        ))
     }
 
     /// Fails if the durable subscription has unacknowledged messages. The subscription must not be deleted in
@@ -250,7 +258,7 @@ impl Machine {
             None => "a prepared transaction".to_owned(),
         };
         Err(in_use(
-            name,
+            self.durables.public_name(name),
             format!("{holder}, which has not settled {} of its messages", queue.stats().in_flight),
         ))
     }
@@ -271,7 +279,7 @@ fn check_subscribable(
     Err(invalid_destination(destination, reason))
 }
 
-fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {
+pub(super) fn in_use(name: &SubscriptionName, holder: String) -> ProviderError {
     let (name, client_id) = (name.name.to_string(), name.client_id.to_string());
     ProviderError::SubscriptionInUse { name, client_id, holder }
 }

@@ -4,7 +4,9 @@
 //! its first delivery. The original delivery mode and expiration are saved in private properties.
 
 use corriere_core::message::DUPLICATE_ID;
-use corriere_core::schedule::{CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, PERIOD, REPEAT};
+use corriere_core::schedule::{
+    CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, ORIGINAL_JOB_ID, OWNER, PERIOD, REPEAT, SUSPENDED,
+};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId, Schedule, Timestamp, Value};
 
 use crate::internal::is_job_queue;
@@ -23,6 +25,19 @@ pub(crate) fn id(message: &Message) -> Option<String> {
 /// Returns the id that a relayed message had when the application sent it.
 pub(crate) fn original_id(message: &Message) -> Option<&str> {
     message.properties().get(ORIGINAL_JOB_ID)?.as_str()
+}
+
+/// Returns the remote user who scheduled `job`.
+pub(crate) fn owner(job: &Message) -> Option<&str> {
+    job.properties().get(OWNER)?.as_str()
+}
+
+/// Records who has scheduled `job`, replacing whatever the sender claims.
+pub(crate) fn set_owner(job: &mut Message, owner: Option<&str>) {
+    match owner {
+        Some(owner) => job.properties_mut_unchecked().set_unchecked(OWNER, Value::String(owner.into())),
+        None => set(job, OWNER, None),
+    }
 }
 
 /// Returns the hash under which a job id is indexed. Stores persist it, so it must not change.
@@ -55,6 +70,7 @@ pub(crate) fn wrap(
     set(message, NON_PERSISTENT, (!is_persistent).then_some(1));
     set(message, NEWEST_SUBSCRIPTION, newest_subscription.map(|key| key.0));
     set(message, NEXT_TIME, None);
+    set(message, SUSPENDED, None);
     set(message, DELIVERIES, None);
 }
 
@@ -100,7 +116,7 @@ pub(crate) fn delivery(
 ) -> Message {
     let mut message = original(job, target);
     // A consumer that forwards the message must not schedule it again.
-    for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID] {
+    for name in [DELAY, PERIOD, REPEAT, CRON, ORIGINAL_JOB_ID, OWNER] {
         set(&mut message, name, None);
     }
     let headers = message.headers_mut();

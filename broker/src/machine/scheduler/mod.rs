@@ -2,10 +2,12 @@
 
 mod calendar;
 pub(crate) mod job;
+mod suspended;
 
 use corriere_core::{Destination, Message, Timestamp};
 
 pub(crate) use self::calendar::{Calendar, time_zone};
+use self::suspended::SuspendedJobs;
 use super::cache::RoutedMessage;
 use super::ids::{EntryKey, Location, QueueKey};
 use super::io::BrowsedMessage;
@@ -68,16 +70,26 @@ pub(crate) struct Scheduler {
     /// The key of the newest subscription that may receive the scheduled message being enqueued.
     /// Subscriptions with a greater key were created after the message was sent. `None` if no limit applies.
     subscription_limit: Option<QueueKey>,
+    suspended: SuspendedJobs,
 }
 
 impl Scheduler {
     pub(crate) fn new(config: &BrokerConfig) -> Self {
         let calendar = Calendar::new(&config.scheduler_time_zone);
-        Self { calendar, recovered: (StoredId(0), QueueKey(0)), subscription_limit: None }
+        Self {
+            calendar,
+            recovered: (StoredId(0), QueueKey(0)),
+            subscription_limit: None,
+            suspended: SuspendedJobs::default(),
+        }
     }
 
     pub(crate) fn calendar(&self) -> &Calendar {
         &self.calendar
+    }
+
+    pub(crate) fn suspended(&mut self) -> &mut SuspendedJobs {
+        &mut self.suspended
     }
 
     pub(crate) fn end_recovery(&mut self, last_id: StoredId, last_key: QueueKey) {

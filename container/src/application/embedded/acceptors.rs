@@ -5,19 +5,21 @@
 
 use std::sync::Arc;
 
-use corriere_broker::Broker;
+use corriere_broker::{Broker, ScheduleGuard};
 use corriere_net::{BrokerContext, Listener, Network};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{network, protocols, reload};
+use super::reload::Reloader;
+use super::{network, protocols};
 use crate::application::Error;
-use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig};
+use crate::config::{ConfigError, ConfigErrors, Document, EmbeddedBrokerConfig};
 
 /// The broker's acceptors. Dropping them closes client connections abruptly.
 #[derive(Debug)]
 pub(super) struct Acceptors {
     acceptors: Vec<Listener>,
     network: Network,
+    reloader: Option<Reloader>,
     _reload_task: Option<AbortOnDropHandle<()>>,
 }
 
@@ -43,9 +45,12 @@ impl Acceptors {
         }
     }
 
-    /// Starts an acceptor on each configured address. If an address cannot be bound, stops the acceptors that
-    /// were already started.
-    pub(super) async fn start(table: &EmbeddedBrokerConfig, broker: &Broker) -> Result<Self, Error> {
+    /// Loads the users, permissions and certificates. `table` was read from `document`.
+    pub(super) fn prepare(
+        table: &EmbeddedBrokerConfig,
+        document: Document,
+        listener_ids: Vec<&'static str>,
+    ) -> Result<Self, Error> {
         let config = &table.network;
         if table.listen.is_some() {
             corriere_net::raise_descriptor_limit();
@@ -57,9 +62,30 @@ impl Acceptors {
                 "reducing `broker.max_connections` to {limit} to stay within the open file limit (ulimit -n)"
             );
         }
-        let has_files = config.users_file.is_some() || config.tls.is_some();
-        let reload_task = has_files.then(|| reload::spawn(network.clone()));
-        let mut started = Self { acceptors: Vec::new(), network, _reload_task: reload_task };
+        let can_reload = network.has_users() || config.tls.is_some();
+        let reloader = can_reload.then(|| Reloader::new(network.clone(), config, document, listener_ids));
+        Ok(Self { acceptors: Vec::new(), network, reloader, _reload_task: None })
+    }
+
+    /// Returns the check that suspends the schedules of users who may no longer send.
+    pub(super) fn schedule_guard(&self) -> Option<ScheduleGuard> {
+        #[cfg(feature = "security")]
+        if self.network.has_users() {
+            let network = self.network.clone();
+            return Some(ScheduleGuard::new(move |user, destination| network.may_send(user, destination)));
+        }
+        None
+    }
+
+    /// Starts an acceptor on each configured address. If an address cannot be bound, stops the acceptors that
+    /// were already started.
+    pub(super) async fn start(
+        mut self,
+        table: &EmbeddedBrokerConfig,
+        broker: &Broker,
+    ) -> Result<Self, Error> {
+        let reload_task = self.reloader.take().map(|reloader| reloader.spawn(broker.clone()));
+        let mut started = Self { _reload_task: reload_task, ..self };
         let Some(listen) = &table.listen else { return Ok(started) };
         let protocols = protocols::enabled();
         let context = BrokerContext {

@@ -34,7 +34,8 @@ use self::acceptors::Acceptors;
 use super::Error;
 use super::standby::Standby;
 use crate::config::{
-    ConfigErrors, DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, PolicyConfig, Preset, StoreConfig,
+    ConfigErrors, DeadLetterConfig, Document, EmbeddedBrokerConfig, FullPolicyConfig, PolicyConfig, Preset,
+    StoreConfig,
 };
 
 /// Journal segment lengths are rounded down to a multiple of this size.
@@ -123,11 +124,17 @@ impl EmbeddedBroker {
         table: &EmbeddedBrokerConfig,
         clock: Clock,
         standby: &Standby,
+        document: Document,
+        listener_ids: Vec<&'static str>,
     ) -> Result<Self, Error> {
         let name = &table.name;
         let (store, description) = open_store(table, standby).await?;
         let temp_directory = local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
-        let broker = Broker::start(name, BrokerConfig { temp_directory, ..settings(table) }, store, clock)?;
+        // The broker needs the users first, because it delivers overdue scheduled messages as soon as it starts.
+        let acceptors = Acceptors::prepare(table, document, listener_ids)?;
+        let config =
+            BrokerConfig { temp_directory, schedule_guard: acceptors.schedule_guard(), ..settings(table) };
+        let broker = Broker::start(name, config, store, clock)?;
         match description {
             None => tracing::info!("broker `{name}` started with an in-memory store"),
             Some(description) => {
@@ -146,7 +153,7 @@ impl EmbeddedBroker {
         let mut embedded = Self::new(broker);
         #[cfg(feature = "bridge")]
         bridges::Bridges::prepare(table).await?;
-        embedded.acceptors = Some(Acceptors::start(table, &embedded.broker).await?);
+        embedded.acceptors = Some(acceptors.start(table, &embedded.broker).await?);
         #[cfg(feature = "admin")]
         if let (Some(setting), Some(acceptors)) = (&table.admin, &embedded.acceptors) {
             embedded.admin = Some(
@@ -302,6 +309,7 @@ pub(crate) fn settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
             .scheduler_time_zone
             .clone()
             .map_or(default.scheduler_time_zone, |zone| zone.value),
+        schedule_guard: None,
         policies: table.policies.iter().map(policy).collect(),
     }
 }

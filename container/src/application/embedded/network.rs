@@ -44,6 +44,18 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
             .and_then(|user| users.insert(&table.value.name, user))
             .map_err(|error| invalid(&table.location, error))?;
     }
+    let options = SecurityOptions {
+        users,
+        users_file: file.map(|file| file.value.clone()),
+        rules: rules(config),
+        temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
+        xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
+    };
+    Security::new(options).map(Some).map_err(|error| invalid(location, error))
+}
+
+#[cfg(feature = "security")]
+pub(super) fn rules(config: &NetworkConfig) -> Vec<Rule> {
     let rules = config.permissions.iter().cloned().map(|rule| Rule {
         name: rule.name,
         pattern: rule.pattern.value,
@@ -51,14 +63,7 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
         write: rule.write,
         admin: rule.admin,
     });
-    let options = SecurityOptions {
-        users,
-        users_file: file.map(|file| file.value.clone()),
-        rules: rules.collect(),
-        temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
-        xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
-    };
-    Security::new(options).map(Some).map_err(|error| invalid(location, error))
+    rules.collect()
 }
 
 #[cfg(feature = "tls")]

@@ -1,9 +1,9 @@
 //! A stub that replaces the network acceptors in builds without the `openwire` feature.
 
-use corriere_broker::Broker;
+use corriere_broker::{Broker, ScheduleGuard};
 
 use crate::application::Error;
-use crate::config::{ConfigError, ConfigErrors, EmbeddedBrokerConfig};
+use crate::config::{ConfigError, ConfigErrors, Document, EmbeddedBrokerConfig};
 
 #[derive(Debug, Default)]
 pub(super) struct Acceptors;
@@ -17,9 +17,21 @@ impl Acceptors {
         }
     }
 
-    #[expect(clippy::unused_async, reason = "matches the real implementation")]
-    pub(super) async fn start(_table: &EmbeddedBrokerConfig, _broker: &Broker) -> Result<Self, Error> {
+    pub(super) fn prepare(
+        _table: &EmbeddedBrokerConfig,
+        _document: Document,
+        _listener_ids: Vec<&'static str>,
+    ) -> Result<Self, Error> {
         Ok(Self)
+    }
+
+    pub(super) fn schedule_guard(&self) -> Option<ScheduleGuard> {
+        None
+    }
+
+    #[expect(clippy::unused_async, reason = "matches the real implementation")]
+    pub(super) async fn start(self, _table: &EmbeddedBrokerConfig, _broker: &Broker) -> Result<Self, Error> {
+        Ok(self)
     }
 
     pub(super) fn urls(&self) -> Vec<String> {

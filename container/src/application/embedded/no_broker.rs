@@ -7,7 +7,7 @@ use corriere_core::Clock;
 
 use crate::application::Error;
 use crate::application::standby::Standby;
-use crate::config::{ConfigErrors, EmbeddedBrokerConfig};
+use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
 
 /// A placeholder for the embedded broker. It cannot be constructed, so `start` always fails.
 #[derive(Debug)]
@@ -21,6 +21,8 @@ impl EmbeddedBroker {
         _table: &EmbeddedBrokerConfig,
         _clock: Clock,
         _standby: &Standby,
+        _document: Document,
+        _listener_ids: Vec<&'static str>,
     ) -> Result<Self, Error> {
         Err(Error::NotEmbedded)
     }

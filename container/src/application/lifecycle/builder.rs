@@ -308,7 +308,17 @@ impl ApplicationBuilder {
         let broker = match &configuration.broker {
             Some(table) if self.url.is_none() => {
                 let standby = Standby { health: monitor.health(), entered: standby_entered };
-                Some(embedded::EmbeddedBroker::start(table, self.clock.clone(), &standby).await?)
+                let document = self.document.with_listeners(&self.selected_listeners());
+                Some(
+                    embedded::EmbeddedBroker::start(
+                        table,
+                        self.clock.clone(),
+                        &standby,
+                        document,
+                        self.listener_ids(),
+                    )
+                    .await?,
+                )
             }
             _ => None,
         };

@@ -26,8 +26,9 @@ impl Source {
     pub(crate) fn file(text: &str, positions: &Positions) -> Self {
         let mut masked = Vec::new();
         for (path, position) in positions.iter().filter(|(_, position)| !position.is_table) {
-            let is_secret = path.iter().skip(1).any(|name| secret::is_secret_name(name));
             let value = &text[position.value.clone()];
+            let is_secret = path.iter().skip(1).any(|name| secret::is_secret_name(name))
+                || (value.starts_with(['"', '\'']) && secret::may_be_misplaced(path));
             if is_secret && !secret::is_reference(value.trim_matches(['"', '\''])) {
                 masked.push((position.value.clone(), MASK.to_owned()));
             } else if value.starts_with(['"', '\'']) {
@@ -277,7 +278,10 @@ mod tests {
         );
         assert_eq!(excerpt("[broker]", "[broker]"), "\n    1 | [broker]\n      | ^^^^^^^^");
         assert_eq!(excerpt("a = [\n1]\n", "[\n1]"), "\n    1 | a = [\n      |     ^");
-        assert_eq!(excerpt("\t\"ä\" = \"ö\"", "\"ö\""), "\n    1 | \t\"ä\" = \"ö\"\n      | \t      ^^^");
+        assert_eq!(
+            excerpt("[beans]\n\t\"ä\" = \"ö\"", "\"ö\""),
+            "\n    2 | \t\"ä\" = \"ö\"\n      | \t      ^^^"
+        );
     }
 
     #[test]
@@ -291,7 +295,7 @@ mod tests {
             "\n    2 | m = { password = ***, port = \"x\" }\n      |                  ^^^"
         );
         assert_eq!(
-            excerpt("[c]\nurl = \"tcp://u:pw@h?x=1\"", "x=1"),
+            excerpt("[beans.c]\nurl = \"tcp://u:pw@h?x=1\"", "x=1"),
             "\n    2 | url = \"tcp://u:***@h?x=1\"\n      |                      ^^^"
         );
         let text = excerpt("[c.d]\npassword = \"\"\"\nge\nheim\"\"\"\n", "heim");
@@ -300,7 +304,7 @@ mod tests {
 
     #[test]
     fn long_line_is_truncated_but_keeps_the_underlined_span_visible() {
-        let text = format!("a = [\"{}\", 5, \"{}\"]", "x".repeat(500), "y".repeat(500));
+        let text = format!("beans.a = [\"{}\", 5, \"{}\"]", "x".repeat(500), "y".repeat(500));
         let rendered = excerpt(&text, "5");
         let lines: Vec<_> = rendered.lines().skip(1).collect();
         assert!(lines[0].starts_with("    1 | …xx") && lines[0].ends_with("y…"), "{rendered}");

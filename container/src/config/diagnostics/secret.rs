@@ -3,6 +3,7 @@
 //! The following values are treated as secret:
 //!
 //! - values whose key or variable name resembles a word such as `password`
+//! - strings under a key that the schema does not have, which may be a mistyped `password`
 //! - the contents of `${file:…}` placeholders
 //! - passwords in URLs
 //! - bean settings that come from environment variables
@@ -13,6 +14,7 @@ use std::ops::Range;
 use config::{Value, ValueKind};
 
 use super::origin::{self, Base, Substitution};
+use crate::config::schema::{self, Kind, Shape};
 
 /// The text shown instead of a secret.
 pub(crate) const MASK: &str = "***";
@@ -45,6 +47,31 @@ pub(crate) fn is_secret_name(name: &str) -> bool {
     })
 }
 
+/// Returns whether a string at `path` may be a secret in the wrong place. That is the case if the schema has no such
+/// key, or if it expects a table there that holds a secret, as in `users.ada = "…"`.
+pub(crate) fn may_be_misplaced(path: &[impl AsRef<str>]) -> bool {
+    let mut names = path.iter().map(AsRef::as_ref);
+    let Some(table) = names.next().and_then(schema::table) else { return true };
+    let mut keys = table.keys;
+    match table.shape {
+        Shape::Single => {}
+        Shape::Named => _ = names.next(),
+        Shape::Open => return false,
+    }
+    while let Some(name) = names.next() {
+        match keys.iter().find(|key| key.name == name).map(|key| key.kind) {
+            None => return true,
+            Some(Kind::Table(inner)) => keys = inner,
+            Some(Kind::Tables(inner)) => {
+                names.next();
+                keys = inner;
+            }
+            Some(_) => return false,
+        }
+    }
+    keys.iter().any(|key| key.name == "password")
+}
+
 /// Splits a name into lower-case words: `apiKey` gives `api` and `key`.
 fn words(name: &str) -> Vec<String> {
     let mut words = vec![String::new()];
@@ -74,6 +101,7 @@ pub(crate) fn redaction(path: &[&str], value: &Value) -> Option<String> {
     let origin = origin::of(value);
     let is_variable_secret = |name: &str| is_bean_setting(path) || is_secret_name(name);
     let is_secret = path.iter().skip(1).any(|name| is_secret_name(name))
+        || (matches!(value.kind, ValueKind::String(_)) && may_be_misplaced(path))
         || origin.substitutions.iter().any(|substitution| match substitution {
             Substitution::Variable(name) => is_variable_secret(name),
             Substitution::File(_) => true,

@@ -258,3 +258,24 @@ async fn sending_as_a_bridge_needs_the_admin_permission() {
         assert_eq!(matches!(peer.response(request).await, Structure::Response(_)), is_admin, "{name}");
     }
 }
+
+#[tokio::test]
+async fn names_with_a_line_feed_cannot_forge_a_line_in_an_applications_own_log() {
+    const FORGED: &str = "x\nFORGED";
+    capture_warnings();
+    let app = start_example("forged-log").await;
+    let mut intruder = peer(&app).await;
+    intruder.connection.value = FORGED.into();
+    assert!(intruder.expect_rejection(login(&intruder, "guest")).await.1.contains("control character"));
+
+    let mut peer = peer(&app).await;
+    peer.request(ConnectionInfo { client_id: Some(FORGED.into()), ..login(&peer, "guest") }).await;
+    peer.session(1).await;
+    peer.producer(1, 1).await;
+    let destination = crate::peer::queue(FORGED);
+    let message = peer.text(&destination, "x", true);
+    peer.expect_rejection(message).await;
+    peer.expect_rejection(peer.consumer_info((1, 1), &destination, 1)).await;
+    let log = logged();
+    assert!(log.contains(r"x\nFORGED") && !log.contains("\nFORGED"), "{log}");
+}

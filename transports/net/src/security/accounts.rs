@@ -7,15 +7,17 @@ use std::path::PathBuf;
 use std::sync::{Arc, OnceLock};
 use std::time::Instant;
 
+use corriere_core::Destination;
 use corriere_core::provider::{ProviderConnection, ProviderError};
 use parking_lot::Mutex;
 use thiserror::Error;
-use tokio::sync::Semaphore;
+use tokio::sync::{Notify, Semaphore};
 
 use super::authorized::AuthorizedConnection;
 use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
-use super::principal::{ANONYMOUS, Principal, Rule, sort_by_specificity};
+use super::principal::{ANONYMOUS, Permission, Principal, Rule};
+use super::rules::Rules;
 use super::throttle::{Throttle, source};
 use super::users::{User, Users, UsersError, file_error, is_valid_name};
 
@@ -62,7 +64,7 @@ pub struct SecurityOptions {
 pub struct Security {
     fixed_users: Users,
     users_file: Option<PathBuf>,
-    rules: Arc<[Rule]>,
+    rules: Arc<Rules>,
     temporary_destination_groups: Option<Vec<String>>,
     xa_groups: Vec<String>,
     accounts: Mutex<HashMap<String, Arc<Account>>>,
@@ -92,13 +94,12 @@ impl Security {
     /// # Errors
     /// Fails if the users file is unreadable or invalid, or if it defines a user that is already in
     /// `options.users`.
-    pub fn new(mut options: SecurityOptions) -> Result<Self, UsersError> {
-        sort_by_specificity(&mut options.rules);
+    pub fn new(options: SecurityOptions) -> Result<Self, UsersError> {
         let file_users = options.users_file.as_deref().map(Users::load).transpose()?;
         let security = Self {
             fixed_users: options.users,
             users_file: options.users_file,
-            rules: options.rules.into(),
+            rules: Rules::new(options.rules),
             temporary_destination_groups: options.temporary_destination_groups,
             xa_groups: options.xa_groups,
             accounts: Mutex::default(),
@@ -131,10 +132,10 @@ impl Security {
         Arc::new(Account { user: user.clone(), principal, cached_hash: OnceLock::new() })
     }
 
-    /// Reloads the users file. Returns the names of the users who must be disconnected because they were
-    /// removed or their group membership changed.
-    pub(crate) fn reload(&self) -> Result<Vec<String>, UsersError> {
-        let Some(path) = &self.users_file else { return Ok(Vec::new()) };
+    /// Reloads the users file. Revokes the logins of the users who were removed or have changed groups.
+    /// Returns whether any user has changed.
+    pub(crate) fn reload(&self) -> Result<bool, UsersError> {
+        let Some(path) = &self.users_file else { return Ok(false) };
         let text = fs::read_to_string(path).map_err(|error| file_error(path, error))?;
         // Editors truncate a file before they write it. That must not disconnect every client.
         if text.is_empty() {
@@ -147,18 +148,46 @@ impl Security {
             .extract_if(|name, account| users.get(name).is_none_or(|user| user.groups != account.user.groups))
         {
             tracing::info!(target: "corriere::audit", user = name, "user was removed, or their groups changed");
-            account.principal.revoke();
-            revoked.push(name);
+            revoked.push(account);
         }
+        let mut has_changed = !revoked.is_empty();
         for (name, user) in users.iter() {
             let previous = accounts.get(name);
             if previous.is_none_or(|account| account.user != *user) {
                 tracing::info!(target: "corriere::audit", user = name, "user was loaded from the users file");
                 let account = self.account(name, user, previous.map(|account| account.principal.clone()));
                 accounts.insert(name.to_owned(), account);
+                has_changed = true;
             }
         }
-        Ok(revoked)
+        drop(accounts);
+        for account in revoked {
+            account.principal.revoke();
+        }
+        Ok(has_changed)
+    }
+
+    pub(crate) fn set_rules(&self, rules: Vec<Rule>) -> bool {
+        let count = rules.len();
+        let has_changed = self.rules.replace(rules);
+        if has_changed {
+            tracing::info!(target: "corriere::audit", rules = count, "permission rules were reloaded");
+        }
+        has_changed
+    }
+
+    /// Returns whether a user with this name can log in.
+    pub(crate) fn knows(&self, user: &str) -> bool {
+        self.accounts.lock().contains_key(user)
+    }
+
+    /// Returns whether a user who need not be logged in may send to `destination`.
+    pub(crate) fn may_send(&self, user: &str, destination: &Destination) -> bool {
+        let account = self.accounts.lock().get(user).cloned();
+        match account {
+            Some(account) => account.principal.may(Permission::Write, destination),
+            None => false,
+        }
     }
 
     pub(crate) fn anonymous(&self) -> Principal {
@@ -225,17 +254,19 @@ impl Security {
         inner: Arc<dyn ProviderConnection>,
         principal: Principal,
         peer: SocketAddr,
+        eviction: Arc<Notify>,
     ) -> Arc<dyn ProviderConnection> {
         let may_create_temporary = principal.is_admin()
             || self.temporary_destination_groups.as_ref().is_none_or(|groups| principal.is_in(groups));
         let may_use_xa = principal.is_admin() || principal.is_in(&self.xa_groups);
-        Arc::new(AuthorizedConnection::new(
+        AuthorizedConnection::new(
             inner,
             principal,
             peer,
             may_create_temporary,
             may_use_xa,
             Arc::clone(&self.ownership),
-        ))
+            eviction,
+        )
     }
 }

@@ -6,14 +6,16 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::provider::{
-    Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    AccessCheck, Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
 };
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, Message, TransactionId};
 use parking_lot::Mutex;
+use tokio::sync::Notify;
 
 use super::ownership::Ownership;
-use super::principal::{AccessDenied, Permission, Principal};
+use super::principal::{AccessDenied, Permission, Principal, scoped_name};
+use super::rules::ConnectionKey;
 
 /// Number of access denials to log per connection before rate limiting starts. Beyond this number, a denial
 /// is logged only when the running total is a power of two.
@@ -29,6 +31,10 @@ pub(super) struct AuthorizedConnection {
     may_use_xa: bool,
     ownership: Arc<Mutex<Ownership>>,
     denials: AtomicU64,
+    eviction: Arc<Notify>,
+    /// The destination of the last permitted send, and the [version](Principal::version) of the permissions that
+    /// allowed it. Further sends to that destination need neither the rules nor their lock.
+    last_written: Mutex<Option<(u64, Destination)>>,
 }
 
 impl AuthorizedConnection {
@@ -39,8 +45,9 @@ impl AuthorizedConnection {
         may_create_temporary: bool,
         may_use_xa: bool,
         ownership: Arc<Mutex<Ownership>>,
-    ) -> Self {
-        Self {
+        eviction: Arc<Notify>,
+    ) -> Arc<Self> {
+        let connection = Arc::new(Self {
             inner,
             principal,
             peer,
@@ -48,7 +55,40 @@ impl AuthorizedConnection {
             may_use_xa,
             ownership,
             denials: AtomicU64::new(0),
+            eviction,
+            last_written: Mutex::default(),
+        });
+        connection.principal.rules().add_connection(connection.key(), &connection);
+        // A revocation during the login could not find this connection.
+        if connection.principal.is_revoked() {
+            connection.reauthorize();
         }
+        connection
+    }
+
+    fn key(&self) -> ConnectionKey {
+        (self.principal.id(), std::ptr::from_ref(self).addr())
+    }
+
+    /// Ends whatever depends on a permission that the client has lost. That is the whole connection only if the
+    /// login is no longer valid.
+    pub(super) fn reauthorize(&self) {
+        if self.principal.is_revoked() {
+            self.eviction.notify_one();
+        }
+        self.inner.submit_oneway(Command::Reauthorize(Arc::new(CurrentAccess(self.principal.clone()))));
+    }
+
+    /// Passes `command` to `submit` if it is permitted.
+    fn forward<T>(&self, command: Command, submit: impl FnOnce(Command) -> T) -> Result<T, ProviderError> {
+        let version = self.principal.version();
+        self.admit(&command)?;
+        let result = submit(self.scope_to_user(command));
+        // The permissions may have changed after the check, but before the provider had the command.
+        if self.principal.version() != version {
+            self.reauthorize();
+        }
+        Ok(result)
     }
 
     fn check(&self, command: &Command) -> Result<(), AccessDenied> {
@@ -57,11 +97,11 @@ impl AuthorizedConnection {
             Command::OpenProducer { destination: Some(destination), .. } => {
                 self.principal.check(Permission::Write, destination)
             }
-            Command::OpenSubscription(subscribe) => self.check_read(&subscribe.destination),
-            Command::Browse { destination, .. } => self.check_read(destination),
+            Command::OpenSubscription(subscribe) => check_read(&self.principal, &subscribe.destination),
+            Command::Browse { destination, .. } => check_read(&self.principal, destination),
             // The list names the subscriptions of other users, as these advisories do.
             Command::ListSubscriptions => match Destination::topic(CONSUMER_TOPICS) {
-                Ok(advisories) => self.check_read(&advisories),
+                Ok(advisories) => check_read(&self.principal, &advisories),
                 Err(error) => Err(self.principal.denial(error)),
             },
             Command::DeleteDestination { destination } => {
@@ -123,7 +163,7 @@ impl AuthorizedConnection {
         if let Some(Ok(request)) = SchedulerRequest::of(message) {
             return self.check_scheduler_request(&request, destination);
         }
-        self.principal.check(Permission::Write, destination)?;
+        self.check_write(destination)?;
         // A bridge speaks for other senders, so an imitation could make their messages look like duplicates.
         if message.is_bridged()
             && !destination.is_temporary()
@@ -156,9 +196,16 @@ impl AuthorizedConnection {
         }
     }
 
-    fn check_read(&self, destination: &Destination) -> Result<(), AccessDenied> {
-        // The provider lets only the creating connection read from a temporary destination.
-        if destination.is_temporary() { Ok(()) } else { self.principal.check(Permission::Read, destination) }
+    fn check_write(&self, destination: &Destination) -> Result<(), AccessDenied> {
+        if self.principal.is_admin() {
+            return Ok(());
+        }
+        let (version, mut last_written) = (self.principal.version(), self.last_written.lock());
+        if !matches!(&*last_written, Some((checked, last)) if *checked == version && last == destination) {
+            self.principal.check(Permission::Write, destination)?;
+            *last_written = Some((version, destination.clone()));
+        }
+        Ok(())
     }
 
     /// Prefixes a shared subscription's name with the user name, so that other users cannot consume from,
@@ -172,7 +219,7 @@ impl AuthorizedConnection {
             },
             _ => return command,
         };
-        *name = format!("{}/{name}", self.principal).into();
+        *name = scoped_name(&self.principal, name);
         command
     }
 
@@ -214,15 +261,40 @@ impl ProviderConnection for AuthorizedConnection {
     }
 
     fn submit(&self, command: Command) -> Receipt {
-        match self.admit(&command) {
-            Ok(()) => self.inner.submit(self.scope_to_user(command)),
-            Err(error) => Receipt::ready(Err(error)),
-        }
+        self.forward(command, |it| self.inner.submit(it)).unwrap_or_else(|error| Receipt::ready(Err(error)))
     }
 
     fn submit_oneway(&self, command: Command) {
-        if self.admit(&command).is_ok() {
-            self.inner.submit_oneway(self.scope_to_user(command));
+        // A denial has been logged, and the client expects no response.
+        _ = self.forward(command, |it| self.inner.submit_oneway(it));
+    }
+}
+
+impl Drop for AuthorizedConnection {
+    fn drop(&mut self) {
+        self.principal.rules().remove_connection(self.key());
+    }
+}
+
+fn check_read(principal: &Principal, destination: &Destination) -> Result<(), AccessDenied> {
+    // The provider lets only the creating connection read from a temporary destination.
+    if destination.is_temporary() { Ok(()) } else { principal.check(Permission::Read, destination) }
+}
+
+#[derive(Debug)]
+struct CurrentAccess(Principal);
+
+impl AccessCheck for CurrentAccess {
+    fn check_read(&self, destination: &Destination) -> Result<(), ProviderError> {
+        // These consumers end with their connection. If the broker ended them first, a failover client would not
+        // open them again after it has logged in with its new groups.
+        if self.0.is_revoked() {
+            return Ok(());
         }
+        Ok(check_read(&self.0, destination)?)
+    }
+
+    fn check_write(&self, destination: &Destination) -> Result<(), ProviderError> {
+        Ok(self.0.check(Permission::Write, destination)?)
     }
 }

@@ -17,9 +17,11 @@ mod authorized;
 mod ownership;
 mod password;
 mod principal;
+mod rules;
 mod throttle;
 mod users;
 
 pub use accounts::{AuthenticationError, Security, SecurityOptions};
-pub use principal::{AccessDenied, Permission, Principal, Rule};
+pub(crate) use principal::ANONYMOUS;
+pub use principal::{AccessDenied, Permission, Principal, Rule, scoped_name};
 pub use users::{User, Users, UsersError};

@@ -7,16 +7,20 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, DestinationPattern};
 use thiserror::Error;
+use tokio::sync::watch;
+
+use super::rules::Rules;
 
 /// The user name assigned to clients without credentials. It is also the name of the only group to which they
 /// belong.
-pub(super) const ANONYMOUS: &str = "anonymous";
+pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
 const ADMINS: &str = "admins";
 /// The group whose members may see the statistics of every destination.
 const MONITORS: &str = "monitors";
 /// The group that contains every authenticated user.
 const ALL_USERS: &str = "*";
+const REVOKED: &str = "the user was modified or removed";
 
 /// A permission to perform certain operations on a destination. Permissions are independent: for example,
 /// `Admin` does not imply `Read`.
@@ -44,7 +48,7 @@ impl fmt::Display for Permission {
 ///
 /// The special group `*` contains every authenticated user. The special group `anonymous` contains all
 /// clients without credentials.
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Rule {
     /// The name that identifies the rule in errors and logs.
     pub name: String,
@@ -77,12 +81,12 @@ impl From<AccessDenied> for ProviderError {
 pub struct Principal {
     user: Option<Arc<str>>,
     groups: Arc<[String]>,
-    rules: Arc<[Rule]>,
+    rules: Arc<Rules>,
     is_revoked: Arc<AtomicBool>,
 }
 
 impl Principal {
-    pub(super) fn new(user: Option<&str>, groups: &[String], rules: &Arc<[Rule]>) -> Self {
+    pub(super) fn new(user: Option<&str>, groups: &[String], rules: &Arc<Rules>) -> Self {
         Self {
             user: user.map(Into::into),
             groups: groups.into(),
@@ -142,8 +146,7 @@ impl Principal {
     }
 
     /// Checks `permission` against the most specific rule that covers `destination`. For a wildcard
-    /// destination, every more specific rule that overlaps it must grant the permission too. The rules must
-    /// already be sorted by [`sort_by_specificity`].
+    /// destination, every more specific rule that overlaps it must grant the permission too.
     fn check_rules(&self, permission: Permission, destination: &Destination) -> Result<(), AccessDenied> {
         let grants = |rule: &Rule| {
             self.is_in(match permission {
@@ -152,14 +155,15 @@ impl Principal {
                 Permission::Admin => &rule.admin,
             })
         };
+        let sorted = self.rules.sorted();
         let is_granted_by_default = if destination.is_temporary() {
             permission == Permission::Write
         } else {
-            self.rules.is_empty() && permission != Permission::Admin
+            sorted.is_empty() && permission != Permission::Admin
         };
-        let mut rules = self.rules.iter().filter(|rule| rule.pattern.overlaps(destination));
+        let mut rules = sorted.iter().filter(|rule| rule.pattern.overlaps(destination));
         let cause = match rules.find(|rule| rule.pattern.matches(destination) || !grants(rule)) {
-            _ if self.is_revoked() => "the user was removed or changed".to_owned(),
+            _ if self.is_revoked() => REVOKED.to_owned(),
             Some(rule) if grants(rule) => return Ok(()),
             Some(rule) => format!("rule `{}`", rule.name),
             None if is_granted_by_default => return Ok(()),
@@ -176,9 +180,44 @@ impl Principal {
         groups.iter().any(|group| self.groups.contains(group) || (group == ALL_USERS && self.user.is_some()))
     }
 
-    /// Withdraws all permissions from this principal and its clones.
+    /// Checks that the login is still valid.
+    ///
+    /// # Errors
+    /// Fails if the user has been removed or has changed groups since the login.
+    pub fn check_login(&self) -> Result<(), AccessDenied> {
+        if self.is_revoked() {
+            Err(self.denial(format_args!("is no longer logged in ({REVOKED})")))
+        } else {
+            Ok(())
+        }
+    }
+
+    /// Returns a channel that is signalled whenever the principal may have lost a permission.
+    #[must_use]
+    pub fn changes(&self) -> watch::Receiver<()> {
+        self.rules.changes()
+    }
+
+    /// Returns a number that changes whenever the principal's permissions change.
+    pub(super) fn version(&self) -> u64 {
+        if self.is_revoked() { u64::MAX } else { self.rules.version() }
+    }
+
+    /// Returns a number that only the clones of this principal share.
+    pub(super) fn id(&self) -> usize {
+        Arc::as_ptr(&self.is_revoked).addr()
+    }
+
+    pub(super) fn rules(&self) -> &Rules {
+        &self.rules
+    }
+
+    /// Withdraws all permissions from this principal and its clones, and ends their connections and requests.
+    ///
+    /// This calls the broker, whose schedule guard looks up users. The caller must not hold the lock of the accounts.
     pub(super) fn revoke(&self) {
         self.is_revoked.store(true, Ordering::Relaxed);
+        self.rules.reauthorize(self.id()..=self.id());
     }
 
     pub(crate) fn is_revoked(&self) -> bool {
@@ -192,8 +231,9 @@ impl fmt::Display for Principal {
     }
 }
 
-/// Orders `rules` from the most specific pattern to the least specific pattern.
-pub(super) fn sort_by_specificity(rules: &mut [Rule]) {
-    let precedes = |a: &Rule, b: &Rule| a.pattern.is_more_specific_than(&b.pattern);
-    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)));
+/// Returns the name under which the broker knows a client id or a shared subscription of `user`. The prefix gives
+/// each user a namespace that other users cannot reach, even while the user is offline or after a restart.
+#[must_use]
+pub fn scoped_name(user: impl fmt::Display, name: &str) -> Arc<str> {
+    format!("{user}/{name}").into()
 }

@@ -425,7 +425,7 @@ impl Connection {
                 {
                     let destination = send_info.destination.as_ref().map(tracing::field::display);
                     tracing::warn!(
-                        peer = %self.peer, client_id = self.client_id(), destination, %error,
+                        peer = %self.peer, client_id = self.client_id(), destination, error = %corriere_core::text::Escaped(error),
                         "broker rejected an asynchronous send; the message was dropped (logged once \
                          per connection)"
                     );

@@ -5,6 +5,7 @@ use std::fmt::Display;
 
 use corriere_core::DestinationError;
 use corriere_core::provider::{Capability, ProviderError};
+use corriere_core::text::Escaped;
 
 use crate::codec::conversion::ConversionError;
 use crate::codec::structures::{JavaException, Throwable};
@@ -47,7 +48,8 @@ impl Rejection {
 
 impl Display for Rejection {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        f.write_str(self.0.message.as_deref().unwrap_or(&self.0.class))
+        // The reason may quote the client, and this form is logged.
+        Escaped(self.0.message.as_deref().unwrap_or(&self.0.class)).fmt(f)
     }
 }
 

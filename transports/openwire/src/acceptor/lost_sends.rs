@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::net::SocketAddr;
 
+use corriere_core::text::Escaped;
 use corriere_core::{Destination, DiscardReason, MessageId, TransactionId};
 
 const MAX_LOGGED_IDS: usize = 10;
@@ -48,7 +49,7 @@ impl LostSends {
         let more = if *count > samples.len() { ", and others" } else { "" };
         tracing::warn!(
             %peer, count, reason,
-            "asynchronous sends were lost: {}{more}", samples.join(", ")
+            "asynchronous sends were lost: {}{more}", Escaped(samples.join(", "))
         );
     }
 }

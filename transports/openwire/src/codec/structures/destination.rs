@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use corriere_core::DestinationKind;
+use corriere_core::text::Escaped;
 
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::loose::{Field, Nested, Reader, Writer};
@@ -59,7 +60,7 @@ impl Destination {
 
 impl fmt::Display for Destination {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}://{}", self.kind.scheme(), self.physical_name)
+        write!(f, "{}://{}", self.kind.scheme(), Escaped(&self.physical_name))
     }
 }
 

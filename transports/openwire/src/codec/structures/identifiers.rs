@@ -4,6 +4,7 @@ use std::fmt;
 use std::str::FromStr;
 use std::sync::Arc;
 
+use corriere_core::text::Escaped;
 use thiserror::Error;
 
 use super::Text;
@@ -86,7 +87,7 @@ impl fmt::Display for SessionId {
 
 impl fmt::Display for ConsumerId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{}:{}:{}", self.connection_id, self.session_id, self.value)
+        write!(f, "{}:{}:{}", Escaped(&self.connection_id), self.session_id, self.value)
     }
 }
 

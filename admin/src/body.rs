@@ -1,0 +1,133 @@
+//! Reads JSON request bodies within limits on memory and time.
+
+use std::collections::HashMap;
+use std::convert::Infallible;
+use std::marker::PhantomData;
+use std::sync::{Arc, Weak};
+use std::time::Duration;
+
+use axum::body::{Bytes, HttpBody};
+use axum::extract::{FromRequest, Request};
+use axum::http::StatusCode;
+use parking_lot::Mutex;
+use serde::de::DeserializeOwned;
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+
+use crate::context::Caller;
+use crate::error::{ApiError, ApiResult};
+
+/// The size above which a request must wait for its [`Turn`].
+const SMALL_BODY_BYTES: usize = 16 * 1024;
+/// The maximum number of large requests in progress. Each user can have one.
+const MAX_LARGE_REQUESTS: usize = 4;
+/// The maximum number of values in a body. The two bytes `{}` become a message of several hundred bytes, so the size
+/// of a body does not limit the size of its parsed form.
+const MAX_VALUES: usize = 100_000;
+const BODY_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// A JSON body that has not been read yet. A handler first checks the caller's permissions.
+pub(crate) struct JsonBody<T>(Request, PhantomData<fn() -> T>);
+
+impl<T, S: Send + Sync> FromRequest<S> for JsonBody<T> {
+    type Rejection = Infallible;
+
+    async fn from_request(request: Request, _: &S) -> Result<Self, Infallible> {
+        Ok(Self(request, PhantomData))
+    }
+}
+
+impl<T: DeserializeOwned> JsonBody<T> {
+    /// Reads and parses the body. The handler must keep the turn for as long as it keeps the contents.
+    pub(crate) async fn read(self, caller: &Caller) -> ApiResult<(T, Turn)> {
+        let (parts, body) = self.0.into_parts();
+        let mut turn = Turn::default();
+        if body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_BODY_BYTES as u64) {
+            turn = caller.context.turns.wait(caller.principal.user()).await;
+        }
+        let read = Bytes::from_request(Request::from_parts(parts.clone(), body), &());
+        let bytes = tokio::time::timeout(BODY_TIMEOUT, read)
+            .await
+            .map_err(|_| ApiError::new(StatusCode::REQUEST_TIMEOUT, "the client sent the body too slowly"))?
+            .map_err(|error| ApiError::new(error.status(), error.body_text()))?;
+        if bytes.len() <= SMALL_BODY_BYTES {
+            turn = Turn::default();
+        } else if count_values(&bytes) > MAX_VALUES {
+            let reason = format!("the request has more than {MAX_VALUES} JSON values; split it");
+            return Err(ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, reason));
+        }
+        match axum::Json::<T>::from_request(Request::from_parts(parts, bytes.into()), &()).await {
+            Ok(json) => Ok((json.0, turn)),
+            Err(error) => Err(ApiError::new(error.status(), error.body_text())),
+        }
+    }
+}
+
+/// Returns an upper bound for the number of values that are nested in `json`.
+fn count_values(json: &[u8]) -> usize {
+    let (mut bytes, mut is_in_string, mut count) = (json.iter(), false, 0);
+    while let Some(byte) = bytes.next() {
+        match byte {
+            b'"' => is_in_string = !is_in_string,
+            b'\\' if is_in_string => _ = bytes.next(),
+            b'{' | b'[' | b',' if !is_in_string => count += 1,
+            _ => {}
+        }
+    }
+    count
+}
+
+/// The right to hold a large request in memory.
+#[derive(Debug, Default)]
+pub(crate) struct Turn {
+    _permits: [Option<OwnedSemaphorePermit>; 2],
+}
+
+#[derive(Debug)]
+pub(crate) struct Turns {
+    all: Arc<Semaphore>,
+    users: Mutex<HashMap<Option<Arc<str>>, Weak<Semaphore>>>,
+}
+
+impl Turns {
+    pub(crate) fn new() -> Self {
+        Self { all: Arc::new(Semaphore::new(MAX_LARGE_REQUESTS)), users: Mutex::default() }
+    }
+
+    async fn wait(&self, user: Option<&Arc<str>>) -> Turn {
+        let own = self.semaphore_of(user).acquire_owned().await;
+        Turn { _permits: [own.ok(), Arc::clone(&self.all).acquire_owned().await.ok()] }
+    }
+
+    fn semaphore_of(&self, user: Option<&Arc<str>>) -> Arc<Semaphore> {
+        let mut users = self.users.lock();
+        users.retain(|_, semaphore| semaphore.strong_count() > 0);
+        let entry = users.entry(user.cloned()).or_default();
+        let semaphore = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
+        *entry = Arc::downgrade(&semaphore);
+        semaphore
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt;
+
+    use super::*;
+
+    #[test]
+    fn punctuation_in_strings_is_not_counted() {
+        assert_eq!(count_values(br#"{"a,\"{": [1, "\\", {}]}"#), 5);
+    }
+
+    #[test]
+    fn large_requests_wait_for_the_same_user_and_for_a_full_server() {
+        let turns = Turns::new();
+        let take = |user: usize| turns.wait(Some(&user.to_string().into())).now_or_never();
+        let first = take(0);
+        assert!(first.is_some() && take(0).is_none());
+        let others: Vec<_> = (1..MAX_LARGE_REQUESTS).map(take).collect();
+        assert!(others.iter().all(Option::is_some) && take(MAX_LARGE_REQUESTS).is_none());
+        drop(first);
+        assert!(take(0).is_some());
+    }
+}

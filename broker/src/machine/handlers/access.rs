@@ -1,0 +1,82 @@
+//! Ends or suspends the work that a client began with a permission that it has since lost.
+
+use std::time::Duration;
+
+use corriere_core::provider::{AccessCheck, Cause, Event};
+use corriere_core::{Destination, Message};
+
+use crate::internal::public_name;
+use crate::machine::errors::Expected;
+use crate::machine::ids::{ConnectionKey, EntryKey};
+use crate::machine::queue::{Entry, EntryState};
+use crate::machine::scheduler::job;
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::schedule_guard::ScheduleGuard;
+
+/// The maximum number of jobs that one step suspends in a queue, or examines in order to resume them.
+pub(super) const MAX_JOBS_PER_STEP: usize = 1024;
+pub(super) const STEP_INTERVAL: Duration = Duration::from_millis(1);
+
+impl Machine {
+    /// Fails the blocked sends and ends the consumers and browsers of `connection` that `access` does not permit.
+    pub(super) fn reauthorize(&mut self, connection: ConnectionKey, access: &dyn AccessCheck) {
+        for number in self.admission.blocked_from(connection) {
+            if let Some(blocked) = self.admission.blocked(number)
+                && let Err(error) = access.check_write(&public_name(&blocked.demand.destination))
+            {
+                self.reject_blocked_send(number, &error);
+            }
+        }
+        let consumers = self.clients.open_consumers(connection).map(|it| (it.key(), it.destination()));
+        let browsers = self
+            .clients
+            .active_browsers(connection)
+            .filter_map(|(key, queue)| Some((key, self.destinations.queue(queue)?.destination())));
+        let denied: Vec<_> = consumers
+            .chain(browsers)
+            .filter_map(|(key, destination)| Some((key, access.check_read(destination).err()?)))
+            .collect();
+        for (key, error) in denied {
+            let event = Event::SubscriptionEnded { subscription: key.1, error };
+            self.context.effects().notifications.push((connection, event));
+            if !self.clients.close_browser(key) {
+                // The client can no longer report which of its prefetched messages reached the application.
+                self.update_each(key, 0..=u64::MAX, Entry::flag_redelivered);
+                self.abort_consumer(key, &Cause::failure("the consumer lost its read permission"));
+            }
+        }
+    }
+
+    /// Returns the user whose permission the messages that `connection` schedules will need.
+    pub(super) fn schedule_owner(&self, connection: ConnectionKey) -> Option<&str> {
+        self.destinations.config().schedule_guard.as_ref()?;
+        Some(self.clients.peer(connection)?.verified_user.as_deref().unwrap_or(ScheduleGuard::ANONYMOUS))
+    }
+
+    /// Sets a due job aside if its owner may not send to `target`. Returns whether it has done so.
+    pub(super) fn suspend_if_denied(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
+        let Some(guard) = &self.destinations.config().schedule_guard else { return false };
+        let Some(owner) = job::owner(job).filter(|owner| !guard.permits(owner, target)) else { return false };
+        let Some(backlog) = self.destinations.backlog_mut(at.queue).expected() else { return false };
+        // The job has no timer, so only `review_suspended_jobs` can wake it.
+        backlog.set_state(at.position, EntryState::Delayed);
+        self.pager.mark_idle(at);
+        self.scheduler.suspended().insert(at, owner.into());
+        true
+    }
+
+    /// Resumes those of the next suspended jobs whose owner is permitted again.
+    pub(super) fn review_suspended_jobs(&mut self) {
+        let Some(guard) = self.destinations.config().schedule_guard.clone() else { return };
+        for _ in 0..MAX_JOBS_PER_STEP {
+            let Some((at, owner)) = self.scheduler.suspended().next_to_review() else { return };
+            let target = self.destinations.queue(at.queue).and_then(|it| it.policy().job_target.as_ref());
+            if target.is_none_or(|target| guard.permits(&owner, target)) {
+                self.scheduler.suspended().remove(at);
+                self.wake_job(at, EntryState::Delayed);
+            }
+        }
+        self.timers.insert(self.context.now().saturating_add(STEP_INTERVAL), Timer::ReviewSuspendedJobs);
+    }
+}

@@ -1,0 +1,33 @@
+//! Renames durable subscriptions. See `destinations/renames.rs` for how a new name is stored.
+
+use corriere_core::provider::ProviderError;
+
+use super::subscribe::in_use;
+use crate::machine::continuation::OnStored;
+use crate::machine::errors::Expected;
+use crate::machine::state::Machine;
+use crate::store::SubscriptionName;
+
+impl Machine {
+    /// Starts renaming a subscription. The new name takes effect when it is stored.
+    pub(super) fn rename_subscription(
+        &mut self,
+        from: SubscriptionName,
+        to: SubscriptionName,
+    ) -> Result<(), ProviderError> {
+        let stored = self.durables.stored_name(&from);
+        self.durables.get(stored).ok_or_else(|| self.durables.not_found(stored))?;
+        self.check_inactive(stored)?;
+        if from.is_shared() != to.is_shared() || to.is_virtual_queue() || to.is_rename_record() {
+            return Err(ProviderError::Security { reason: format!("{from} cannot become {to}") });
+        }
+        if self.durables.get(self.durables.stored_name(&to)).is_some() {
+            return Err(in_use(&to, "another subscription; drain and delete that one first".to_owned()));
+        }
+        let is_busy = in_use(&from, "another rename; try again".to_owned());
+        let swap = self.durables.begin_rename([from, to]).ok_or(is_busy)?;
+        self.writes.record(swap.store_operation().expected().ok_or(ProviderError::ConnectionLost)?);
+        self.writes.on_complete(OnStored::Rename(Box::new(swap)));
+        Ok(())
+    }
+}

@@ -1,0 +1,81 @@
+//! The permission rules in force, and the connections that depend on them.
+
+use std::collections::BTreeMap;
+use std::ops::RangeInclusive;
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Weak};
+
+use parking_lot::{Mutex, RwLock, RwLockReadGuard};
+use tokio::sync::watch;
+
+use super::authorized::AuthorizedConnection;
+use super::principal::Rule;
+
+/// The id of a connection's principal, and the id of the connection.
+pub(super) type ConnectionKey = (usize, usize);
+
+/// The state that all principals of a broker share, so that a change reaches each of them.
+#[derive(Debug, Default)]
+pub(super) struct Rules {
+    /// The rules, from the most specific pattern to the least specific pattern.
+    sorted: RwLock<Vec<Rule>>,
+    /// The number of times that the rules have been replaced.
+    version: AtomicU64,
+    connections: Mutex<BTreeMap<ConnectionKey, Weak<AuthorizedConnection>>>,
+    changes: watch::Sender<()>,
+}
+
+impl Rules {
+    pub(super) fn new(rules: Vec<Rule>) -> Arc<Self> {
+        Arc::new(Self { sorted: RwLock::new(sort_by_specificity(rules)), ..Self::default() })
+    }
+
+    pub(super) fn sorted(&self) -> RwLockReadGuard<'_, Vec<Rule>> {
+        self.sorted.read()
+    }
+
+    pub(super) fn version(&self) -> u64 {
+        self.version.load(Ordering::Acquire)
+    }
+
+    /// Replaces the rules, and ends whatever they no longer permit. Returns `false` if they are the same.
+    pub(super) fn replace(&self, rules: Vec<Rule>) -> bool {
+        let rules = sort_by_specificity(rules);
+        if *self.sorted() == rules {
+            return false;
+        }
+        *self.sorted.write() = rules;
+        self.version.fetch_add(1, Ordering::Release);
+        self.reauthorize(0..=usize::MAX);
+        true
+    }
+
+    /// Makes the connections and requests of the principals with these ids check their permissions again.
+    pub(super) fn reauthorize(&self, principals: RangeInclusive<usize>) {
+        let keys = (*principals.start(), 0)..=(*principals.end(), usize::MAX);
+        // The lock must be free when a connection is dropped.
+        let affected: Vec<_> = self.connections.lock().range(keys).map(|(_, it)| Weak::clone(it)).collect();
+        for connection in affected.iter().filter_map(Weak::upgrade) {
+            connection.reauthorize();
+        }
+        self.changes.send_replace(());
+    }
+
+    pub(super) fn changes(&self) -> watch::Receiver<()> {
+        self.changes.subscribe()
+    }
+
+    pub(super) fn add_connection(&self, key: ConnectionKey, connection: &Arc<AuthorizedConnection>) {
+        self.connections.lock().insert(key, Arc::downgrade(connection));
+    }
+
+    pub(super) fn remove_connection(&self, key: ConnectionKey) {
+        self.connections.lock().remove(&key);
+    }
+}
+
+fn sort_by_specificity(mut rules: Vec<Rule>) -> Vec<Rule> {
+    let precedes = |a: &Rule, b: &Rule| a.pattern.is_more_specific_than(&b.pattern);
+    rules.sort_by(|a, b| precedes(b, a).cmp(&precedes(a, b)));
+    rules
+}
