@@ -11,15 +11,17 @@ mod process;
 mod report;
 mod results;
 mod runner;
+mod stand_in;
 mod suite;
 
 use std::path::PathBuf;
 
 use anyhow::Result;
-use clap::Parser;
+use clap::{Parser, Subcommand};
 
 use crate::measure::Workload;
 use crate::runner::Runner;
+use crate::stand_in::StandIn;
 
 /// Run the benchmark suite, or a single workload if one is given.
 #[derive(Debug, Parser)]
@@ -29,17 +31,31 @@ struct Arguments {
     #[arg(long, global = true, value_name = "DIR", default_value = "target/benches")]
     directory: PathBuf,
     #[command(subcommand)]
-    workload: Option<Workload>,
+    command: Option<Command>,
     #[command(flatten)]
     runner: Runner,
 }
 
+#[derive(Debug, Subcommand)]
+enum Command {
+    #[command(flatten)]
+    Workload(Box<Workload>),
+    /// Run a broker in place of `corriere broker`.
+    #[command(hide = true)]
+    Broker(StandIn),
+}
+
 fn main() -> Result<()> {
     let arguments = Arguments::parse();
-    let directory = directory::create_temp(&arguments.directory)?;
-    let Some(workload) = arguments.workload else { return arguments.runner.run(directory.path()) };
-    println!("{}", workload.run(directory.path())?);
-    Ok(())
+    let directory = || directory::create_temp(&arguments.directory);
+    match arguments.command {
+        None => arguments.runner.run(directory()?.path()),
+        Some(Command::Workload(workload)) => {
+            println!("{}", workload.run(directory()?.path())?);
+            Ok(())
+        }
+        Some(Command::Broker(broker)) => broker.run(),
+    }
 }
 
 #[cfg(test)]
@@ -51,7 +67,7 @@ mod tests {
     fn every_command_in_the_suite_has_valid_arguments() {
         for command in Suite::load().unwrap().sections.iter().flat_map(Section::commands) {
             let parsed = Arguments::try_parse_from(["bench"].into_iter().chain(command.split(' ')));
-            assert!(parsed.is_ok_and(|arguments| arguments.workload.is_some()), "{command}");
+            assert!(parsed.is_ok_and(|arguments| arguments.command.is_some()), "{command}");
         }
     }
 }

@@ -1,24 +1,36 @@
 //! Runs the benchmark suite repeatedly. Each repetition is called a round.
 
-use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::{env, fs};
 
 use anyhow::{Result, ensure};
 
+use crate::measure::SERVER_VARIABLE;
 use crate::process::run_for_json;
 use crate::report;
 use crate::results::{Record, Results};
-use crate::suite::Suite;
+use crate::suite::{Section, Suite};
+
+/// The environment variable that sets the duration of a measurement.
+const SECONDS_VARIABLE: &str = "BENCH_SECONDS";
+const BRIEF_SECONDS: &str = "1.5";
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Runner {
-    /// Run one round of the comparisons with other brokers, which takes about five minutes.
+    /// Run one round of the comparisons with other brokers, which takes about ten minutes.
     #[arg(long, conflicts_with_all = ["only", "rounds"])]
     quick: bool,
     /// Run only this section of `suite.toml`; may be repeated.
     #[arg(long, value_name = "SECTION")]
     only: Vec<String>,
+    /// Measure only Corriere, for 1.5 s each, and print the tables without writing a report. This program stands
+    /// in for the server, so nothing else has to be built.
+    #[arg(long, conflicts_with_all = ["quick", "output", "resume"])]
+    brief: bool,
+    /// Run only the rows whose title contains this text; may be repeated.
+    #[arg(long, value_name = "TEXT", requires = "brief")]
+    matching: Vec<String>,
     /// Number of times to repeat each measurement.
     #[arg(long, default_value_t = 3)]
     rounds: u32,
@@ -33,28 +45,21 @@ pub(crate) struct Runner {
 
 impl Runner {
     pub(crate) fn run(self, directory: &Path) -> Result<()> {
-        let mut sections = Suite::load()?.sections;
-        let names: Vec<_> = sections.iter().map(|section| section.name.clone()).collect();
-        for name in &self.only {
-            ensure!(names.contains(name), "unknown section `{name}`: expected one of {}", names.join(", "));
-        }
-        sections
-            .retain(|it| (it.quick || !self.quick) && (self.only.is_empty() || self.only.contains(&it.name)));
-
-        let path = self.output.join(report::ASSETS).join("results.jsonl");
+        let sections = self.sections()?;
+        let output = if self.brief { directory } else { &self.output };
+        let path = output.join(report::ASSETS).join("results.jsonl");
         if !self.resume {
-            fs::create_dir_all(self.output.join(report::ASSETS))?;
+            fs::create_dir_all(output.join(report::ASSETS))?;
             fs::write(&path, "")?;
         }
         let (mut results, mut failures) = (Results::load(&path)?, 0);
         for run in 1..=if self.quick { 1 } else { self.rounds } {
-            for scenario in sections.iter().flat_map(crate::suite::Section::commands) {
+            for scenario in sections.iter().flat_map(Section::commands) {
                 if results.contains(&scenario, run) {
                     continue;
                 }
                 eprint!("round {run}: {scenario}: ");
-                let mut command = Command::new(std::env::current_exe()?);
-                match run_for_json(command.args(scenario.split(' ')).arg("--directory").arg(directory)) {
+                match run_for_json(&mut self.command(&scenario, directory)?) {
                     Ok(fields) => {
                         eprintln!("{fields}");
                         results.append(&path, Record { scenario, run, fields })?;
@@ -66,8 +71,41 @@ impl Runner {
                 }
             }
         }
-        print!("{}", report::write(&self.output, &sections, &results)?);
+        print!("{}", report::write(output, &sections, &results)?);
         ensure!(failures == 0, "{failures} measurements failed; use --resume to repeat them");
         Ok(())
+    }
+
+    fn sections(&self) -> Result<Vec<Section>> {
+        let mut sections = Suite::load()?.sections;
+        let names: Vec<_> = sections.iter().map(|section| section.name.clone()).collect();
+        for name in &self.only {
+            ensure!(names.contains(name), "unknown section `{name}`: expected one of {}", names.join(", "));
+        }
+        sections
+            .retain(|it| (it.quick || !self.quick) && (self.only.is_empty() || self.only.contains(&it.name)));
+        for section in &mut sections {
+            if self.brief {
+                section.keep_only_corriere();
+            }
+            if !self.matching.is_empty() {
+                section.rows.retain(|row| self.matching.iter().any(|text| row.title.contains(text)));
+                section.ratios = None;
+            }
+        }
+        sections.retain(|section| !section.commands().is_empty());
+        ensure!(!sections.is_empty(), "the options select no measurement");
+        Ok(sections)
+    }
+
+    fn command(&self, scenario: &str, directory: &Path) -> Result<Command> {
+        let program = env::current_exe()?;
+        let mut command = Command::new(&program);
+        command.args(scenario.split(' ')).arg("--directory").arg(directory);
+        if self.brief {
+            command.env(SECONDS_VARIABLE, env::var_os(SECONDS_VARIABLE).unwrap_or(BRIEF_SECONDS.into()));
+            command.env(SERVER_VARIABLE, env::var_os(SERVER_VARIABLE).unwrap_or(program.into()));
+        }
+        Ok(command)
     }
 }

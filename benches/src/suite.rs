@@ -5,6 +5,8 @@ use serde::Deserialize;
 
 /// The result field that rows and charts show by default.
 pub(crate) const THROUGHPUT: &str = "msgs_per_s";
+/// The words that mark a command as a measurement of another broker or client.
+const PEERS: &[&str] = &["activemq", "nats", "rabbitmq", "ramqp", "ruststream", "spring"];
 
 #[derive(Debug, Deserialize)]
 #[serde(deny_unknown_fields)]
@@ -31,7 +33,7 @@ pub(crate) struct Section {
 ///
 /// The row's score is Corriere's result divided by the baseline's result from the same round. If the row has
 /// no baseline, the score is Corriere's raw result.
-#[derive(Debug, Default, Deserialize)]
+#[derive(Clone, Debug, Default, Deserialize)]
 #[serde(default, deny_unknown_fields)]
 pub(crate) struct Row {
     pub(crate) title: String,
@@ -52,6 +54,9 @@ pub(crate) struct Row {
     pub(crate) at_most: Option<f64>,
     /// Whether the row appears in the summary chart.
     pub(crate) headline: bool,
+    /// The commands of other rows that measure the peer in another configuration. The summary chart shows the
+    /// highest result of these commands and of `baselines`.
+    pub(crate) headline_baselines: Vec<String>,
 }
 
 /// A chart of throughput against one parameter.
@@ -90,10 +95,60 @@ impl Section {
             self.charts.iter().flat_map(|chart| chart.lines.iter().flat_map(|line| chart.commands(line)));
         rows.chain(charts).chain(self.ratios.clone()).collect()
     }
+
+    /// Removes the charts, and every measurement of another broker or client.
+    pub(crate) fn keep_only_corriere(&mut self) {
+        let is_peer = |command: &String| command.split(' ').any(|word| PEERS.contains(&word));
+        self.charts.clear();
+        self.rows.retain(|row| !is_peer(&row.ours));
+        for row in &mut self.rows {
+            if row.baselines.iter().any(is_peer) {
+                row.baselines.clear();
+                // The target is relative to the baseline.
+                (row.at_least, row.at_most) = (None, None);
+            }
+        }
+        self.rows.dedup_by(|row, previous| row.baselines.is_empty() && row.title == previous.title);
+    }
 }
 
 impl Chart {
     pub(crate) fn commands(&self, line: &Line) -> Vec<String> {
         self.values.iter().map(|value| line.command.replace("{}", &value.to_string())).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn headline_baselines_are_measured_in_the_same_section() {
+        for section in Suite::load().unwrap().sections {
+            for command in section.rows.iter().flat_map(|row| &row.headline_baselines) {
+                assert!(section.commands().contains(command), "{command}");
+            }
+        }
+    }
+
+    #[test]
+    fn removing_the_peers_keeps_each_scenario_and_its_comparison_with_corriere() {
+        let row = |title: &str, ours: &str, baseline: &str| Row {
+            title: title.into(),
+            ours: ours.into(),
+            baselines: vec![baseline.into()],
+            at_least: Some(2.0),
+            ..Row::default()
+        };
+        let rows = vec![
+            row("a", "load --json", "load"),
+            row("a", "load --json", "load --client spring"),
+            row("b", "load --persistent", "nats limits"),
+            row("c", "load --server activemq", "load"),
+        ];
+        let mut section = Section { rows, ..Section::default() };
+        section.keep_only_corriere();
+        assert_eq!(section.commands(), ["load --json", "load", "load --persistent"]);
+        assert_eq!(Vec::from_iter(section.rows.iter().map(|row| row.at_least)), [Some(2.0), None]);
     }
 }

@@ -17,10 +17,12 @@ import java.util.concurrent.locks.LockSupport;
 
 import javax.jms.Connection;
 import javax.jms.ConnectionFactory;
+import javax.jms.DeliveryMode;
 import javax.jms.Destination;
 import javax.jms.JMSException;
 import javax.jms.Message;
 import javax.jms.MessageConsumer;
+import javax.jms.MessageProducer;
 import javax.jms.Session;
 import javax.jms.TextMessage;
 
@@ -36,6 +38,9 @@ import org.springframework.jms.core.JmsTemplate;
 import org.springframework.jms.core.ProducerCallback;
 import org.springframework.jms.listener.DefaultMessageListenerContainer;
 import org.springframework.jms.listener.SessionAwareMessageListener;
+import org.springframework.jms.listener.adapter.MessageListenerAdapter;
+import org.springframework.jms.support.converter.MappingJackson2MessageConverter;
+import org.springframework.jms.support.converter.MessageType;
 
 /**
  * Benchmarks Spring's JmsTemplate and DefaultMessageListenerContainer against an embedded ActiveMQ broker, or against
@@ -45,18 +50,20 @@ import org.springframework.jms.listener.SessionAwareMessageListener;
 public final class Bench {
     private static final Set<String> OPTIONS = Set.of("serve", "data", "url", "seconds", "persistent", "producers",
             "warm-up", "payload", "batch", "rate", "subscribers", "selectors", "connections", "lock-interval",
-            "database");
-    /** Maximum number of deliveries in flight. */
-    private static final int WINDOW = 10_000;
+            "database", "window", "json", "pipeline");
+    private static final Destination FORWARDED = new ActiveMQQueue("bench.forwarded");
     private static final int TIMESTAMP_DIGITS = 20;
 
     private final Map<String, String> options = new HashMap<>();
-    private final Semaphore window = new Semaphore(WINDOW);
+    /** Maximum number of deliveries in flight. */
+    private final int windowSize;
+    private final Semaphore window;
+    private final MappingJackson2MessageConverter jsonConverter = new MappingJackson2MessageConverter();
     private final AtomicLong received = new AtomicLong();
-    private final boolean persistent;
+    private final boolean persistent, json;
     private final int batch, fanOut, selectors;
     private final Destination destination;
-    private final String padding;
+    private final String padding, pipeline;
     private volatile Histogram latencies;
     private volatile long lastReceivedAt;
 
@@ -67,6 +74,12 @@ public final class Bench {
             options.put(parts[0], parts[parts.length - 1]);
         }
         persistent = options.containsKey("persistent");
+        json = options.containsKey("json");
+        jsonConverter.setTargetType(MessageType.TEXT);
+        jsonConverter.setTypeIdPropertyName("_type");
+        pipeline = options.getOrDefault("pipeline", "sink");
+        windowSize = (int) number("window", 10_000);
+        window = new Semaphore(windowSize);
         batch = (int) number("batch", 1);
         fanOut = (int) number("subscribers", 1);
         selectors = (int) number("selectors", 0);
@@ -95,11 +108,13 @@ public final class Bench {
             return;
         }
         if (!options.containsKey("url")) startBroker();
-        ConnectionFactory factory = new ActiveMQConnectionFactory(options.getOrDefault("url", "vm://bench?create=false"));
+        ActiveMQConnectionFactory factory = new ActiveMQConnectionFactory(options.getOrDefault("url", "vm://bench?create=false"));
+        // Otherwise a reply fails if it overtakes the advisory that announces its temporary queue.
+        if (pipeline.equals("request-reply")) factory.setWatchTopicAdvisories(false);
         List<JmsTemplate> templates = new ArrayList<>();
         while (templates.size() < number("connections", 1)) templates.add(template(factory));
         if (batch > 1) startTransactedConsumer(factory);
-        else for (int index = 0; index < Math.max(fanOut, selectors); index++) startListener(factory, index);
+        else startListeners(factory);
         runPhase(templates, number("warm-up", 4));
         System.out.println(runPhase(templates, number("seconds", 3)));
     }
@@ -148,17 +163,70 @@ public final class Bench {
         template.setExplicitQosEnabled(true);
         template.setDeliveryPersistent(persistent);
         template.setSessionTransacted(batch > 1);
+        template.setReceiveTimeout(60_000);
+        if (json) template.setMessageConverter(jsonConverter);
         return template;
     }
 
-    private void startListener(ConnectionFactory factory, int index) throws InterruptedException {
+    private void startListeners(ConnectionFactory factory) throws InterruptedException {
+        SessionAwareMessageListener<Message> sink = (message, session) -> record(message);
+        int mode = pipeline.startsWith("transacted") ? Session.SESSION_TRANSACTED : Session.AUTO_ACKNOWLEDGE;
+        switch (pipeline) {
+            case "sink":
+            case "transacted":
+                for (int index = 0; index < Math.max(fanOut, selectors); index++) {
+                    startListener(factory, destination, selectors > 0 ? "k = " + index : null, mode, sink);
+                }
+                break;
+            case "client-ack":
+                startListener(factory, destination, null, Session.CLIENT_ACKNOWLEDGE, (message, session) -> {
+                    message.acknowledge();
+                    record(message);
+                });
+                break;
+            case "forward":
+            case "transacted-forward":
+                startListener(factory, FORWARDED, null, Session.AUTO_ACKNOWLEDGE, sink);
+                // The cache saves the round trips that create and close a producer for each message.
+                startListener(new CachingConnectionFactory(factory), destination, null, mode, passOn());
+                break;
+            case "request-reply":
+                startListener(new CachingConnectionFactory(factory), destination, null, mode, passOn());
+                break;
+            default:
+                throw new IllegalArgumentException("unknown pipeline " + pipeline);
+        }
+    }
+
+    /** Returns the equivalent of a {@code @JmsListener} method with {@code @SendTo} that returns its argument. */
+    private MessageListenerAdapter passOn() {
+        MessageListenerAdapter adapter = new MessageListenerAdapter(this) {
+            @Override
+            protected Object invokeListenerMethod(String name, Object[] arguments) {
+                return arguments[0];
+            }
+
+            @Override
+            protected void postProcessProducer(MessageProducer producer, Message response) throws JMSException {
+                producer.setDeliveryMode(persistent ? DeliveryMode.PERSISTENT : DeliveryMode.NON_PERSISTENT);
+            }
+        };
+        adapter.setMessageConverter(jsonConverter);
+        adapter.setDefaultResponseDestination(FORWARDED);
+        return adapter;
+    }
+
+    private void startListener(ConnectionFactory factory, Destination source, String selector, int mode,
+            SessionAwareMessageListener<Message> listener) throws InterruptedException {
         DefaultMessageListenerContainer container = new DefaultMessageListenerContainer();
         container.setConnectionFactory(factory);
-        container.setDestination(destination);
-        if (selectors > 0) container.setMessageSelector("k = " + index);
+        container.setDestination(source);
+        container.setMessageSelector(selector);
+        if (mode == Session.SESSION_TRANSACTED) container.setSessionTransacted(true);
+        else container.setSessionAcknowledgeMode(mode);
         container.setErrorHandler(Bench::fail);
         container.setExceptionListener(Bench::fail);
-        container.setMessageListener((SessionAwareMessageListener<Message>) (message, session) -> record(message));
+        container.setMessageListener(listener);
         container.afterPropertiesSet();
         container.start();
         for (int waited = 0; !container.isRegisteredWithDestination(); waited++) {
@@ -186,10 +254,19 @@ public final class Bench {
     }
 
     private void record(Message message) throws JMSException {
-        String text = ((TextMessage) message).getText();
-        if (!text.substring(TIMESTAMP_DIGITS).equals(padding)) throw new IllegalStateException("corrupt payload");
+        if (json) {
+            Order order = (Order) jsonConverter.fromMessage(message);
+            record(order.sent_ns, order.note);
+        } else {
+            String text = ((TextMessage) message).getText();
+            record(Long.parseLong(text, 0, TIMESTAMP_DIGITS, 10), text.substring(TIMESTAMP_DIGITS));
+        }
+    }
+
+    private void record(long sentAt, String receivedPadding) {
+        if (!receivedPadding.equals(padding)) throw new IllegalStateException("corrupt payload");
         long now = System.nanoTime();
-        latencies.add(now - Long.parseLong(text, 0, TIMESTAMP_DIGITS, 10));
+        latencies.add(now - sentAt);
         lastReceivedAt = now;
         received.incrementAndGet();
         window.release();
@@ -206,8 +283,8 @@ public final class Bench {
             producers.add(() -> produce(template, start + (long) (seconds * 1e9)));
         }
         for (Future<Long> sent : Executors.newCachedThreadPool().invokeAll(producers)) expected += sent.get() * fanOut;
-        reserve(WINDOW);
-        window.release(WINDOW);
+        reserve(windowSize);
+        window.release(windowSize);
         if (received.get() != expected) throw new IllegalStateException("expected " + expected + ", received " + received);
         return String.format(Locale.ROOT,
                 "{\"messages\":%d,\"msgs_per_s\":%.0f,\"p50_us\":%.1f,\"p99_us\":%.1f,\"p999_us\":%.1f}",
@@ -219,7 +296,7 @@ public final class Bench {
         if (!window.tryAcquire(deliveries, 60, TimeUnit.SECONDS)) throw new IllegalStateException("delivery has stalled");
     }
 
-    private long produce(JmsTemplate template, long end) throws InterruptedException {
+    private long produce(JmsTemplate template, long end) throws InterruptedException, JMSException {
         double rate = number("rate", 0);
         long start = System.nanoTime(), now = start, sent = 0;
         for (; now < end; sent += batch) {
@@ -231,25 +308,48 @@ public final class Bench {
                 now = Math.min(now, due);
                 for (; now < due; now = System.nanoTime()) LockSupport.parkNanos(due - now);
             }
-            String timestamp = Long.toString(now);
-            send(template, "0".repeat(TIMESTAMP_DIGITS - timestamp.length()) + timestamp + padding, sent);
+            send(template, payload(now, sent), sent);
         }
         return sent;
     }
 
-    private void send(JmsTemplate template, String text, long sequence) {
-        if (batch > 1) {
+    private Object payload(long now, long sequence) {
+        if (!json) {
+            String timestamp = Long.toString(now);
+            return "0".repeat(TIMESTAMP_DIGITS - timestamp.length()) + timestamp + padding;
+        }
+        Order order = new Order();
+        order.sequence = sequence;
+        order.sent_ns = now;
+        order.note = padding;
+        return order;
+    }
+
+    private void send(JmsTemplate template, Object payload, long sequence) throws JMSException {
+        if (pipeline.equals("request-reply")) {
+            Message reply = template.sendAndReceive(destination, session -> jsonConverter.toMessage(payload, session));
+            if (reply == null) throw new IllegalStateException("a reply did not arrive");
+            record(reply);
+        } else if (batch > 1) {
             template.execute(destination, (ProducerCallback<Void>) (session, producer) -> {
-                for (int count = 0; count < batch; count++) producer.send(session.createTextMessage(text));
+                for (int count = 0; count < batch; count++) producer.send(session.createTextMessage((String) payload));
                 session.commit();
                 return null;
             });
         } else {
-            template.convertAndSend(destination, text, message -> {
+            template.convertAndSend(destination, payload, message -> {
                 if (selectors > 0) message.setIntProperty("k", (int) (sequence % selectors));
                 return message;
             });
         }
+    }
+
+    /** The payload of the JSON scenarios, with the fields of the Rust driver's payload. */
+    public static final class Order {
+        public long producer, sequence, sent_ns;
+        public String customer = "customer-000042";
+        public double price = 12.5;
+        public String note;
     }
 
     /** A latency histogram with 64 buckets per power of two. */

@@ -30,7 +30,7 @@ pub(crate) struct Shape {
     #[arg(long, default_value_t = 1)]
     pub(crate) producers: u32,
     /// Maximum number of deliveries in flight.
-    #[arg(skip = 10_000_usize)]
+    #[arg(long, default_value_t = 10_000, env = "BENCH_WINDOW")]
     pub(crate) window: usize,
     /// Message size in bytes.
     #[arg(long, default_value_t = 1024)]

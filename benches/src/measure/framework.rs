@@ -11,7 +11,7 @@ use corriere::listener::ListenerDef;
 use corriere::prelude::*;
 use serde_json::{Value, json};
 
-use super::options::Load;
+use super::options::{Load, Pipeline};
 use crate::driver::{self, Meter, Order, Producer, Stamp};
 
 #[jms_listener(queue = "bench.0")]
@@ -22,6 +22,19 @@ async fn on_text(text: String, meter: Bean<&'static Meter>) {
 #[jms_listener(queue = "bench.0")]
 async fn on_order(order: Order, meter: Bean<&'static Meter>) {
     meter.record_order(&order);
+}
+
+/// Sends the order to its `JMSReplyTo` destination, or else forwards it.
+#[jms_listener(queue = "bench.0", send_to = "bench.forwarded")]
+async fn pass_on(order: Order) -> Order {
+    order
+}
+
+#[jms_listener(queue = "bench.0", ack = "client")]
+async fn acknowledge_order(order: Order, delivery: Delivery, meter: Bean<&'static Meter>) -> Result<()> {
+    delivery.acknowledge().await?;
+    meter.record_order(&order);
+    Ok(())
 }
 
 #[jms_listener(queue = "bench.0")]
@@ -72,13 +85,34 @@ impl Producer for TemplateProducer {
     }
 }
 
+/// A producer that waits for the reply to each message.
+struct Caller {
+    producer: TemplateProducer,
+    meter: &'static Meter,
+}
+
+impl Producer for Caller {
+    async fn send(&mut self, stamp: Stamp) -> Result<()> {
+        let TemplateProducer { template, destinations, order, .. } = &mut self.producer;
+        order.set_stamp(stamp);
+        let reply: Order = template.convert_send_and_receive_to(destinations[0].clone(), &*order).await?;
+        self.meter.record_order(&reply);
+        Ok(())
+    }
+}
+
 /// Measures the throughput and latency of an application with the producers and listeners that `load`
 /// describes.
 pub(super) async fn measure(load: &Load, directory: &Path) -> Result<Value> {
     let meter = Meter::leak(load.shape.payload, load.shape.window, load.subscribers.unwrap_or(1));
     let app = start(load, directory, meter, listeners(load)).await?;
     let producers = producers(&app, load, meter)?;
-    let result = driver::run(&load.shape, meter, producers).await;
+    let result = if load.pipeline == Some(Pipeline::RequestReply) {
+        let callers = producers.into_iter().map(|producer| Caller { producer, meter }).collect();
+        driver::run(&load.shape, meter, callers).await
+    } else {
+        driver::run(&load.shape, meter, producers).await
+    };
     app.stop().await;
     result
 }
@@ -110,7 +144,7 @@ async fn start(
     listeners: Vec<ListenerDef>,
 ) -> Result<Application> {
     let converter = if load.json { "json" } else { "text" };
-    let mode = if load.shape.persistent { "persistent" } else { "non_persistent" };
+    let mode = delivery_mode(load);
     let url = load.shape.url.as_deref().unwrap_or("vm://local");
     let mut config = format!(
         "[listener_containers.default]\nconnection_factory = 'factory_0'\nmessage_converter = '{converter}'\n\
@@ -144,9 +178,28 @@ async fn start(
     Ok(Application::from_document(document).bean(meter).listeners(listeners).start().await?)
 }
 
+fn delivery_mode(load: &Load) -> &'static str {
+    if load.shape.persistent { "persistent" } else { "non_persistent" }
+}
+
+fn pipeline_listeners(load: &Load, pipeline: Pipeline) -> Vec<ListenerDef> {
+    let first = pass_on::DEF.set("reply.delivery_mode", delivery_mode(load));
+    let last = on_order::DEF.queue("bench.forwarded");
+    match pipeline {
+        Pipeline::Forward => vec![first, last],
+        Pipeline::TransactedForward => vec![first.set("ack", "transacted"), last],
+        Pipeline::Transacted => vec![on_order::DEF.set("ack", "transacted")],
+        Pipeline::ClientAck => vec![acknowledge_order::DEF],
+        Pipeline::RequestReply => vec![first],
+    }
+}
+
 /// Builds the listener definitions for `load`. Depending on the options, there is one listener per topic
 /// subscriber, per selector or per queue.
 fn listeners(load: &Load) -> Vec<ListenerDef> {
+    if let Some(pipeline) = load.pipeline {
+        return pipeline_listeners(load, pipeline);
+    }
     let base = match load {
         Load { json: true, .. } => on_order::DEF,
         Load { slow_handler: true, .. } => on_slow_job::DEF,

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Result;
+use clap::ValueEnum;
 use serde_json::Value;
 
 use super::options::{Client, Load, ServerKind};
@@ -20,9 +21,11 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     let scheme = match load.client {
         Client::Stomp => "stomp",
         Client::Ramqp => "amqp",
+        _ if load.safeguards.tls => "ssl",
         _ => "tcp",
     };
-    let server = load.server.map(|kind| Server::start_with_scheme(kind, scheme, directory)).transpose()?;
+    let server =
+        load.server.map(|kind| Server::start_with(kind, scheme, load.safeguards, directory)).transpose()?;
     if let Some(server) = &server {
         load.shape.url = Some(server.url.clone());
     }
@@ -47,6 +50,7 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     };
     // A peer's driver rejects the options that it does not support.
     let query = load.url_options.map(|options| format!("?{options}")).unwrap_or_default();
+    let pipeline = load.pipeline.and_then(|pipeline| pipeline.to_possible_value());
     let shape = load.shape;
     command
         .arg(format!("--seconds={}", shape.seconds))
@@ -54,6 +58,9 @@ pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
         .arg(format!("--producers={}", shape.producers))
         .arg(format!("--payload={}", shape.payload))
         .arg(format!("--batch={}", shape.batch))
+        .arg(format!("--window={}", shape.window))
+        .args(load.json.then_some("--json"))
+        .args(pipeline.map(|pipeline| format!("--pipeline={}", pipeline.get_name())))
         .args(shape.persistent.then_some("--persistent"))
         .args(shape.rate.map(|rate| format!("--rate={rate}")))
         .args(shape.url.map(|url| format!("--url={url}{query}")))

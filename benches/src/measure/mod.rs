@@ -4,6 +4,7 @@ mod backlog;
 mod broker;
 mod framework;
 mod load;
+mod nats;
 mod options;
 mod outbox;
 mod programs;
@@ -28,6 +29,7 @@ use crate::disk::{self, WriterMode};
 use crate::driver::{Shape, summarize};
 use crate::process::run_for_json;
 use options::{Load, ServerKind};
+pub(crate) use programs::SERVER_VARIABLE;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Workload {
@@ -48,6 +50,12 @@ pub(crate) enum Workload {
     /// Measure a template and a listener on a RabbitMQ quorum queue, and compare them with a hand-written
     /// `lapin` loop.
     Rabbitmq(Load),
+    /// Measure a stream on a NATS server that fsyncs each message.
+    Nats {
+        retention: nats::Retention,
+        #[command(flatten)]
+        shape: Shape,
+    },
     /// Measure the latency of fsync at a fixed rate (default: 1,000 per second).
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
@@ -89,7 +97,7 @@ pub(crate) enum Workload {
     /// Measure how long a standby broker takes to replace a killed master.
     Takeover { server: ServerKind },
     /// Measure the server's memory use with idle connections.
-    Connections { count: u32 },
+    Connections(server::Connections),
     /// Measure the memory that the server retains after a burst of large messages.
     Burst,
     /// Measure how much an open web console reduces the broker's throughput.
@@ -113,6 +121,7 @@ impl Workload {
                 Ok(summary)
             }
             Self::Rabbitmq(load) => rabbitmq::measure(load, directory).await,
+            Self::Nats { retention, shape } => nats::measure(&shape, retention, directory).await,
             Self::Fsync(shape) => {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
@@ -130,7 +139,7 @@ impl Workload {
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
             Self::Idle { server } => server::idle(server, directory).await,
             Self::Takeover { server } => takeover::measure(server, directory).await,
-            Self::Connections { count } => server::connections(count, directory).await,
+            Self::Connections(options) => server::connections(&options, directory).await,
             Self::Burst => server::burst(directory).await,
             Self::Console => server::console(directory).await,
             Self::Crash => server::crash(directory).await,

@@ -20,6 +20,35 @@ pub(crate) enum ServerKind {
     Ramqp,
 }
 
+/// The work that a listener does besides receiving.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Pipeline {
+    /// Forward each message with `send_to`. A second listener verifies it.
+    Forward,
+    /// Forward each message in a transaction.
+    TransactedForward,
+    /// Consume each message in a transaction.
+    Transacted,
+    /// Call `acknowledge()` for each message, with `ack = "client"`.
+    ClientAck,
+    /// Reply to each message. Each producer waits for its reply and verifies it.
+    RequestReply,
+}
+
+/// The settings of a Corriere server in production, which are off by default.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Args)]
+pub(crate) struct Safeguards {
+    /// Make the server require a login and check a permission rule.
+    #[arg(long, requires = "server", conflicts_with_all = ["client", "url_options"])]
+    pub(crate) users: bool,
+    /// Connect to the server with TLS. The `openssl` program creates the certificate.
+    #[arg(long, requires = "server", conflicts_with_all = ["client", "url_options"])]
+    pub(crate) tls: bool,
+    /// Make the server apply a destination policy, whose limit is never reached.
+    #[arg(long, requires = "server")]
+    pub(crate) policy: bool,
+}
+
 #[derive(Clone, Debug, Args)]
 pub(crate) struct Load {
     #[command(flatten)]
@@ -30,6 +59,8 @@ pub(crate) struct Load {
     /// Start this broker in a separate process and connect over TCP. By default, the client embeds its broker.
     #[arg(long, value_enum, conflicts_with = "url")]
     pub(crate) server: Option<ServerKind>,
+    #[command(flatten)]
+    pub(crate) safeguards: Safeguards,
     /// Start a PostgreSQL server, with its data in `/tmp`, and use it as the embedded broker's message store.
     #[arg(long, requires = "persistent", conflicts_with_all = ["server", "url"])]
     pub(crate) postgres: bool,
@@ -50,8 +81,11 @@ pub(crate) struct Load {
     #[arg(long, default_value_t = 1)]
     pub(crate) connections: u32,
     /// Convert the payloads to and from JSON.
-    #[arg(long, conflicts_with = "client")]
+    #[arg(long, conflicts_with = "batch")]
     pub(crate) json: bool,
+    /// What the listener does with each message. By default, it only verifies the message.
+    #[arg(long, value_enum, requires = "json", conflicts_with_all = ["subscribers", "selectors", "queues"])]
+    pub(crate) pipeline: Option<Pipeline>,
     /// Number of queues, each with its own listener.
     #[arg(long, default_value_t = 1, conflicts_with = "client")]
     pub(crate) queues: u32,

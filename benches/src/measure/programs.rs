@@ -1,15 +1,18 @@
 //! Builds and starts the external programs that take part in a benchmark.
 
+use std::fs;
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 
-use super::options::ServerKind;
+use super::options::{Safeguards, ServerKind};
 use crate::process::{Background, run};
 
+/// The environment variable that names a program to run instead of the `dist` build of the server.
+pub(crate) const SERVER_VARIABLE: &str = "BENCH_SERVER";
 /// The directory of the benchmark programs for third-party clients, relative to the workspace root.
 const PEERS: &str = "benches/peers";
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(60);
@@ -24,6 +27,7 @@ const JARS: &str = "activemq-broker activemq-client activemq-kahadb-store active
 #[derive(Debug)]
 pub(super) struct Server {
     pub(super) process: Background,
+    /// The URL for clients, including the credentials and the certificate that the broker requires.
     pub(super) url: String,
     /// The address of the admin API. Meaningful only if the broker is Corriere.
     pub(super) admin: SocketAddr,
@@ -33,15 +37,20 @@ pub(super) struct Server {
 
 impl Server {
     pub(super) fn start(kind: ServerKind, directory: &Path) -> Result<Self> {
-        Self::start_with_scheme(kind, "tcp", directory)
+        Self::start_with(kind, "tcp", Safeguards::default(), directory)
     }
 
     /// Starts a broker that accepts the protocol with the URL scheme `scheme`. The ramqp broker always uses AMQP.
-    pub(super) fn start_with_scheme(kind: ServerKind, scheme: &str, directory: &Path) -> Result<Self> {
+    pub(super) fn start_with(
+        kind: ServerKind,
+        scheme: &str,
+        safeguards: Safeguards,
+        directory: &Path,
+    ) -> Result<Self> {
         let (address, admin) = (free_address()?, free_address()?);
-        let url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { scheme });
+        let mut url = format!("{}://{address}", if kind == ServerKind::Ramqp { "amqp" } else { scheme });
         let mut command = match kind {
-            ServerKind::Corriere => Command::new(built("../dist/corriere")?),
+            ServerKind::Corriere => Command::new(corriere_server()?),
             ServerKind::Activemq => java(directory)?,
             ServerKind::Ramqp => ramqp_broker()?,
         };
@@ -54,15 +63,84 @@ impl Server {
                 command.args(["--listen", &address.to_string(), "--data-dir"]).arg(directory)
             }
         };
-        let start = Instant::now();
-        let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
-        while TcpStream::connect(address).is_err() {
-            let is_starting = process.0.try_wait()?.is_none() && start.elapsed() < STARTUP_TIMEOUT;
-            ensure!(is_starting, "{command:?} did not start listening on {address}");
-            std::thread::sleep(Duration::from_millis(1));
+        if safeguards != Safeguards::default() {
+            ensure!(kind == ServerKind::Corriere, "--users, --tls and --policy require `--server corriere`");
+            let file = directory.join("broker.toml");
+            let url_options = write_configuration(&file, safeguards)?;
+            command.arg("--config").arg(file);
+            if !url_options.is_empty() {
+                url = format!("{url}?{}", url_options.join("&"));
+            }
         }
-        Ok(Self { process, url, admin, startup: start.elapsed() })
+        let (process, startup) = launch(&mut command, address)?;
+        Ok(Self { process, url, admin, startup })
     }
+
+    /// Starts a NATS server whose streams fsync each message before they confirm it.
+    pub(super) fn start_nats(directory: &Path) -> Result<Self> {
+        let program = built("peers/bin/nats-server")?;
+        if !program.exists() {
+            run(Command::new("sh").arg(Path::new(PEERS).join("install-nats.sh")).arg(&program))
+                .with_context(|| {
+                    format!("cannot install NATS; copy version 2.10 or later to {}", program.display())
+                })?;
+        }
+        let (address, file) = (free_address()?, directory.join("nats.conf"));
+        let jetstream = format!("store_dir: '{}', sync_interval: always", directory.display());
+        fs::write(&file, format!("listen: '{address}'\njetstream {{ {jetstream} }}\n"))?;
+        let mut command = Command::new(program);
+        command.arg("--config").arg(file).arg("--log").arg(directory.join("nats.log"));
+        let (process, startup) = launch(&mut command, address)?;
+        Ok(Self { process, url: format!("nats://{address}"), admin: address, startup })
+    }
+}
+
+/// Starts a server and waits until it listens on `address`. Returns the process and the time that it took.
+fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Duration)> {
+    let start = Instant::now();
+    let mut process = Background::spawn(command.env("RUST_LOG", "error"))?;
+    while TcpStream::connect(address).is_err() {
+        let is_starting = process.0.try_wait()?.is_none() && start.elapsed() < STARTUP_TIMEOUT;
+        ensure!(is_starting, "{command:?} did not start listening on {address}");
+        std::thread::sleep(Duration::from_millis(1));
+    }
+    Ok((process, start.elapsed()))
+}
+
+fn corriere_server() -> Result<PathBuf> {
+    match std::env::var_os(SERVER_VARIABLE) {
+        Some(program) => Ok(program.into()),
+        None => built("../dist/corriere"),
+    }
+}
+
+/// Writes the configuration `file` of a Corriere server, and returns the URL options that its clients need.
+fn write_configuration(file: &Path, safeguards: Safeguards) -> Result<Vec<String>> {
+    let (mut config, mut url_options) = (String::new(), Vec::new());
+    if safeguards.users {
+        config += "[broker.users.bench]\npassword = 'bench'\ngroups = ['bench']\n\
+                   [broker.permissions.bench]\nqueue = 'bench.>'\nread = ['bench']\nwrite = ['bench']\n";
+        url_options.push("jms.userName=bench&jms.password=bench".to_owned());
+    }
+    if safeguards.tls {
+        let (certificate, key) = (file.with_extension("pem"), file.with_extension("key"));
+        let request = "req -x509 -newkey rsa:2048 -nodes -subj /CN=localhost \
+                       -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE";
+        run(Command::new("openssl")
+            .args(request.split(' '))
+            .arg("-out")
+            .arg(&certificate)
+            .arg("-keyout")
+            .arg(&key))?;
+        let (certificate, key) = (certificate.display(), key.display());
+        config += &format!("[broker.tls]\ncertificate = '{certificate}'\nprivate_key = '{key}'\n");
+        url_options.push(format!("tls.ca={certificate}"));
+    }
+    if safeguards.policy {
+        config += "[broker.policies.bench]\nqueue = 'bench.>'\nmax_messages = 1000000\n";
+    }
+    fs::write(file, config)?;
+    Ok(url_options)
 }
 
 pub(super) fn free_address() -> Result<SocketAddr> {

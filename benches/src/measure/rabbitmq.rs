@@ -29,6 +29,7 @@ const WARM_UP_SECONDS: f64 = 1.5;
 
 pub(super) async fn measure(mut load: Load, directory: &Path) -> Result<Value> {
     ensure!(load.shape.batch == 1, "the `lapin` loop does not support --batch");
+    ensure!(load.pipeline.is_none(), "the `lapin` loop does not support --pipeline");
     let mut broker = None;
     let url = load
         .shape

@@ -12,10 +12,12 @@ use corriere::prelude::*;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::options::ServerKind;
+use super::options::{Safeguards, ServerKind};
 use super::programs::Server;
 use crate::process::{Background, memory_mib, run_for_json};
 
+/// How long to wait before measuring the memory use of a new server.
+const IDLE_TIME: Duration = Duration::from_secs(3);
 /// How long to wait before measuring memory use, so that the server can return unused memory to the operating
 /// system.
 const SETTLE_TIME: Duration = Duration::from_secs(15);
@@ -30,7 +32,7 @@ async fn resident_mib_after(delay: Duration, server: &Server) -> Result<f64> {
 
 async fn start_idle(kind: ServerKind, directory: &Path) -> Result<(Server, f64)> {
     let server = Server::start(kind, directory)?;
-    let resident = resident_mib_after(Duration::from_secs(3), &server).await?;
+    let resident = resident_mib_after(IDLE_TIME, &server).await?;
     Ok((server, resident))
 }
 
@@ -60,18 +62,37 @@ pub(super) async fn idle(kind: ServerKind, directory: &Path) -> Result<Value> {
     Ok(json!({ "resident_mib": resident, "startup_ms": server.startup.as_secs_f64() * 1e3 }))
 }
 
-pub(super) async fn connections(count: u32, directory: &Path) -> Result<Value> {
-    let (server, idle) = start_idle(ServerKind::Corriere, directory).await?;
+/// The options of the `connections` workload.
+#[derive(Debug, clap::Args)]
+pub(crate) struct Connections {
+    count: u32,
+    /// Make the server require a login.
+    #[arg(long)]
+    users: bool,
+    /// Do not measure the memory that the server retains after the connections close, which takes 15 s.
+    #[arg(long)]
+    skip_retained: bool,
+}
+
+pub(super) async fn connections(options: &Connections, directory: &Path) -> Result<Value> {
+    let safeguards = Safeguards { users: options.users, ..Safeguards::default() };
+    let server = Server::start_with(ServerKind::Corriere, "tcp", safeguards, directory)?;
     let (factory, mut connections) = (ConnectionFactory::from_url(&server.url)?, Vec::new());
-    for _ in 0..count {
+    // Only the first login needs the memory of a full password hash, so it must not count as a cost per connection.
+    factory.create_connection().await?.close().await?;
+    let idle = resident_mib_after(IDLE_TIME, &server).await?;
+    for _ in 0..options.count {
         connections.push(factory.create_connection().await.context("cannot connect; check `ulimit -n`")?);
     }
     let loaded = resident_mib_after(Duration::from_secs(1), &server).await?;
+    let mut result = json!({ "each_kib": (loaded - idle) * 1024.0 / f64::from(options.count) });
     for connection in connections {
         connection.close().await?;
     }
-    let retained = resident_mib_after(SETTLE_TIME, &server).await? - idle;
-    Ok(json!({ "each_kib": (loaded - idle) * 1024.0 / f64::from(count), "retained_mib": retained }))
+    if !options.skip_retained {
+        result["retained_mib"] = (resident_mib_after(SETTLE_TIME, &server).await? - idle).into();
+    }
+    Ok(result)
 }
 
 pub(super) async fn burst(directory: &Path) -> Result<Value> {

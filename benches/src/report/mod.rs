@@ -21,9 +21,7 @@ pub(crate) const ASSETS: &str = "performance";
 /// Writes the report (`performance.md`) and its charts to `directory`. Returns the report's Markdown without
 /// the introduction.
 pub(crate) fn write(directory: &Path, sections: &[Section], results: &Results) -> Result<String> {
-    let headlines = sections.iter().flat_map(|section| &section.rows).filter(|row| row.headline);
-    let headlines: Vec<_> = headlines.filter_map(|row| Some((row, Comparison::new(row, results)?))).collect();
-    charts::summary(&directory.join(ASSETS).join("summary.svg"), &headlines)?;
+    charts::summary(&directory.join(ASSETS).join("summary.svg"), &headlines(sections, results))?;
 
     let mut text = String::new();
     for section in sections {
@@ -47,6 +45,17 @@ pub(crate) fn write(directory: &Path, sections: &[Section], results: &Results) -
     let introduction = include_str!("introduction.md").replace("{machine}", &machine()?);
     fs::write(directory.join("performance.md"), introduction + &text)?;
     Ok(text)
+}
+
+/// Returns the rows of the summary chart that have been measured, each compared with the peer's best configuration.
+fn headlines<'a>(sections: &'a [Section], results: &Results) -> Vec<(&'a Row, Comparison)> {
+    let rows = sections.iter().flat_map(|section| &section.rows).filter(|row| row.headline);
+    rows.filter_map(|row| {
+        let mut widened = row.clone();
+        widened.baselines.extend_from_slice(&row.headline_baselines);
+        Some((row, Comparison::new(&widened, results)?))
+    })
+    .collect()
 }
 
 fn cells(row: &Row, results: &Results) -> Vec<String> {
@@ -121,4 +130,40 @@ fn machine() -> Result<String> {
         std::thread::available_parallelism()?,
         model.unwrap_or(std::env::consts::ARCH)
     ))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::results::Record;
+    use crate::suite::Suite;
+
+    #[test]
+    fn summary_leads_with_forwarding_and_shows_the_better_configuration_of_activemq() {
+        let sections = Suite::load().unwrap().sections;
+        let record = |scenario: String| {
+            let rate = if scenario.contains("--connections 64") { 2 } else { 1 };
+            Record { scenario, run: 1, fields: json!({ THROUGHPUT: rate }) }
+        };
+        let results = Results(sections.iter().flat_map(Section::commands).map(record).collect());
+        let headlines = headlines(&sections, &results);
+        assert!(headlines[0].0.ours.contains("--pipeline forward"));
+        for (row, comparison) in headlines {
+            let is_shared_fsync = row.ours.contains("--persistent") && row.ours.contains("--producers 64");
+            assert_eq!(comparison.baseline, Some(if is_shared_fsync { 2.0 } else { 1.0 }), "{}", row.title);
+        }
+    }
+
+    #[test]
+    fn published_results_produce_a_report_even_if_they_lack_newer_rows() {
+        let published = Path::new(env!("CARGO_MANIFEST_DIR")).join("../docs/performance/results.jsonl");
+        let directory = tempfile::tempdir().unwrap();
+        fs::create_dir(directory.path().join(ASSETS)).unwrap();
+        let sections = Suite::load().unwrap().sections;
+        write(directory.path(), &sections, &Results::load(&published).unwrap()).unwrap();
+        let summary = fs::read_to_string(directory.path().join(ASSETS).join("summary.svg")).unwrap();
+        assert!(summary.contains("Embedded, non-persistent"), "{summary}");
+    }
 }

@@ -1,0 +1,31 @@
+#!/bin/sh
+# Unpacks the NATS server of Debian 13. Debian 12 has version 2.9, which cannot fsync each message.
+# Usage: install-nats.sh ABSOLUTE_PROGRAM_PATH
+#
+# apt uses the configured mirror with private package lists, so the script needs no root privileges and
+# does not change the system.
+set -eu
+program=$1
+work=$(mktemp -d)
+trap 'rm -rf "$work"' EXIT
+cd "$work"
+mkdir -p sources lists/partial cache
+
+mirror=$(apt-get indextargets --no-release-info --format '$(REPO_URI)' | grep -m 1 '/debian/$') ||
+    { echo "apt has no Debian mirror" >&2; exit 1; }
+echo "deb $mirror trixie main" > sources/nats.list
+# The system's update hooks must not run for the private lists.
+cat > apt.conf <<EOF
+#clear APT::Update;
+Dir::Etc::SourceList "/dev/null";
+Dir::Etc::SourceParts "$work/sources";
+Dir::State::Lists "$work/lists";
+Acquire::Retries "3";
+Dir::Cache "$work/cache";
+EOF
+# apt downloads as an unprivileged user when it runs as root.
+chmod 755 "$work"
+apt-get -qq -c apt.conf update
+apt-get -qq -c apt.conf download nats-server/trixie
+dpkg-deb --extract nats-server_*.deb package
+install -D package/usr/sbin/nats-server "$program"
