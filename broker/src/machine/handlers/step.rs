@@ -351,7 +351,7 @@ impl Machine {
                     self.on_subscription_stored(consumer, queue, request, error.clone());
                 }
                 OnStored::Rename(swap) => {
-                    self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations)
+                    self.durables.end_rename(&swap, outcome.is_ok(), &mut self.destinations);
                 }
                 OnStored::VirtualQueue(queue) => self.on_virtual_queue_stored(queue, outcome),
                 OnStored::ConsumerOpened { consumer, request } => {
