@@ -6,7 +6,7 @@
 import { get, signIn, signOut } from "./api.js";
 import { h, patch } from "./dom.js";
 import { compact } from "./format.js";
-import { connectionListPage, connectionPage, consumerListPage, listenerListPage } from "./pages/clients.js";
+import { connectionListPage, connectionPage, consumerListPage, listenerListPage, quotaListPage } from "./pages/clients.js";
 import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
 import { overviewPage } from "./pages/overview.js";
@@ -26,6 +26,7 @@ const SECTIONS = [
   { id: "dead-letters", title: "Dead letters", list: deadLetterPage, detail: deadLetterGroupPage },
   { id: "consumers", title: "Consumers", list: consumerListPage },
   { id: "connections", title: "Connections", list: connectionListPage, detail: connectionPage, isShown: (it) => it.is_monitor },
+  { id: "quotas", title: "Quotas", list: quotaListPage, isShown: (it) => it.is_monitor },
   { id: "transactions", title: "Transactions", list: transactionListPage, isShown: (it) => it.is_monitor },
   { id: "listeners", title: "Listeners", list: listenerListPage, isShown: (it) => it.listeners > 0 },
 ];

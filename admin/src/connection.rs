@@ -25,7 +25,13 @@ impl CallerConnection {
     pub(crate) async fn open(caller: &Caller) -> ApiResult<Self> {
         let context = &caller.context;
         let is_tls = context.address.is_tls();
-        let peer = RemotePeer { address: caller.peer, protocol: "admin", is_tls, verified_user: None };
+        let peer = RemotePeer {
+            address: caller.peer,
+            protocol: "admin",
+            is_tls,
+            verified_user: None,
+            account: None,
+        };
         let provider = ClientProvider {
             client: Client::authenticated(context.network.clone(), peer, caller.principal.clone()),
             broker: context.broker.clone(),

@@ -94,6 +94,7 @@ impl From<ProviderError> for ApiError {
             | ProviderError::Xa { .. }
             | ProviderError::SubscriptionInUse { .. }
             | ProviderError::ClientIdInUse { .. } => StatusCode::CONFLICT,
+            ProviderError::QuotaExceeded { .. } => StatusCode::TOO_MANY_REQUESTS,
             error if error.is_resource_exhausted() => StatusCode::INSUFFICIENT_STORAGE,
             _ => StatusCode::SERVICE_UNAVAILABLE,
         };

@@ -13,6 +13,7 @@ mod failover;
 pub mod id;
 pub mod message;
 pub mod provider;
+pub mod quota;
 pub mod redelivery;
 pub mod schedule;
 pub mod selector;

@@ -43,6 +43,14 @@ const LISTENER_COLUMNS = [
   actionColumn(listenerButton),
 ];
 
+const QUOTA_COLUMNS = [
+  column("User", (it) => it.user),
+  column("Quota", (it) => it.resource, (it) => code(it.resource)),
+  numberColumn("Used", (it) => it.used),
+  numberColumn("Limit", (it) => it.limit),
+  numberColumn("Share", (it) => Math.floor((100 * it.used) / Math.max(it.limit, 1)), (percent) => `${percent}%`),
+];
+
 function closeConnection(id) {
   ask({
     title: `Close connection #${id}`,
@@ -72,6 +80,9 @@ export const consumerListPage = () =>
 
 export const connectionListPage = () =>
   listPage("Connections", "The remote and in-process clients of the broker.", CONNECTION_COLUMNS);
+
+export const quotaListPage = () =>
+  listPage("Quotas", "What each user holds, and the limits from [broker.quotas]. A broker without users lists nothing.", QUOTA_COLUMNS);
 
 export const listenerListPage = () =>
   listPage("Listeners", "A paused listener finishes its current messages and receives no new messages.", LISTENER_COLUMNS);

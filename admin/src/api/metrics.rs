@@ -4,6 +4,7 @@
 //! receiving. For the same reason, a destination's time series disappear as soon as the destination is
 //! deleted.
 
+use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use axum::http::header;
@@ -14,7 +15,10 @@ use corriere_core::DiscardReason;
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
 use crate::context::Caller;
-use crate::model::DestinationInfo;
+use crate::model::{DestinationInfo, QuotaInfo};
+
+/// The number of quotas that the metrics report. External logins can supply any number of user names.
+const MAX_QUOTA_SERIES: usize = 500;
 
 /// The definition of a per-destination metric: its name, its help text and a function that reads its value.
 type DestinationMetric = (&'static str, &'static str, fn(&DestinationInfo) -> u64);
@@ -96,6 +100,18 @@ pub(super) async fn metrics(caller: Caller) -> Response {
     let active = subscriptions.iter().map(|it| (subscription_labels(it), it.is_active.into()));
     text.add("subscription_active", "Whether the durable subscription has a consumer.", active);
 
+    let mut quotas = super::quotas::visible_to(&caller);
+    quotas.retain(|it| it.used > 0);
+    quotas.sort_by_key(|it| Reverse(it.used.saturating_mul(1_000_000) / it.limit.max(1)));
+    quotas.truncate(MAX_QUOTA_SERIES);
+    let used = quotas.iter().map(|it| (quota_labels(it), it.used));
+    text.add("quota_used", "The part of a user's quota that is in use.", used);
+    text.add(
+        "quota_limit",
+        "The limit of a user's quota.",
+        quotas.iter().map(|it| (quota_labels(it), it.limit)),
+    );
+
     ([(header::CONTENT_TYPE, "text/plain; version=0.0.4; charset=utf-8")], text.0).into_response()
 }
 
@@ -137,6 +153,10 @@ fn destination_labels(status: &DestinationStatus) -> String {
 
 fn subscription_labels(it: &DurableSubscription) -> String {
     labels(&[("client_id", &it.client_id), ("subscription", &it.name), ("topic", it.topic.name())])
+}
+
+fn quota_labels(it: &QuotaInfo) -> String {
+    labels(&[("user", &it.user), ("resource", &it.resource)])
 }
 
 fn labels(pairs: &[(&str, &str)]) -> String {

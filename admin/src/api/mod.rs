@@ -11,6 +11,7 @@ mod messaging;
 mod metrics;
 mod monitoring;
 mod operations;
+mod quotas;
 mod schedules;
 mod transactions;
 
@@ -65,6 +66,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
         .routes(routes!(clients::list_connections))
         .routes(routes!(clients::close_connection))
         .routes(routes!(clients::list_consumers))
+        .routes(routes!(quotas::list_quotas))
         .routes(routes!(clients::list_listeners))
         .routes(routes!(clients::pause_listener))
         .routes(routes!(clients::resume_listener))

@@ -233,6 +233,19 @@ pub struct ConnectionInfo {
     pub consumers: usize,
 }
 
+/// One quota of a user.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct QuotaInfo {
+    /// The user. All anonymous clients are the user `anonymous`.
+    pub user: String,
+    /// The key of the quota in `[broker.quotas]`, such as `consumers`.
+    pub resource: String,
+    /// The amount in use.
+    pub used: u64,
+    /// The limit that applies to the user.
+    pub limit: u64,
+}
+
 /// An open consumer.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
 pub struct ConsumerInfo {

@@ -45,7 +45,7 @@ pub struct PendingMessage {
     pub state: MessageState,
     /// The number of failed delivery attempts in this queue.
     pub failed_deliveries: u32,
-    pub(super) location: Location,
+    pub(crate) location: Location,
 }
 
 impl PendingMessage {

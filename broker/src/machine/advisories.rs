@@ -12,12 +12,11 @@ use corriere_core::advisory::{
 };
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{
-    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, ProducerId, Selector, SessionId,
-    Timestamp,
+    Body, ConnectionId, DeliveryMode, Destination, Message, MessageId, Selector, SessionId, Timestamp,
 };
 
 use super::errors::invalid_destination;
-use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey};
+use super::ids::{ConsumerKey, ProducerKey, QueueKey};
 
 /// The supported kinds of advisory topic, as the name segments that follow [`TOPIC_PREFIX`].
 const SUPPORTED: &[&str] = &[
@@ -234,14 +233,6 @@ impl Advisories {
             }
         }
         self.pending.extend(self.endpoint_notices(key, &endpoint, false));
-    }
-
-    pub(crate) fn close_producers(&mut self, connection: ConnectionKey, session: SessionId) {
-        let [first, last] = [0, u64::MAX].map(|id| EndpointKey::Producer((connection, ProducerId(id))));
-        let producers = self.endpoints.range(first..=last).filter(|(_, it)| it.session == session);
-        for key in producers.map(|(key, _)| *key).collect::<Vec<_>>() {
-            self.close(key);
-        }
     }
 
     /// Returns the advisories that tell a new subscriber which consumers and producers are already open.

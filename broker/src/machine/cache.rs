@@ -9,6 +9,7 @@ use std::hash::BuildHasher;
 use std::sync::{Arc, OnceLock, Weak};
 
 use corriere_core::message::{self, Headers, Priority};
+use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
 use hashlink::DefaultHashBuilder;
 
@@ -96,6 +97,8 @@ pub(crate) struct RoutedMessage {
     /// virtual topic, sorted by id. Their own `forwards` lists are empty. The copies that are stored, here and
     /// in `copies`, have consecutive ids.
     pub(crate) forwards: Vec<RoutedMessage>,
+    /// The quota charge of a scheduled message, which its queue takes over.
+    pub(crate) charge: Option<Box<Charge>>,
     pub(crate) _usage: UsageToken,
 }
 

@@ -16,6 +16,7 @@ mod continuation;
 mod destinations;
 mod dispatch_marks;
 mod errors;
+mod footprint;
 mod handlers;
 mod ids;
 mod io;

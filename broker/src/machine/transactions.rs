@@ -8,6 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::id::Xid;
 use corriere_core::provider::ProviderError;
+use corriere_core::quota::Charge;
 use corriere_core::xa::XaCode;
 use corriere_core::{ConnectionId, MessageId, Timestamp, TransactionId};
 
@@ -23,6 +24,8 @@ use crate::store::{StoreOperation, StoreTransaction, StoredId};
 
 /// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).
 const MAX_XID_PART_BYTES: usize = 64;
+/// The maximum length of the reason for a rollback, which can quote a client's input.
+const MAX_FAILURE_CHARS: usize = 1_024;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Phase {
@@ -82,6 +85,8 @@ pub(crate) struct Transaction {
     work: Work,
     /// The error that made the transaction rollback-only, if any.
     failure: Option<String>,
+    /// The quota charge of the remote client that began the transaction.
+    _charge: Option<Charge>,
 }
 
 impl Transaction {
@@ -95,11 +100,12 @@ impl Transaction {
             blocked_sends: BTreeSet::new(),
             work,
             failure: None,
+            _charge: None,
         }
     }
 
     pub(crate) fn set_rollback_only(&mut self, error: &impl ToString) {
-        self.failure.get_or_insert_with(|| error.to_string());
+        self.failure.get_or_insert_with(|| error.to_string().chars().take(MAX_FAILURE_CHARS).collect());
     }
 
     /// Returns the reason why the transaction is rollback-only, if it is.
@@ -244,6 +250,7 @@ impl Transactions {
         connection: ConnectionKey,
         connection_id: &ConnectionId,
         id: TransactionId,
+        _charge: Option<Charge>,
     ) -> Result<(), ProviderError> {
         let key = transaction_key(connection, &id);
         let is_joinable = |it: &Transaction| it.is_xa() && it.phase == Phase::Active;
@@ -259,7 +266,10 @@ impl Transactions {
             TransactionId::Xa(xid) => StoreTransaction::Xa(xid),
         };
         let work = Work { origin: Some(connection), ..Work::default() };
-        let transaction = self.by_key.entry(key).or_insert_with(|| Transaction::new(store_id, work));
+        let transaction = self
+            .by_key
+            .entry(key)
+            .or_insert_with(|| Transaction { _charge, ..Transaction::new(store_id, work) });
         if transaction.is_xa() {
             *transaction.participants.entry(connection).or_default() += 1;
         }

@@ -1,11 +1,12 @@
 //! Reference counting for destinations: tracks the consumers and pending operations that keep a destination
 //! in use.
 
-use std::cell::Cell;
+use std::cell::{Cell, OnceCell};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
+use corriere_core::quota::Charge;
 
 /// RAII guard that marks a destination as in use.
 #[derive(Debug, Default)]
@@ -19,9 +20,20 @@ pub(crate) struct Usage {
     incoming: Arc<()>,
     /// When the destination was first seen to be idle. Cleared when the destination is used again.
     idle_since: Cell<Option<Timestamp>>,
+    /// The quota charge of the remote client that created the destination or the durable subscription.
+    charge: OnceCell<Charge>,
 }
 
 impl Usage {
+    pub(crate) fn charge(&self) -> Option<&Charge> {
+        self.charge.get()
+    }
+
+    /// Keeps `charge` until the destination is deleted, unless the destination is charged already.
+    pub(crate) fn set_charge(&self, charge: Charge) {
+        drop(self.charge.set(charge));
+    }
+
     pub(crate) fn add_consumer(&self) -> UsageToken {
         self.token(&self.consumers)
     }

@@ -11,6 +11,7 @@ mod duplicate_ids;
 mod effect_queue;
 mod effects;
 mod executor;
+mod job_senders;
 mod pending;
 mod recorder;
 pub(crate) mod registry;
@@ -18,7 +19,7 @@ mod state;
 mod timer;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Weak, mpsc};
+use std::sync::{Arc, Once, Weak, mpsc};
 use std::thread;
 
 use corriere_core::panic::catch_panic_sync;
@@ -64,6 +65,8 @@ pub(crate) struct BrokerRuntime {
     shutdown_progress: Condvar,
     /// The fatal error, if the broker has failed.
     failure: watch::Sender<Option<ProviderError>>,
+    /// Starts the task in [`job_senders`].
+    job_senders: Once,
     /// Weak reference for store callbacks, which must not keep the broker alive.
     weak_self: Weak<BrokerRuntime>,
 }
@@ -112,6 +115,7 @@ impl BrokerRuntime {
             timer_wakeup: Arc::new(Notify::new()),
             shutdown_progress: Condvar::new(),
             failure: watch::Sender::new(None),
+            job_senders: Once::new(),
             weak_self: weak_self.clone(),
         });
         if records_deliveries {
@@ -245,6 +249,11 @@ impl BrokerRuntime {
         options: ConnectOptions,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<ConnectionKey, ProviderError> {
+        if let Some(ledger) = options.peer.as_ref().and_then(|peer| peer.account.as_ref()?.ledger())
+            && let Some(runtime) = self.weak_self.upgrade()
+        {
+            self.job_senders.call_once(|| self.spawn(job_senders::charge(runtime, ledger.clone())));
+        }
         let mut state = self.lock();
         let (connection, input) = state.add_connection(options, sink)?;
         self.step(&mut state, input);

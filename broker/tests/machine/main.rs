@@ -26,6 +26,7 @@ mod messages;
 mod page_in;
 mod paging;
 mod policies;
+mod quotas;
 mod reaper;
 mod recovery;
 mod redelivery;

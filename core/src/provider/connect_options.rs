@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use crate::id::ConnectionId;
+use crate::quota::Account;
 
 /// The identity, credentials and transport settings of a new connection.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -57,6 +58,8 @@ pub struct RemotePeer {
     pub is_tls: bool,
     /// The user whose password the acceptor has verified, or `None` for an anonymous client.
     pub verified_user: Option<Arc<str>>,
+    /// The account to which the broker charges what the client creates. If `None`, no quota applies.
+    pub account: Option<Account>,
 }
 
 /// The PEM files that a client uses for TLS.

@@ -192,6 +192,12 @@ pub enum ProviderError {
         /// The broker's description of the limit that was reached.
         reason: String,
     },
+    /// The request would exceed a quota of the user or the connection (`ResourceAllocationException`).
+    #[error("{}{reason}", Self::QUOTA_PREFIX)]
+    QuotaExceeded {
+        /// The user, the resource, the limit and the setting that controls the limit.
+        reason: String,
+    },
     /// A remote broker reported an error that does not map to any other variant.
     #[error("broker rejected the request: {reason} ({exception})")]
     Remote {
@@ -242,6 +248,10 @@ impl ProviderError {
     /// not encode the request. For example, the request may exceed the broker's maximum frame size.
     pub const CLIENT_SIDE: &'static str = "client-side error";
 
+    /// The start of the message of [`Self::QuotaExceeded`], by which a client recognises that error.
+    #[doc(hidden)]
+    pub const QUOTA_PREFIX: &'static str = "quota exceeded: ";
+
     /// Returns `true` if the error means that the connection and all its resources are closed.
     #[must_use]
     pub fn ends_connection(&self) -> bool {
@@ -257,16 +267,22 @@ impl ProviderError {
             Self::NotFound { .. } => XaCode::UnknownBranch,
             Self::AlreadyExists { .. } => XaCode::DuplicateId,
             Self::NotPrepared { .. } => XaCode::Protocol,
-            Self::Security { .. } | Self::Unsupported(_) => XaCode::Rejected,
+            Self::Security { .. } | Self::Unsupported(_) | Self::QuotaExceeded { .. } => XaCode::Rejected,
             // With any other code, the transaction manager would abandon a branch that may still be prepared.
             _ => XaCode::Unavailable,
         }
     }
 
-    /// Returns `true` if a send failed because the broker is out of memory or storage.
+    /// Returns `true` if a request failed because the broker is out of memory or storage, or because of a quota.
     #[must_use]
     pub fn is_resource_exhausted(&self) -> bool {
-        matches!(self, Self::MemoryFull { .. } | Self::StoreFull { .. } | Self::ResourceExhausted { .. })
+        matches!(
+            self,
+            Self::MemoryFull { .. }
+                | Self::StoreFull { .. }
+                | Self::ResourceExhausted { .. }
+                | Self::QuotaExceeded { .. }
+        )
     }
 }
 

@@ -103,7 +103,7 @@ async fn advisories_report_existing_added_and_removed_destinations() {
     let (destination, operation, message) = advisory(&mut watcher, &consumer).await;
     assert_eq!((destination, operation), (second.clone(), DestinationOperation::Add));
     assert_eq!(message.destination, Some(topic("ActiveMQ.Advisory.TempTopic")));
-    // Acks for advisories are accepted and ignored.
+    // Acks for advisories are accepted.
     let dispatch = wire::MessageDispatch {
         consumer_id: consumer.clone(),
         message: Some(Box::new(message)),
@@ -149,4 +149,37 @@ async fn removing_advisory_consumer_twice_fails() {
         peer.expect_rejection(Peer::remove_info(consumer, -1)).await.0,
         "javax.jms.IllegalStateException"
     );
+}
+
+#[tokio::test]
+async fn new_client_learns_of_existing_destinations_in_batches_and_of_a_reply_queue_in_time() {
+    let server = Server::start().await;
+    let mut owner = server.client().await;
+    // Names of equal length sort by number.
+    let names: Vec<_> =
+        (1_000..2_100).map(|it| temporary(&owner, DestinationKind::TemporaryQueue, it)).collect();
+    for name in &names {
+        owner.send_oneway(change(name, DestinationOperation::Add)).await;
+    }
+    owner.session(1).await;
+    owner.producer(1, 1).await;
+    let requests = crate::peer::queue("requests");
+    let request = Message { reply_to: names.last().cloned(), ..owner.text(&requests, "question", false) };
+    owner.request(request).await;
+
+    let mut watcher = server.client().await;
+    let consumer = watcher.consumer((-1, 1), &topic(TEMP_ADVISORIES), 1_000).await;
+    for name in &names[..1_000] {
+        assert_eq!(advisory(&mut watcher, &consumer).await.0, *name);
+    }
+    assert!(watcher.is_idle().await);
+    watcher.consumer((-1, 2), &requests, 1).await;
+    assert_eq!(advisory(&mut watcher, &consumer).await.0, names[1_099]);
+    watcher.dispatches(&["question"]).await;
+    let ack = wire::MessageAck { consumer_id: consumer.clone(), message_count: 751, ..Default::default() };
+    watcher.request(ack).await;
+    for name in &names[1_000..] {
+        assert_eq!(advisory(&mut watcher, &consumer).await.0, *name);
+    }
+    assert!(watcher.is_idle().await);
 }

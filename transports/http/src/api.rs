@@ -174,7 +174,7 @@ async fn receive(
     parameters.finish()?;
 
     let registry = &caller.context.registry;
-    let permit = registry.reserve()?;
+    let permit = registry.reserve(&caller.user)?;
     let open = Box::pin(caller.subscribe(destination, selector.clone()));
     let consumer = match &key {
         Some(key) => registry.subscriber(key, open).await?,

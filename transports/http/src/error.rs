@@ -43,6 +43,7 @@ impl From<ProviderError> for Error {
             ProviderError::Security { .. } => StatusCode::FORBIDDEN,
             ProviderError::Store { .. } => StatusCode::INTERNAL_SERVER_ERROR,
             ProviderError::InDoubt { .. } => StatusCode::CONFLICT,
+            ProviderError::QuotaExceeded { .. } => StatusCode::TOO_MANY_REQUESTS,
             _ if error.is_resource_exhausted() => StatusCode::SERVICE_UNAVAILABLE,
             _ => StatusCode::BAD_REQUEST,
         };

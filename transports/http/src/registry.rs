@@ -27,6 +27,8 @@ pub(crate) type SubscriberKey = (User, String, Destination);
 pub(crate) struct Registry {
     clock: Clock,
     capacity: Arc<Semaphore>,
+    /// One reference for each permit that a verified user holds.
+    shares: Mutex<HashMap<Arc<str>, Arc<()>>>,
     leases: Mutex<HashMap<(User, String), (Lease, Timestamp)>>,
     subscribers: Mutex<HashMap<SubscriberKey, Subscriber>>,
 }
@@ -36,22 +38,34 @@ pub(crate) struct Registry {
 pub(crate) struct Lease {
     pub(crate) consumer: Arc<Consumer>,
     pub(crate) number: u64,
-    pub(crate) _permit: OwnedSemaphorePermit,
+    pub(crate) _permit: Permit,
 }
 
 #[derive(Debug)]
 struct Subscriber {
     consumer: Arc<Consumer>,
     last_used: Timestamp,
-    _permit: OwnedSemaphorePermit,
+    _permit: Permit,
+}
+
+/// A part of the `maximumConsumers` limit.
+#[derive(Debug)]
+pub(crate) struct Permit {
+    _capacity: OwnedSemaphorePermit,
+    _share: Option<Arc<()>>,
 }
 
 impl Registry {
     /// Creates a registry and a task that removes expired entries until the registry is dropped.
     pub(crate) fn start(clock: Clock, capacity: u16) -> Arc<Self> {
         let capacity = Arc::new(Semaphore::new(capacity.into()));
-        let registry =
-            Arc::new(Self { clock, capacity, leases: Mutex::default(), subscribers: Mutex::default() });
+        let registry = Arc::new(Self {
+            clock,
+            capacity,
+            shares: Mutex::default(),
+            leases: Mutex::default(),
+            subscribers: Mutex::default(),
+        });
         let weak = Arc::downgrade(&registry);
         tokio::spawn(async move {
             loop {
@@ -65,11 +79,19 @@ impl Registry {
 
     /// Takes a permit from the `maximumConsumers` limit. A permit covers either one topic subscription, or
     /// one receive request and any lease that the request creates.
-    pub(crate) fn reserve(&self) -> Result<OwnedSemaphorePermit> {
-        Arc::clone(&self.capacity).try_acquire_owned().map_err(|_| {
-            let reason = "the limit on receives, leases and subscriptions is reached (maximumConsumers)";
-            Error::new(StatusCode::SERVICE_UNAVAILABLE, reason)
-        })
+    ///
+    /// A verified user can take at most half of what the other users leave, and so cannot lock them out.
+    pub(crate) fn reserve(&self, user: &User) -> Result<Permit> {
+        let _share = user.clone().map(|user| Arc::clone(self.shares.lock().entry(user).or_default()));
+        // The map and `_share` have one reference each.
+        let held = _share.as_ref().map_or(0, |share| Arc::strong_count(share) - 2);
+        if held < self.capacity.available_permits()
+            && let Ok(_capacity) = Arc::clone(&self.capacity).try_acquire_owned()
+        {
+            return Ok(Permit { _capacity, _share });
+        }
+        let reason = "the limit on receives, leases and subscriptions is reached (maximumConsumers)";
+        Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason))
     }
 
     /// Stores a lease and returns its id, which is a randomly keyed hash that other clients cannot guess.
@@ -104,7 +126,7 @@ impl Registry {
             return Ok(Arc::clone(&subscriber.consumer));
         }
         let subscriber =
-            Subscriber { _permit: self.reserve()?, consumer: open.await?, last_used: self.clock.now() };
+            Subscriber { _permit: self.reserve(&key.0)?, consumer: open.await?, last_used: self.clock.now() };
         // A concurrent request may have created the subscription in the meantime.
         Ok(Arc::clone(&self.subscribers.lock().entry(key.clone()).or_insert(subscriber).consumer))
     }
@@ -114,6 +136,7 @@ impl Registry {
     }
 
     fn remove_expired(&self) {
+        self.shares.lock().retain(|_, share| Arc::strong_count(share) > 1);
         let now = self.clock.now();
         let expired: Vec<_> = self
             .leases
@@ -135,4 +158,22 @@ impl Registry {
 
 fn unknown_lease(id: &str) -> Error {
     Error::new(StatusCode::NOT_FOUND, format!("lease `{}` has expired or does not exist", excerpt(id)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn user_takes_at_most_half_of_the_remaining_permits() {
+        let registry = Registry::start(Clock::system(), 8);
+        let take_all = |user: &str| {
+            let user = Some(user.into());
+            std::iter::from_fn(|| registry.reserve(&user).ok()).collect::<Vec<_>>()
+        };
+        let (eve, ada) = (take_all("eve"), take_all("ada"));
+        assert_eq!((eve.len(), ada.len()), (4, 2));
+        drop(eve);
+        assert_eq!(take_all("eve").len(), 3);
+    }
 }

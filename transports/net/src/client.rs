@@ -7,11 +7,16 @@ use std::sync::{Arc, OnceLock};
 use corriere_core::provider::{
     ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, RemotePeer,
 };
+use corriere_core::quota::{Account, Resource};
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::network::Network;
 use crate::registry::Registration;
 use crate::user_id::UserIdConnection;
+
+/// The maximum length of a connection id and of a client id, which the broker copies for each consumer.
+const MAX_ID_BYTES: usize = 2_048;
 
 /// A remote client whose TCP connection the broker has accepted.
 #[derive(Debug)]
@@ -23,6 +28,7 @@ pub struct Client {
     stopping: watch::Receiver<bool>,
     eviction: Arc<Notify>,
     is_authenticated: AtomicBool,
+    account: Mutex<Account>,
     /// The identity that a server with its own accept loop has already verified.
     #[cfg(feature = "security")]
     verified: Option<Box<crate::security::Principal>>,
@@ -31,6 +37,7 @@ pub struct Client {
 impl Client {
     pub(crate) fn new(network: Network, peer: RemotePeer, stopping: watch::Receiver<bool>) -> Self {
         Self {
+            account: Mutex::new(network.ledger().connection_account()),
             network,
             peer,
             detected_protocol: OnceLock::new(),
@@ -71,6 +78,22 @@ impl Client {
         Arc::clone(&self.eviction)
     }
 
+    /// Returns the quota account of the user who authenticated last on this socket. Before that, and on a broker
+    /// without users, the socket has an account of its own. Charge buffers to it as [`Resource::BufferedBytes`].
+    #[must_use]
+    pub fn account(&self) -> Account {
+        self.account.lock().clone()
+    }
+
+    /// Switches to the account of `principal`, and returns it. All anonymous clients share one account.
+    #[cfg(feature = "security")]
+    fn log_in(&self, principal: &crate::security::Principal) -> Account {
+        let is_member = |group: &str| principal.is_in(&[group.to_owned()]);
+        let account = self.network.ledger().log_in(&principal.to_string(), is_member);
+        *self.account.lock() = account.clone();
+        account
+    }
+
     pub(crate) fn is_authenticated(&self) -> bool {
         self.is_authenticated.load(Ordering::Relaxed)
     }
@@ -105,6 +128,7 @@ impl Client {
         #[cfg(feature = "security")]
         if self.network.has_users() {
             let principal = self.principal(options).await?;
+            self.log_in(&principal);
             self.is_authenticated.store(true, Ordering::Relaxed);
             return Ok(principal.user().cloned());
         }
@@ -129,7 +153,8 @@ impl Client {
     ///
     /// # Errors
     /// Returns [`ProviderError::Security`] if the credentials are invalid or another client of the same
-    /// user is using the connection id. Errors from the provider are passed through.
+    /// user is using the connection id, and [`ProviderError::QuotaExceeded`] if the user has too many connections.
+    /// Errors from the provider are passed through.
     pub async fn connect(
         &self,
         provider: &dyn Provider,
@@ -141,14 +166,15 @@ impl Client {
             let principal = self.principal(&options).await?;
             let client_id = options.client_id.map(|id| crate::security::scoped_name(&principal, &id));
             let options = ConnectOptions { client_id, password: None, ..options };
-            let (connection, registration) =
-                self.open(provider, options, principal.user().cloned(), sink).await?;
+            let (connection, registration) = self
+                .open(provider, options, principal.user().cloned(), self.log_in(&principal), sink)
+                .await?;
             return Ok((
                 security.authorize(connection, principal, self.address(), self.eviction()),
                 registration,
             ));
         }
-        self.open(provider, options, None, sink).await
+        self.open(provider, options, None, self.account(), sink).await
     }
 
     async fn open(
@@ -156,18 +182,31 @@ impl Client {
         provider: &dyn Provider,
         mut options: ConnectOptions,
         user: Option<Arc<str>>,
+        account: Account,
         sink: Arc<dyn DeliverySink>,
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
+        if options.connection.as_str().len().max(options.client_id.as_deref().map_or(0, str::len))
+            > MAX_ID_BYTES
+        {
+            let reason = format!("the connection id or the client id is longer than {MAX_ID_BYTES} bytes");
+            return Err(ProviderError::Security { reason });
+        }
         // Logs, errors and the ids of messages and temporary destinations repeat this id.
         if options.connection.as_str().contains(char::is_control) {
             let reason = "the connection id contains a control character".to_owned();
             return Err(ProviderError::Security { reason });
         }
         let registration = self.network.registry().register(user.as_ref(), &options, &self.eviction).await?;
-        options.peer = Some(RemotePeer { verified_user: user.clone(), ..self.peer() });
+        // The connection that this one replaces has released its charges by now.
+        let _charge = match account.user() {
+            Some(_) => Some(account.charge(Resource::Connections, 1)?),
+            None => None,
+        };
+        options.peer =
+            Some(RemotePeer { verified_user: user.clone(), account: Some(account), ..self.peer() });
         let inner = provider.connect(options, sink).await?;
         self.is_authenticated.store(true, Ordering::Relaxed);
-        Ok((Arc::new(UserIdConnection { inner, user }), registration))
+        Ok((Arc::new(UserIdConnection { inner, user, _charge }), registration))
     }
 }
 

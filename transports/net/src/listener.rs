@@ -150,7 +150,7 @@ impl<P: Protocol> AcceptLoop<P> {
     async fn serve(self: Arc<Self>, socket: TcpStream, address: SocketAddr, _permit: OwnedSemaphorePermit) {
         let Some(stream) = self.encrypt(socket, address).await else { return };
         let is_tls = !matches!(self.encryption, Encryption::None);
-        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None };
+        let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
         let client = Arc::new(Client::new(self.network.clone(), peer, self.stopping.clone()));
         let mut connection = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
         if let Some(limit) = self.network.authentication_timeout() {

@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::quota::{Ledger, Quotas};
 #[cfg(feature = "security")]
 use corriere_core::{Destination, provider::SHARED_CLIENT_ID};
 use tokio::net::{TcpListener, TcpSocket, lookup_host};
@@ -46,6 +47,8 @@ pub struct NetworkOptions {
     /// Whether clients may connect without credentials, even on non-loopback listen addresses. Default:
     /// `false`.
     pub allow_anonymous: bool,
+    /// The limits for each user or, if there are no users, for each connection.
+    pub quotas: Quotas,
     /// The users and their permissions. If `None`, any credentials are accepted.
     #[cfg(feature = "security")]
     pub security: Option<Security>,
@@ -62,6 +65,7 @@ impl Default for NetworkOptions {
             max_orphaned_send_bytes: 16 * 1024 * 1024,
             authentication_timeout: Duration::from_secs(60),
             allow_anonymous: false,
+            quotas: Quotas::default(),
             #[cfg(feature = "security")]
             security: None,
             #[cfg(feature = "tls")]
@@ -84,6 +88,7 @@ struct State {
     orphaned_send_bytes: Arc<Semaphore>,
     frame_budget: FrameBudget,
     registry: Arc<Registry>,
+    ledger: Ledger,
 }
 
 impl Default for Network {
@@ -105,6 +110,7 @@ impl Network {
             orphaned_send_bytes: semaphore(options.max_orphaned_send_bytes),
             frame_budget: FrameBudget::new(options.max_partial_frame_bytes),
             registry: Arc::default(),
+            ledger: Ledger::new(options.quotas.clone()),
             options,
         }))
     }
@@ -113,6 +119,12 @@ impl Network {
     #[must_use]
     pub fn max_connections(&self) -> usize {
         self.0.max_connections
+    }
+
+    /// Returns the users' quota accounts.
+    #[must_use]
+    pub fn ledger(&self) -> &Ledger {
+        &self.0.ledger
     }
 
     /// Returns whether the broker verifies credentials.

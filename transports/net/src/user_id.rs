@@ -3,6 +3,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Capabilities, Command, ProviderConnection, Receipt};
+use corriere_core::quota::Charge;
 use corriere_core::{Message, Value};
 
 pub(crate) const USER_ID: &str = "JMSXUserID";
@@ -21,6 +22,8 @@ fn set_user_id(message: &mut Message, user: Option<&Arc<str>>) {
 pub(crate) struct UserIdConnection {
     pub(crate) inner: Arc<dyn ProviderConnection>,
     pub(crate) user: Option<Arc<str>>,
+    /// Counts the connection towards its user's quota.
+    pub(crate) _charge: Option<Charge>,
 }
 
 impl UserIdConnection {

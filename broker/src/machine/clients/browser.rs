@@ -8,6 +8,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use corriere_core::provider::Dispatch;
+use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId};
 
 use super::credit::ExplicitCredit;
@@ -32,6 +33,7 @@ pub(crate) struct Browser {
     /// until it is loaded.
     read_ahead: VecDeque<(Position, StoredId, Option<Arc<Message>>)>,
     last_number: u64,
+    _charge: Option<Charge>,
 }
 
 /// The broker's next action for a queue browser.
@@ -52,10 +54,11 @@ impl Browser {
         session: SessionId,
         queue: Option<&Queue>,
         selector: Option<Selector>,
+        _charge: Option<Charge>,
     ) -> Self {
         let cursor = queue.map(|queue| (queue.key(), queue.backlog().cursor()));
         let credit = ExplicitCredit::default();
-        Self { id, session, credit, selector, cursor, read_ahead: VecDeque::new(), last_number: 0 }
+        Self { id, session, credit, selector, cursor, read_ahead: VecDeque::new(), last_number: 0, _charge }
     }
 
     /// Returns the queue being browsed, or `None` once the browser has reached the end of the queue.

@@ -16,6 +16,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_core::provider::{Ack, AckKind, Credit, Dispatch, Event, MAX_PREFETCH_BYTES, Subscribe};
+use corriere_core::quota::Charge;
 use corriere_core::{Destination, RedeliveryPolicy, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
@@ -76,6 +77,8 @@ pub(crate) struct Consumer {
     written_through: u64,
     /// The last delivery whose body may be paged out.
     released_through: u64,
+    /// The quota charge of a remote consumer, and the size in bytes on which it is based.
+    pub(crate) charge: Option<(Charge, usize)>,
 }
 
 /// A consumer's state for one of the queues that it receives from.
@@ -122,7 +125,7 @@ impl Flow {
 
 impl Consumer {
     /// Creates a consumer that is not attached to a queue yet.
-    pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe) -> Self {
+    pub(crate) fn new(key: ConsumerKey, subscribe: &Subscribe, charge: Option<(Charge, usize)>) -> Self {
         let spans_queues = !subscribe.destination.is_physical() && !subscribe.destination.is_topic();
         Self {
             key,
@@ -151,6 +154,7 @@ impl Consumer {
             last_size: 1,
             written_through: 0,
             released_through: 0,
+            charge,
         }
     }
 

@@ -9,6 +9,7 @@ use std::ops::RangeInclusive;
 use std::sync::Arc;
 
 use corriere_core::provider::{Dispatch, ProviderError, RemotePeer};
+use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::{ConnectionId, ProducerId, SessionId, SubscriptionId, Timestamp};
 use hashlink::LinkedHashMap;
 
@@ -17,6 +18,7 @@ pub(crate) use consumer::{Consumer, Unacked};
 use credit::ExplicitCredit;
 
 use super::errors::{Expected, already_exists, not_found};
+use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
 use crate::status::ConnectionStatus;
@@ -49,7 +51,8 @@ struct Connection {
 
 #[derive(Debug, Default)]
 struct Session {
-    producers: BTreeSet<ProducerId>,
+    _charge: Option<Charge>,
+    producers: BTreeMap<ProducerId, Option<Charge>>,
     /// The ids of the session's consumers and browsers. A consumer and a browser never have the same id.
     consumers: BTreeSet<SubscriptionId>,
 }
@@ -93,6 +96,21 @@ impl Clients {
     /// because different users can choose the same connection id.
     pub(crate) fn store_id(&self, key: ConnectionKey) -> Result<&ConnectionId, ProviderError> {
         self.connections.get(&key).map(|connection| &connection.store_id).ok_or(ProviderError::ConnectionLost)
+    }
+
+    /// Returns the quota account of a remote connection.
+    pub(crate) fn account(&self, key: ConnectionKey) -> Option<&Account> {
+        self.connections.get(&key)?.peer.as_ref()?.account.as_ref()
+    }
+
+    /// Charges a remote connection for one object whose variable parts occupy `bytes`.
+    pub(crate) fn charge(
+        &self,
+        key: ConnectionKey,
+        resource: Resource,
+        bytes: usize,
+    ) -> Result<Option<Charge>, ProviderError> {
+        self.account(key).map(|account| account.charge(resource, weight(bytes))).transpose()
     }
 
     pub(crate) fn connection_count(&self) -> usize {
@@ -155,7 +173,8 @@ impl Clients {
         if self.sessions.contains_key(&(key, id)) {
             return Err(already_exists("session", id));
         }
-        self.sessions.insert((key, id), Session::default());
+        let _charge = self.charge(key, Resource::Sessions, 0)?;
+        self.sessions.insert((key, id), Session { _charge, ..Session::default() });
         Ok(())
     }
 
@@ -172,11 +191,15 @@ impl Clients {
         (connection == key).then_some(id)
     }
 
+    pub(crate) fn producers_of(&self, key: ConnectionKey, id: SessionId) -> impl Iterator<Item = ProducerId> {
+        self.sessions.get(&(key, id)).into_iter().flat_map(|session| session.producers.keys().copied())
+    }
+
     /// Removes a session and its producers and browsers. Returns the session's consumers, which the caller
     /// must close.
     pub(crate) fn close_session(&mut self, key: ConnectionKey, id: SessionId) -> Vec<ConsumerKey> {
         let session = self.sessions.remove(&(key, id)).expected().unwrap_or_default();
-        for producer in session.producers {
+        for producer in session.producers.into_keys() {
             self.producers.remove(&(key, producer));
         }
         let consumers = session.consumers.into_iter().map(|consumer| (key, consumer));
@@ -187,8 +210,13 @@ impl Clients {
         self.producers.contains_key(&key)
     }
 
-    pub(crate) fn add_producer(&mut self, key: ProducerKey, session: SessionId) -> Result<(), ProviderError> {
-        self.session(key.0, session)?.producers.insert(key.1);
+    pub(crate) fn add_producer(
+        &mut self,
+        key: ProducerKey,
+        session: SessionId,
+        charge: Option<Charge>,
+    ) -> Result<(), ProviderError> {
+        self.session(key.0, session)?.producers.insert(key.1, charge);
         self.producers.insert(key, session);
         Ok(())
     }

@@ -88,6 +88,21 @@ impl DurableSubscriptions {
         self.versions.get(name)?.last()
     }
 
+    /// Returns the subscriptions with the public names from `first` onwards, while `is_inside` accepts the names.
+    /// A renamed subscription can appear twice.
+    pub(crate) fn range(
+        &self,
+        first: &SubscriptionName,
+        is_inside: impl Fn(&SubscriptionName) -> bool,
+    ) -> Vec<(&SubscriptionName, QueueKey)> {
+        let stored = self.versions.range(first..).map(|(name, _)| name).take_while(|name| is_inside(name));
+        let renamed = self.renames.public_names_from(first.clone()).take_while(|name| is_inside(name));
+        stored
+            .chain(renamed)
+            .filter_map(|name| Some((name, self.get(self.stored_name(name))?.queue)))
+            .collect()
+    }
+
     /// Creates a durable subscription that has no consumer yet, and returns the key of its backing queue. An
     /// older subscription with the same name stops receiving messages.
     pub(crate) fn create(

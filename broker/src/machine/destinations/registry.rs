@@ -5,6 +5,7 @@ use std::ops::Bound;
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
+use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Selector, Timestamp};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
@@ -249,8 +250,16 @@ impl Destinations {
         self.topics.get_mut(&topic).map(Box::as_mut)
     }
 
-    pub(crate) fn create_temporary(&mut self, destination: &Destination, owner: ConnectionKey) {
+    pub(crate) fn create_temporary(
+        &mut self,
+        destination: &Destination,
+        owner: ConnectionKey,
+        charge: Option<Charge>,
+    ) {
         let target = self.add(destination.clone());
+        if let Some(charge) = charge {
+            self.set_charge(target, charge);
+        }
         self.temporaries.insert(destination, owner, target);
     }
 
@@ -472,6 +481,12 @@ impl Destinations {
         match target {
             Target::Queue(queue) => self.queue(queue).map(Queue::usage),
             Target::Topic(topic) => self.topics.get(&topic).map(|topic| &topic.usage),
+        }
+    }
+
+    pub(crate) fn set_charge(&self, target: Target, charge: Charge) {
+        if let Some(usage) = self.usage(target).expected() {
+            usage.set_charge(charge);
         }
     }
 

@@ -71,6 +71,13 @@ impl Renames {
         self.public.get(stored).unwrap_or(stored)
     }
 
+    pub(super) fn public_names_from(
+        &self,
+        first: SubscriptionName,
+    ) -> impl Iterator<Item = &SubscriptionName> {
+        self.stored.range(first..).map(|(public, _)| public)
+    }
+
     /// Returns the next swap, or `None` while another is being stored. A repeated request would undo the first.
     pub(super) fn begin(&mut self, names: [SubscriptionName; 2]) -> Option<Swap> {
         let was_pending = std::mem::replace(&mut self.is_pending, true);

@@ -123,6 +123,7 @@ impl Machine {
                 message,
                 copies,
                 forwards: Vec::new(),
+                charge: None,
                 _usage: self.destinations.add_incoming(target),
             };
             match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {

@@ -1,11 +1,13 @@
 //! Handlers for queue browsers.
 
 use corriere_core::provider::ProviderError;
+use corriere_core::quota::Resource;
 use corriere_core::{Destination, Selector, SessionId};
 
 use super::routing::check_physical;
 use crate::machine::clients::{BrowseStep, Browser};
 use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::footprint;
 use crate::machine::ids::ConsumerKey;
 use crate::machine::paging::ScanWaiter;
 use crate::machine::queue::SCAN_BUDGET;
@@ -28,8 +30,10 @@ impl Machine {
         if destination.is_temporary() {
             self.owned_temporary(key.0, destination)?;
         }
+        let charge =
+            self.clients.charge(key.0, Resource::Consumers, footprint::of_selector(selector.as_ref()))?;
         let queue = self.destinations.find_queue(destination);
-        self.clients.add_browser(key, Browser::new(key.1, session, queue, selector))?;
+        self.clients.add_browser(key, Browser::new(key.1, session, queue, selector, charge))?;
         match queue {
             Some(_) => self.poll_browser(key),
             None => self.context.effects().browse_ends.push(key),

@@ -1,11 +1,13 @@
 //! Handles requests to open a producer and requests to close a consumer, session or connection.
 
 use corriere_core::provider::{Cause, ProviderError};
+use corriere_core::quota::Resource;
 use corriere_core::{Destination, DiscardReason, SessionId};
 
 use super::routing::check_sendable;
 use crate::machine::advisories::EndpointKey;
 use crate::machine::errors::{Expected, already_exists, not_found};
+use crate::machine::footprint;
 use crate::machine::ids::{ConnectionKey, ConsumerKey, ProducerKey};
 use crate::machine::queue::{Failure, QueueKind};
 use crate::machine::state::Machine;
@@ -22,7 +24,9 @@ impl Machine {
         }
         destination.into_iter().try_for_each(check_sendable)?;
         self.destinations.temporaries().check_exists(destination)?;
-        self.clients.add_producer(key, session)
+        let bytes = destination.map_or(0, footprint::of_destination);
+        let charge = self.clients.charge(key.0, Resource::Sessions, bytes)?;
+        self.clients.add_producer(key, session, charge)
     }
 
     /// Closes a consumer or browser. `last_delivered` is the highest delivery number that the application
@@ -110,7 +114,9 @@ impl Machine {
     }
 
     pub(super) fn close_session(&mut self, connection: ConnectionKey, session: SessionId, cause: &Cause) {
-        self.advisories.close_producers(connection, session);
+        for producer in self.clients.producers_of(connection, session) {
+            self.advisories.close(EndpointKey::Producer((connection, producer)));
+        }
         for consumer in self.clients.close_session(connection, session) {
             self.abort_consumer(consumer, cause);
         }

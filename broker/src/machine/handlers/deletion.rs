@@ -55,7 +55,7 @@ impl Machine {
     }
 
     /// Returns the reason why a destination or a subscription's queue cannot be deleted now, if any.
-    fn reason_in_use(&self, target: Target) -> Option<&'static str> {
+    pub(super) fn reason_in_use(&self, target: Target) -> Option<&'static str> {
         let queues = || self.destinations.queues_of(target);
         if queues().any(|queue| queue.usage().consumers() > 0) {
             return Some("it still has consumers; close their sessions before deleting it");

@@ -86,6 +86,9 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
         queue.dispatcher_mut().clear_scheduled();
         if let Some(target) = queue.policy().job_target.clone() {
+            if target.is_temporary() && self.destinations.find(&target).is_none() {
+                return self.delete_orphaned_jobs(queue_key);
+            }
             return self.fire_due_jobs(queue_key, &target);
         }
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {

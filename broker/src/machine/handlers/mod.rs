@@ -25,6 +25,7 @@ mod last_value;
 mod limits;
 mod pages;
 mod paging;
+mod quota;
 mod recovery;
 mod rename;
 mod requeue;

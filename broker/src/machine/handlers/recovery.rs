@@ -148,8 +148,14 @@ impl Machine {
                 self.dedup.mark_in_doubt(&id);
                 let message = MessageRef::recovered(message, target);
                 let _usage = self.destinations.add_incoming(target);
-                let routed =
-                    RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), _usage };
+                let routed = RoutedMessage {
+                    target,
+                    message,
+                    copies: Vec::new(),
+                    forwards: Vec::new(),
+                    charge: None,
+                    _usage,
+                };
                 work.sends.push_recovered(routed, id);
             }
         }

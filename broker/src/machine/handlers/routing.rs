@@ -101,10 +101,11 @@ impl Machine {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
             let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
-            self.destinations
-                .bound_consumers(&queue)
-                .into_iter()
-                .for_each(|consumer| self.attach(consumer, key));
+            for consumer in self.destinations.bound_consumers(&queue) {
+                if self.charge_match(consumer, key) {
+                    self.attach(consumer, key);
+                }
+            }
             if let Some(topic) = queue.virtual_topic() {
                 self.writes.record(StoreOperation::CreateSubscription {
                     subscription: SubscriptionName::for_virtual_queue(&queue),

@@ -19,6 +19,7 @@ use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
 use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, transaction_key};
+use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::producers::{qualify, send_id, sender};
@@ -36,17 +37,32 @@ impl Machine {
         })?;
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
-        self.divert_if_scheduled(connection, &mut send.message).inspect_err(|error| {
+        self.prepare_send(connection, &mut send.message).inspect_err(|error| {
             self.fail_active_transaction(connection, send.transaction.as_ref(), error);
         })?;
         let request = self.admission.register(connection, request, &send, self.context.now());
-        if !self.handle_duplicate(request, &send) {
-            match self.missing_resource(&request, &send) {
-                Some(resource) => self.block_send(request, send, resource),
-                None => self.accept_original(request, send),
-            }
+        // A resent message needs no quota, because its original has been charged.
+        if self.handle_duplicate(request, &send) {
+            return Ok(());
+        }
+        if let Err(error) = self.check_job(connection, &send.message) {
+            self.reject_send(request, &send, &error);
+            return Ok(());
+        }
+        match self.missing_resource(&request, &send) {
+            Some(resource) => self.block_send(request, send, resource),
+            None => self.accept_original(request, send),
         }
         Ok(())
+    }
+
+    fn prepare_send(
+        &mut self,
+        connection: ConnectionKey,
+        message: &mut Arc<Message>,
+    ) -> Result<(), ProviderError> {
+        self.divert_if_scheduled(connection, message)?;
+        self.create_for_send(connection, message.headers().destination.as_ref().ok_or_else(no_destination)?)
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
@@ -139,9 +155,10 @@ impl Machine {
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
         let (message, used_before) = (send.message, self.cache.used());
         let routed = self.route_send(Arc::clone(&message), request.connection);
-        let Some((routed, id)) = routed.zip(message.headers().message_id.as_ref()).expected() else {
+        let Some((mut routed, id)) = routed.zip(message.headers().message_id.as_ref()).expected() else {
             return self.confirm(request.id, Err(no_destination()));
         };
+        routed.charge = self.charge_job(request.connection, &message);
         if let Some(key) = send.transaction.map(|id| transaction_key(request.connection, &id)) {
             let Some(transaction) = self.transactions.get_mut(&key).expected() else {
                 self.cache.release_routed(routed);
@@ -188,7 +205,7 @@ impl Machine {
 
     pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
         let _usage = self.destinations.add_incoming(target);
-        RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), _usage }
+        RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), charge: None, _usage }
     }
 
     pub(super) fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
@@ -260,7 +277,14 @@ impl Machine {
             self.enqueue(queue, copy, reason);
         }
         match routed.target {
-            Target::Queue(queue) => self.enqueue(queue, routed.message, reason),
+            Target::Queue(queue) => {
+                self.enqueue(queue, routed.message, reason);
+                if let Some(charge) = routed.charge
+                    && let Some(jobs) = self.destinations.queue_mut(queue).and_then(Queue::job_ids_mut)
+                {
+                    jobs.charge_newest(*charge);
+                }
+            }
             Target::Topic(_) => {
                 for queue in subscribers {
                     self.enqueue(queue, Arc::clone(&routed.message), reason);

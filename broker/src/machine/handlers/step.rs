@@ -2,6 +2,7 @@
 
 use corriere_core::Timestamp;
 use corriere_core::provider::{Cause, Command, Confirmation, ProviderError};
+use corriere_core::quota::Resource;
 
 use crate::internal;
 use crate::machine::advisories::{self, EndpointKey};
@@ -135,6 +136,7 @@ impl Machine {
         match input {
             Input::Connect { connection, identity, client_id, peer } => {
                 self.clients.connect(connection, identity, client_id, peer, self.context.now());
+                self.charge_recovered_durables(connection);
                 self.advise_connection(connection, true);
             }
             Input::Command { connection, request_id: request, command } => {
@@ -214,7 +216,8 @@ impl Machine {
                 return Ok(Reply::Deferred);
             }
             Command::Begin { transaction } => {
-                self.transactions.begin(connection, store_id, transaction)?;
+                let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
+                self.transactions.begin(connection, store_id, transaction, charge)?;
             }
             Command::SetRollbackOnly { transaction, reason } => {
                 self.fail_active_transaction(connection, Some(&transaction), &reason);

@@ -41,6 +41,7 @@ impl Machine {
             SubscriptionKind::SharedDurable(name) => Some(SubscriptionName::shared(name)),
             SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
         };
+        let charge = self.charge_consumer(connection, subscribe)?;
         let queues = match durable_name {
             Some(name) => {
                 let name = self.durables.stored_name(&name).clone();
@@ -49,7 +50,7 @@ impl Machine {
             None if destination.is_topic() => BTreeSet::from([self.join_non_durable(connection, subscribe)?]),
             None => self.destinations.bind_consumer(key, destination),
         };
-        self.clients.add_consumer(Consumer::new(key, subscribe))?;
+        self.clients.add_consumer(Consumer::new(key, subscribe, charge))?;
         queues.into_iter().for_each(|queue| self.attach(key, queue));
         if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
@@ -156,6 +157,7 @@ impl Machine {
                 self.check_inactive(&name)
                     .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
+                let charge = self.charge_durable(consumer.0, &name, subscribe)?;
                 let queue = self.durables.create(
                     &name,
                     topic,
@@ -164,6 +166,9 @@ impl Machine {
                     &mut self.destinations,
                 );
                 let queue = queue.expected().ok_or(ProviderError::ConnectionLost)?;
+                if let Some(charge) = charge {
+                    self.destinations.set_charge(Target::Queue(queue), charge);
+                }
                 let (subscription, topic) = (name.clone(), topic.clone());
                 self.writes.record(StoreOperation::CreateSubscription {
                     subscription,

@@ -3,16 +3,23 @@
 //! - Any connection can send to a temporary destination. Only the connection that created the destination can
 //!   consume from it, browse it or delete it.
 //! - Messages in a temporary destination are never persisted or dead-lettered. They are discarded when the
-//!   destination is deleted.
+//!   destination is deleted, and so are the messages that are scheduled for it.
 //! - A transacted send to a deleted temporary destination does not cause a rollback. As in ActiveMQ, the
 //!   transaction commits without that message.
 
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, DiscardReason};
+use corriere_core::quota::Resource;
+use corriere_core::{Destination, DiscardReason, Timestamp};
 
+use crate::internal;
 use crate::machine::errors::{invalid_destination, missing_temporary};
-use crate::machine::ids::ConnectionKey;
+use crate::machine::ids::{ConnectionKey, QueueKey, Target};
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::store::StoreOperation;
+
+/// How often the broker tries to delete scheduled messages that a transaction or a store write refers to.
+const DELETION_RETRY_MILLIS: u64 = 1_000;
 
 impl Machine {
     pub(super) fn create_temporary(
@@ -33,7 +40,8 @@ impl Machine {
         if self.destinations.find(destination).is_some() {
             return Err(ProviderError::AlreadyExists { resource: destination.to_string() });
         }
-        self.destinations.create_temporary(destination, owner);
+        let charge = self.clients.charge(owner, Resource::TemporaryDestinations, 0)?;
+        self.destinations.create_temporary(destination, owner, charge);
         self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
         Ok(())
     }
@@ -68,6 +76,24 @@ impl Machine {
             if let Some(transaction) = self.cancel_blocked_send(number, missing_temporary(destination)) {
                 self.advance_transaction(&transaction);
             }
+        }
+        if let Ok(jobs) = internal::job_queue(destination)
+            && let Some(Target::Queue(jobs)) = self.destinations.find(&jobs)
+        {
+            self.schedule_queue(jobs);
+        }
+    }
+
+    /// Deletes the job queue `key`, whose temporary destination has been deleted or has not survived a restart.
+    pub(super) fn delete_orphaned_jobs(&mut self, key: QueueKey) {
+        if self.reason_in_use(Target::Queue(key)).is_some() {
+            // Rounding lets repeated attempts share one timer.
+            let retry = Timestamp((self.context.now().0 + 1).next_multiple_of(DELETION_RETRY_MILLIS));
+            self.timers.insert(retry, Timer::ResumeDispatch(key));
+        } else if let Some(jobs) = self.destinations.name(Target::Queue(key)).cloned() {
+            self.delete_queue(key, DiscardReason::TemporaryDeleted);
+            self.destinations.remove(&jobs);
+            self.writes.record(StoreOperation::RemoveQueue(jobs));
         }
     }
 

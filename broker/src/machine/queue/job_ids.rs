@@ -8,7 +8,9 @@
 use std::collections::BTreeSet;
 
 use corriere_core::message::Priority;
+use corriere_core::quota::Charge;
 
+use super::job_charges::JobCharges;
 use crate::machine::ids::Position;
 
 /// The number of low bits of a position's sequence number that the index keeps.
@@ -26,6 +28,7 @@ pub(crate) struct JobIds {
     last_sequence: u64,
     /// The keys of the recovered pages whose jobs have not been indexed yet.
     unread_pages: BTreeSet<Position>,
+    pub(crate) charges: JobCharges,
 }
 
 impl JobIds {
@@ -36,6 +39,16 @@ impl JobIds {
 
     pub(super) fn remove(&mut self, key: u32, position: Position) {
         self.jobs.remove(&pack(key, position));
+        self.charges.remove(position.sequence());
+    }
+
+    pub(crate) fn contains(&self, key: u32, position: Position) -> bool {
+        self.jobs.contains(&pack(key, position))
+    }
+
+    /// Keeps `charge` until the job that was enqueued last is removed.
+    pub(crate) fn charge_newest(&mut self, charge: Charge) {
+        self.charges.insert(self.last_sequence, charge);
     }
 
     /// Returns the positions at which a job with the hash `key` may be. Some of them may be vacant.

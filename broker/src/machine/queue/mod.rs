@@ -8,6 +8,7 @@ mod cursor;
 mod dispatcher;
 mod entry;
 mod groups;
+mod job_charges;
 mod job_ids;
 mod last_values;
 mod pages;

@@ -15,6 +15,7 @@ pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
     Ok(Network::new(NetworkOptions {
         max_connections: config.max_connections.map_or(default.max_connections, |maximum| maximum as usize),
         allow_anonymous: config.allow_anonymous,
+        quotas: config.quotas.as_ref().map(|quotas| quotas.value.clone()).unwrap_or_default(),
         #[cfg(feature = "security")]
         security: security(config)?,
         #[cfg(feature = "tls")]

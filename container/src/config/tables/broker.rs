@@ -52,6 +52,7 @@ static SCHEMA: TableSchema = TableSchema {
         network::PERMISSIONS,
         network::TEMPORARY_DESTINATION_GROUPS,
         network::XA_GROUPS,
+        super::quotas::QUOTAS,
         network::TLS,
         KeySchema::new(
             "preset",

@@ -16,6 +16,7 @@ mod network;
 mod policies;
 mod preset;
 mod queue_or_topic;
+mod quotas;
 mod redelivery;
 mod store;
 mod templates;

@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use config::Value;
 use corriere_core::DestinationPattern;
+use corriere_core::quota::Quotas;
 
 use super::queue_or_topic::pattern;
 use crate::config::reader::TableReader;
@@ -136,6 +137,8 @@ pub struct NetworkConfig {
     pub temporary_destination_groups: Option<Setting<Vec<String>>>,
     /// The groups that may use XA transactions.
     pub xa_groups: Option<Setting<Vec<String>>>,
+    /// The `[broker.quotas]` table.
+    pub quotas: Option<Setting<Quotas>>,
     /// The `[broker.tls]` table.
     pub tls: Option<Setting<TlsConfig>>,
 }
@@ -200,6 +203,10 @@ impl NetworkConfig {
             permissions: permissions(broker),
             temporary_destination_groups: broker.setting("temporary_destination_groups", value::strings),
             xa_groups: broker.setting("xa_groups", value::strings),
+            quotas: broker.table("quotas").map(|table| Setting {
+                value: super::quotas::read(&table),
+                location: table.table_location(),
+            }),
             tls: broker.table("tls").map(|table| Setting {
                 value: TlsConfig {
                     certificate: table.value("certificate", file),
@@ -212,13 +219,14 @@ impl NetworkConfig {
     }
 
     /// Returns the place where the configuration first restricts access, for use in error messages. Checks
-    /// the permission rules, then `temporary_destination_groups`, then `xa_groups`. Returns `None` if none of
-    /// them is configured.
+    /// the permission rules, then `temporary_destination_groups`, then `xa_groups`, then the quotas of groups.
+    /// Returns `None` if none of them is configured.
     #[cfg(feature = "embedded")]
     pub(crate) fn restriction_location(&self) -> Option<&crate::config::Location> {
         let rule = self.permissions.first().map(|rule| &rule.pattern.location);
         let groups = self.temporary_destination_groups.as_ref().or(self.xa_groups.as_ref());
-        rule.or(groups.map(|groups| &groups.location))
+        let quotas = self.quotas.as_ref().filter(|quotas| !quotas.value.groups.is_empty());
+        rule.or(groups.map(|groups| &groups.location)).or(quotas.map(|quotas| &quotas.location))
     }
 
     /// Adds an error to `problems` for each configured key that requires a disabled Cargo feature.

@@ -2,6 +2,7 @@
 
 mod authentication;
 mod permissions;
+mod quotas;
 mod routing;
 mod tls;
 

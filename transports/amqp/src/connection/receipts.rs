@@ -9,13 +9,14 @@ use futures_util::stream::FuturesUnordered;
 
 use super::producer::IncomingDelivery;
 use super::session::Delivery;
-use super::transactions::Transaction;
+use super::transactions::{Transaction, TransactionNumber};
 use crate::error::{Error, Result};
 
 /// A client operation that is waiting for the provider to complete a command.
 pub(super) enum Operation {
     /// A send, with the size of its message in bytes.
     Send(IncomingDelivery, usize),
+    Declare(IncomingDelivery, TransactionNumber),
     Commit(IncomingDelivery, Transaction),
     /// The client's outcome for a delivery, such as `accepted`. The client is waiting for the broker to
     /// confirm it.

@@ -108,6 +108,7 @@ impl AuthorizedConnection {
                 self.principal.check(Permission::Admin, destination)
             }
             Command::CreateTemporary { destination } if self.may_create_temporary => {
+                self.check_temporary_use()?;
                 self.claim_temporary(destination)
             }
             Command::CreateTemporary { .. } => Err(self
@@ -196,6 +197,15 @@ impl AuthorizedConnection {
         }
     }
 
+    /// No rule covers temporary destinations, so they would let a user without permissions make the broker hold
+    /// consumers, schedules and messages.
+    fn check_temporary_use(&self) -> Result<(), AccessDenied> {
+        if self.principal.has_any_permission() {
+            return Ok(());
+        }
+        Err(self.principal.denial("has no permissions, and so may not use temporary destinations"))
+    }
+
     fn check_write(&self, destination: &Destination) -> Result<(), AccessDenied> {
         if self.principal.is_admin() {
             return Ok(());
@@ -203,6 +213,9 @@ impl AuthorizedConnection {
         let (version, mut last_written) = (self.principal.version(), self.last_written.lock());
         if !matches!(&*last_written, Some((checked, last)) if *checked == version && last == destination) {
             self.principal.check(Permission::Write, destination)?;
+            if destination.is_temporary() {
+                self.check_temporary_use()?;
+            }
             *last_written = Some((version, destination.clone()));
         }
         Ok(())

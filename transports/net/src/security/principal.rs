@@ -120,8 +120,8 @@ impl Principal {
         self.is_admin() || (!self.is_revoked() && self.groups.iter().any(|group| group == MONITORS))
     }
 
-    /// Returns whether the principal has `permission` on `destination`. Every principal may send to a
-    /// temporary destination, so that services can reply to requests.
+    /// Returns whether the principal has `permission` on `destination`. Sending to a temporary
+    /// destination needs no rule, so that services can reply to requests.
     ///
     /// A wildcard or composite destination requires the permission on every destination that it can include.
     /// The consumer queue of a virtual topic also requires read permission on the topic.
@@ -176,7 +176,15 @@ impl Principal {
         AccessDenied { user: self.to_string(), reason: reason.to_string() }
     }
 
-    pub(super) fn is_in(&self, groups: &[String]) -> bool {
+    /// Returns whether the principal has any permission on any destination.
+    pub(super) fn has_any_permission(&self) -> bool {
+        let grants =
+            |rule: &Rule| self.is_in(&rule.read) || self.is_in(&rule.write) || self.is_in(&rule.admin);
+        let rules = self.rules.sorted();
+        self.is_admin() || rules.is_empty() || rules.iter().any(grants)
+    }
+
+    pub(crate) fn is_in(&self, groups: &[String]) -> bool {
         groups.iter().any(|group| self.groups.contains(group) || (group == ALL_USERS && self.user.is_some()))
     }
 

@@ -19,6 +19,11 @@ use crate::codec::structures::{self as wire, DestinationOperation};
 
 const TEMP_QUEUE_ADVISORY: &str = "ActiveMQ.Advisory.TempQueue";
 const TEMP_TOPIC_ADVISORY: &str = "ActiveMQ.Advisory.TempTopic";
+/// The maximum number of unacknowledged advisories for existing destinations. It is the prefetch size of the
+/// advisory consumer in ActiveMQ's clients, which acknowledge when three quarters of it are used.
+const ANNOUNCEMENT_WINDOW: usize = 1_000;
+/// The maximum number of advisory consumers on a connection. A client needs one.
+pub(super) const MAX_CONSUMERS: usize = 8;
 
 /// The kinds of temporary destination that an advisory consumer watches.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -62,33 +67,72 @@ pub(super) struct Advisory {
 }
 
 /// Tracks a connection's advisory consumers and the existing temporary destinations.
+///
+/// A new consumer learns of the existing destinations in batches, as it acknowledges them. Otherwise the responses
+/// to the client's first requests would wait behind an advisory for each destination.
 #[derive(Debug, Default)]
 pub(super) struct AdvisoryConsumers {
-    consumers: Vec<(wire::ConsumerId, AdvisoryInterest)>,
+    consumers: Vec<AdvisoryConsumer>,
     known: BTreeSet<Destination>,
 }
 
+#[derive(Debug)]
+struct AdvisoryConsumer {
+    id: wire::ConsumerId,
+    interest: AdvisoryInterest,
+    /// The first existing destination that has not been announced, or `None` once all have been.
+    next_existing: Option<Destination>,
+}
+
+impl AdvisoryConsumer {
+    fn advisory(&self, destination: &Destination, exists: bool) -> Advisory {
+        Advisory { consumer: self.id.clone(), destination: destination.clone(), exists }
+    }
+}
+
 impl AdvisoryConsumers {
-    /// Adds a consumer. Returns the advisories that announce the existing temporary destinations to the new
-    /// consumer.
+    pub(super) fn is_full(&self) -> bool {
+        self.consumers.len() >= MAX_CONSUMERS
+    }
+
+    /// Adds a consumer. Returns the first advisories for the existing temporary destinations.
     pub(super) fn add(&mut self, consumer: &wire::ConsumerId, interest: AdvisoryInterest) -> Vec<Advisory> {
-        self.consumers.push((consumer.clone(), interest));
-        let existing = self.known.iter().filter(|destination| interest.matches(destination));
-        existing
-            .map(|destination| Advisory {
-                consumer: consumer.clone(),
-                destination: destination.clone(),
-                exists: true,
-            })
-            .collect()
+        let next_existing = self.known.first().cloned();
+        self.consumers.push(AdvisoryConsumer { id: consumer.clone(), interest, next_existing });
+        self.announce_existing(consumer, ANNOUNCEMENT_WINDOW)
+    }
+
+    /// Returns up to `count` further advisories for the destinations that existed before `consumer`.
+    pub(super) fn announce_existing(&mut self, consumer: &wire::ConsumerId, count: usize) -> Vec<Advisory> {
+        let Some(consumer) = self.consumers.iter_mut().find(|it| it.id == *consumer) else {
+            return Vec::new();
+        };
+        let Some(first) = consumer.next_existing.take() else { return Vec::new() };
+        let interest = consumer.interest;
+        let mut remaining = self.known.range(first..).filter(|it| interest.matches(it));
+        let batch = remaining.by_ref().take(count.min(ANNOUNCEMENT_WINDOW));
+        let advisories = batch.map(|destination| consumer.advisory(destination, true)).collect();
+        consumer.next_existing = remaining.next().cloned();
+        advisories
+    }
+
+    /// Returns the advisories that cannot wait for their batch, because the client is about to receive a message
+    /// with the reply destination `reply_to`.
+    pub(super) fn announce_early(&self, reply_to: &Destination) -> Vec<Advisory> {
+        let is_unaware = |consumer: &&AdvisoryConsumer| {
+            consumer.next_existing.as_ref().is_some_and(|next| next <= reply_to)
+                && consumer.interest.matches(reply_to)
+                && self.known.contains(reply_to)
+        };
+        self.consumers.iter().filter(is_unaware).map(|consumer| consumer.advisory(reply_to, true)).collect()
     }
 
     pub(super) fn contains(&self, consumer: &wire::ConsumerId) -> bool {
-        self.consumers.iter().any(|(known, _)| known == consumer)
+        self.consumers.iter().any(|known| known.id == *consumer)
     }
 
     pub(super) fn retain(&mut self, mut keep: impl FnMut(&wire::ConsumerId) -> bool) {
-        self.consumers.retain(|(consumer, _)| keep(consumer));
+        self.consumers.retain(|consumer| keep(&consumer.id));
     }
 
     /// Records that a temporary destination was created or deleted, and returns an advisory for each
@@ -96,15 +140,8 @@ impl AdvisoryConsumers {
     pub(super) fn change(&mut self, destination: &Destination, exists: bool) -> Vec<Advisory> {
         let is_new =
             if exists { self.known.insert(destination.clone()) } else { self.known.remove(destination) };
-        let recipients =
-            self.consumers.iter().filter(|(_, interest)| is_new && interest.matches(destination));
-        recipients
-            .map(|(consumer, _)| Advisory {
-                consumer: consumer.clone(),
-                destination: destination.clone(),
-                exists,
-            })
-            .collect()
+        let recipients = self.consumers.iter().filter(|it| is_new && it.interest.matches(destination));
+        recipients.map(|consumer| consumer.advisory(destination, exists)).collect()
     }
 }
 

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use corriere_core::provider::{Confirmation, ProviderError, Receipt};
-use corriere_core::{Destination, SubscriptionId, TransactionId};
+use corriere_core::{Destination, SessionId, SubscriptionId, TransactionId};
 
 use super::advisories::AdvisoryInterest;
 use super::limits::MemoryUsage;
@@ -25,6 +25,10 @@ pub(super) struct Responder {
 pub(super) enum PendingAction {
     /// Sends the command's result to the client.
     Respond(Responder),
+    /// Responds to a `SessionInfo` command. If the provider failed to open the session, also removes it.
+    SessionOpened { number: i64, session: SessionId, responder: Responder },
+    /// Responds to the start of a local transaction. If the provider refused the transaction, also removes it.
+    TransactionBegun { transaction: TransactionId, responder: Responder },
     /// Responds to a `ProducerInfo` command. If the provider failed to open the producer, also removes the
     /// producer from the connection.
     ProducerOpened { key: (i64, i64), responder: Responder },

@@ -388,6 +388,18 @@ impl Connection {
         }
         match action {
             PendingAction::Respond(responder) => self.respond(responder, outcome),
+            PendingAction::SessionOpened { number, session, responder } => {
+                if outcome.is_err() && self.sessions.get(&number) == Some(&session) {
+                    self.sessions.remove(&number);
+                }
+                self.respond(responder, outcome);
+            }
+            PendingAction::TransactionBegun { transaction, responder } => {
+                if outcome.is_err() {
+                    self.finish_transaction(&transaction, false);
+                }
+                self.respond(responder, outcome);
+            }
             PendingAction::ProducerOpened { key, responder } => {
                 self.on_producer_opened(key, responder, outcome);
             }

@@ -302,6 +302,9 @@ impl DeliverySink for Deliveries {
         for dispatch in batch {
             // The consumer was removed. The provider requeues its deliveries.
             let Some(consumer) = state.consumers.get_mut(&dispatch.subscription) else { continue };
+            if let Some(reply_to) = &dispatch.message.headers().reply_to {
+                self.send_advisories(state.advisory_consumers.announce_early(reply_to));
+            }
             state.last_sequence += 1;
             consumer.unacked.record(&dispatch, state.last_sequence);
             consumer.pulls.on_delivery();

@@ -51,6 +51,9 @@ pub(super) fn to_provider_error(
     {
         return error;
     }
+    if let Some(reason) = reason.strip_prefix(ProviderError::QUOTA_PREFIX) {
+        return ProviderError::QuotaExceeded { reason: reason.to_owned() };
+    }
     match (kind, context) {
         _ if &*class == STOPPED => ProviderError::Stopped { broker: peer.to_owned(), reason },
         (Some(JavaException::Security | JavaException::JmsSecurity), _) => ProviderError::Security { reason },

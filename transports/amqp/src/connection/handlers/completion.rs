@@ -22,6 +22,7 @@ impl Connection {
         let result = Error::unless_fatal(result)?;
         match operation {
             Operation::Send(delivery, _) => self.finish_incoming(delivery, result),
+            Operation::Declare(delivery, number) => self.finish_declare(delivery, number, result),
             Operation::Commit(delivery, transaction) => self.finish_commit(delivery, transaction, result),
             Operation::Settle(delivery, outcome) => {
                 result.and_then(|()| self.confirm_outcome(delivery, outcome))

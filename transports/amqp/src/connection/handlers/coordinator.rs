@@ -53,11 +53,8 @@ impl Connection {
         let result = match Request::parse(message) {
             Ok(Request::Declare) => match self.transactions.declare(delivery.producer) {
                 Ok(number) => {
-                    self.upstream.submit_oneway(Command::Begin { transaction: number.id() });
-                    return self.settle_incoming(
-                        delivery,
-                        Outcome::Declared(Declared { txn_id: number.to_binary() }),
-                    );
+                    let receipt = self.upstream.submit(Command::Begin { transaction: number.id() });
+                    return self.track(Operation::Declare(delivery, number), receipt);
                 }
                 Err(error) => Err(error),
             },
@@ -71,6 +68,19 @@ impl Connection {
             Err(error) => Err(error),
         };
         self.finish_incoming(delivery, result)
+    }
+
+    pub(super) fn finish_declare(
+        &mut self,
+        request: IncomingDelivery,
+        number: TransactionNumber,
+        result: Result<()>,
+    ) -> Result<()> {
+        if result.is_err() {
+            drop(self.transactions.remove(number));
+            return self.finish_incoming(request, result);
+        }
+        self.settle_incoming(request, Outcome::Declared(Declared { txn_id: number.to_binary() }))
     }
 
     fn commit(

@@ -38,7 +38,13 @@ impl Connection {
         let id = &ack.consumer_id;
         let Some(&subscription) = self.consumers.get(&(id.session_id, id.value)) else {
             // Advisory consumers have no provider subscription.
-            if !self.deliveries.lock().advisory_consumers.contains(id) {
+            let mut state = self.deliveries.lock();
+            if state.advisory_consumers.contains(id) {
+                let count = usize::try_from(ack.message_count).unwrap_or(0).max(1);
+                self.deliveries.send_advisories(state.advisory_consumers.announce_existing(id, count));
+                drop(state);
+            } else {
+                drop(state);
                 tracing::debug!(peer = %self.peer, consumer = %id, "received ack for unknown consumer");
                 self.fail_transaction_on_unknown_ack(ack, transaction.as_ref());
             }

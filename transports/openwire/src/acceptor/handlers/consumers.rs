@@ -9,7 +9,7 @@ use tokio::time::Instant;
 
 use super::commands::DEFAULT_SESSION;
 use super::{Connection, PendingAction, Rejection, Responder};
-use crate::acceptor::advisories::AdvisoryInterest;
+use crate::acceptor::advisories::{AdvisoryInterest, MAX_CONSUMERS};
 use crate::acceptor::consumer_info::{self, durable_name, prefetch};
 use crate::acceptor::deliveries::Consumer;
 use crate::acceptor::pulls::{CreditAction, Request};
@@ -195,6 +195,10 @@ impl Connection {
         responder: Responder,
         outcome: Result<(), ProviderError>,
     ) {
+        if self.deliveries.lock().advisory_consumers.is_full() {
+            let reason = format!("a connection can have at most {MAX_CONSUMERS} advisory consumers");
+            return self.respond_error(responder, Rejection::new(JavaException::ResourceAllocation, reason));
+        }
         let is_watching = outcome.is_ok();
         // Clients subscribe to advisories automatically, so do not fail them just because the provider has no
         // temporary destinations.

@@ -25,7 +25,7 @@ impl Connection {
         self.sessions.insert(id.value, session);
         self.submit(
             Command::OpenSession { session, mode: AcknowledgeMode::Client },
-            PendingAction::Respond(responder),
+            PendingAction::SessionOpened { number: id.value, session, responder },
         )
     }
 

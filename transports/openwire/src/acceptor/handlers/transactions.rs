@@ -30,7 +30,8 @@ impl Connection {
                     self.respond_ok(responder);
                     return Ok(());
                 }
-                self.submit(Command::Begin { transaction }, PendingAction::Respond(responder))
+                let command = Command::Begin { transaction: transaction.clone() };
+                self.submit(command, PendingAction::TransactionBegun { transaction, responder })
             }
             TransactionOperation::CommitOnePhase => {
                 self.transactions.mark_ending(&transaction);

@@ -1,0 +1,190 @@
+//! Charges what a remote client creates to its quota account. In-process clients have no account.
+//!
+//! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
+//! [`weight`].
+
+use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
+use corriere_core::quota::{Account, Charge, Ledger, Resource};
+use corriere_core::{Destination, Message};
+
+use crate::internal;
+use crate::machine::errors::Expected;
+use crate::machine::footprint::{self, MATCH_BYTES, weight};
+use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target};
+use crate::machine::queue::Queue;
+use crate::machine::scheduler::job;
+use crate::machine::state::Machine;
+use crate::store::SubscriptionName;
+
+impl Machine {
+    /// Creates and charges the destinations that a send to `destination` needs.
+    pub(super) fn create_for_send(
+        &mut self,
+        connection: ConnectionKey,
+        destination: &Destination,
+    ) -> Result<(), ProviderError> {
+        let is_job = internal::is_job_queue(destination);
+        if !is_job && destination.is_physical() && self.destinations.find(destination).is_some() {
+            return Ok(());
+        }
+        // The delivery of a scheduled message has no sender who could pay for its target.
+        let target = internal::job_target(destination);
+        self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
+    }
+
+    /// Creates and charges those of `destinations` that do not exist: all of them or none.
+    fn create_charged(
+        &mut self,
+        connection: ConnectionKey,
+        destinations: impl Iterator<Item = Destination>,
+    ) -> Result<(), ProviderError> {
+        let Some(account) = self.clients.account(connection) else { return Ok(()) };
+        let missing: Vec<_> = destinations
+            .filter(|it| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none())
+            .collect();
+        if missing.is_empty() {
+            return Ok(());
+        }
+        account.check(Resource::Destinations, missing.len() as u64)?;
+        for destination in &missing {
+            if let Some(target) = self.destinations.find_or_create(destination).expected() {
+                self.destinations.set_charge(target, account.charge_unchecked(Resource::Destinations, 1));
+            }
+        }
+        Ok(())
+    }
+
+    /// Fails if `message` is a scheduled message for which its sender has no quota left. The message is charged
+    /// only once flow control has admitted it.
+    pub(super) fn check_job(
+        &self,
+        connection: ConnectionKey,
+        message: &Message,
+    ) -> Result<(), ProviderError> {
+        match self.job_payer(connection, message) {
+            Some(account) => account.check(Resource::Schedules, weight(message.size())),
+            None => Ok(()),
+        }
+    }
+
+    pub(super) fn charge_job(&self, connection: ConnectionKey, message: &Message) -> Option<Box<Charge>> {
+        let account = self.job_payer(connection, message)?;
+        Some(Box::new(account.charge_unchecked(Resource::Schedules, weight(message.size()))))
+    }
+
+    fn job_payer(&self, connection: ConnectionKey, message: &Message) -> Option<&Account> {
+        if !internal::is_job_queue(message.headers().destination.as_ref()?) {
+            return None;
+        }
+        self.clients.account(connection)
+    }
+
+    /// Charges a browsed scheduled message to the user who sent it, unless it has gone or is charged already.
+    pub(crate) fn charge_recovered_job(&mut self, ledger: &Ledger, location: Location, message: &Message) {
+        let at = location.at;
+        if let Some(user) = job::owner(message)
+            && let Some(id) = job::id(message)
+            && let Some(ids) = self.destinations.queue_mut(at.queue).and_then(Queue::job_ids_mut)
+            && ids.contains(job::key(&id), at.position)
+        {
+            let charge = ledger.account(user).charge_unchecked(Resource::Schedules, weight(message.size()));
+            ids.charges.insert(at.position.sequence(), charge);
+        }
+    }
+
+    /// Returns the charge for a new consumer. Also creates and charges the destinations that the consumer names.
+    pub(super) fn charge_consumer(
+        &mut self,
+        connection: ConnectionKey,
+        subscribe: &Subscribe,
+    ) -> Result<Option<(Charge, usize)>, ProviderError> {
+        let Some(account) = self.clients.account(connection) else { return Ok(None) };
+        let destination = &subscribe.destination;
+        if has_consumer_group(destination) {
+            account.check(Resource::Destinations, 0)?;
+        }
+        let bytes = footprint::of_subscription(subscribe)
+            + self.destinations.find_all(destination).count() * MATCH_BYTES;
+        let charge = account.charge(Resource::Consumers, weight(bytes))?;
+        // A subscription to a composite topic does not create its members.
+        if destination.is_physical() || !destination.is_topic() {
+            self.create_charged(connection, destination.members())?;
+        }
+        Ok(Some((charge, bytes)))
+    }
+
+    /// Charges a wildcard consumer for a new queue that matches it. Returns `false` after closing a consumer that
+    /// exceeds its quota. Refusing the queue instead would let the consumer obstruct other users.
+    pub(super) fn charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> bool {
+        let Err(error) = self.try_charge_match(key, queue) else { return true };
+        let cause = Cause::failure(error.to_string());
+        let event = Event::SubscriptionEnded { subscription: key.1, error };
+        self.context.effects().notifications.push((key.0, event));
+        self.abort_consumer(key, &cause);
+        false
+    }
+
+    fn try_charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> Result<(), ProviderError> {
+        let Some(consumer) = self.clients.consumer_mut(key).expected() else { return Ok(()) };
+        let Some(queue) = self.destinations.queue(queue).expected() else { return Ok(()) };
+        if consumer.receives_from(queue.key()) {
+            return Ok(());
+        }
+        // The broker creates the queues of a consumer group on behalf of the group's wildcard consumer.
+        let has_caused_queue = queue.usage().charge().is_none()
+            && queue.destination().virtual_topic().is_some()
+            && has_consumer_group(consumer.destination());
+        let Some((charge, bytes)) = &mut consumer.charge else { return Ok(()) };
+        if has_caused_queue {
+            queue.usage().set_charge(charge.account().charge_unchecked(Resource::Destinations, 1));
+            charge.account().check(Resource::Destinations, 0)?;
+        }
+        *bytes += MATCH_BYTES;
+        charge.grow(weight(*bytes) - charge.amount())
+    }
+
+    /// Returns the charge for a durable subscription that is about to be created. The subscription that it
+    /// replaces, if any, does not count against it.
+    pub(super) fn charge_durable(
+        &self,
+        connection: ConnectionKey,
+        name: &SubscriptionName,
+        subscribe: &Subscribe,
+    ) -> Result<Option<Charge>, ProviderError> {
+        let Some(account) = self.clients.account(connection) else { return Ok(None) };
+        let amount = weight(footprint::of_durable(name, &subscribe.destination, subscribe.selector.as_ref()));
+        let replaced = self.durables.get(name).and_then(|it| self.destinations.queue(it.queue));
+        let freed = replaced.and_then(|queue| queue.usage().charge()).map_or(0, Charge::amount);
+        if amount > freed {
+            account.check(Resource::DurableSubscriptions, amount - freed)?;
+        }
+        Ok(Some(account.charge_unchecked(Resource::DurableSubscriptions, amount)))
+    }
+
+    /// Charges a user for the durable subscriptions that were recovered from the store. Acceptors prefix a client
+    /// id and the name of a shared subscription with the user's name, which identifies the owner.
+    pub(super) fn charge_recovered_durables(&self, connection: ConnectionKey) {
+        let Some(account) = self.clients.account(connection) else { return };
+        let Some(user) = account.user() else { return };
+        if account.used(Resource::DurableSubscriptions) > 0 {
+            return;
+        }
+        let prefix = format!("{user}/");
+        let first = SubscriptionName { client_id: prefix.as_str().into(), name: "".into() };
+        let own = self.durables.range(&first, |it| it.client_id.starts_with(&prefix));
+        let first = SubscriptionName { client_id: SHARED_CLIENT_ID.into(), name: prefix.as_str().into() };
+        let shared = self.durables.range(&first, |it| it.is_shared() && it.name.starts_with(&prefix));
+        for (name, key) in own.into_iter().chain(shared) {
+            let Some(topic) = self.destinations.name(Target::Queue(key)).expected() else { continue };
+            let amount = weight(footprint::of_durable(name, topic, self.destinations.durable_selector(key)));
+            let charge = account.charge_unchecked(Resource::DurableSubscriptions, amount);
+            self.destinations.set_charge(Target::Queue(key), charge);
+        }
+    }
+}
+
+/// Returns whether a consumer of `destination` makes the broker create the consumer queues of virtual topics.
+fn has_consumer_group(destination: &Destination) -> bool {
+    let names_group = |name: &str| name.starts_with("Consumer.") && !name.starts_with("Consumer.*.");
+    destination.members().any(|it| it.is_wildcard() && it.virtual_topic().is_some() && names_group(it.name()))
+}

@@ -1,0 +1,250 @@
+//! Tests that the broker charges what a remote client creates, and releases it again.
+
+use std::time::Duration;
+
+use corriere_broker::machine::{ConnectionKey, Input, RequestId};
+use corriere_broker::store::StoreOperation;
+use corriere_core::provider::{
+    AcknowledgeMode, Command, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
+};
+use corriere_core::quota::{Account, Ledger, Quotas, Resource};
+use corriere_core::{
+    ConnectionId, Destination, DestinationKind, Message, ProducerId, Schedule, Selector, SessionId,
+    SubscriptionId, TransactionId,
+};
+
+use crate::harness::*;
+
+const EVE: ConnectionKey = ConnectionKey(100);
+const MINUTE: Duration = Duration::from_secs(60);
+
+/// Connects `eve`, with one session and one producer. `resource` is limited to `limit`.
+fn start(resource: Resource, limit: u64) -> (Harness, Account) {
+    let account =
+        Ledger::new(Quotas { limits: [(resource, limit)].into(), ..Quotas::default() }).account("eve");
+    let mut harness = Harness::new();
+    let peer = RemotePeer {
+        address: ([127, 0, 0, 1], 1).into(),
+        protocol: "test",
+        is_tls: false,
+        verified_user: Some("eve".into()),
+        account: Some(account.clone()),
+    };
+    harness.step(Input::Connect {
+        connection: EVE,
+        identity: ConnectionId::from_peer("ID:connection-100"),
+        client_id: Some("eve/app".into()),
+        peer: Some(Box::new(peer)),
+    });
+    harness.call_ok(EVE, open_session(1));
+    harness.call_ok(EVE, open_producer(1));
+    (harness, account)
+}
+
+fn open_session(number: u64) -> Command {
+    Command::OpenSession { session: SessionId(number), mode: AcknowledgeMode::Client }
+}
+
+fn open_producer(number: u64) -> Command {
+    let (producer, session) = (ProducerId(number), SessionId(1));
+    Command::OpenProducer { producer, session, identity: "ID:test".into(), destination: None }
+}
+
+fn open_consumer(number: u64, destination: &str, customize: impl FnOnce(&mut Subscribe)) -> Command {
+    let mut request =
+        subscribe(SessionId(1), SubscriptionId(number), &destination.parse().unwrap(), window(1));
+    customize(&mut request);
+    Command::OpenSubscription(Box::new(request))
+}
+
+fn close_consumer(number: u64) -> Command {
+    Command::CloseSubscription { subscription: SubscriptionId(number), last_delivered: 0 }
+}
+
+fn scheduled(destination: &Destination, sequence: u64) -> Message {
+    let mut message = message(destination, sequence);
+    Schedule::after(MINUTE).apply_to(&mut message);
+    message
+}
+
+#[track_caller]
+fn assert_exceeds(harness: &mut Harness, command: Command, resource: Resource) {
+    let outcome = harness.call(EVE, command);
+    let setting = format!("`broker.quotas.{}`", resource.key());
+    assert!(
+        matches!(&outcome, Err(ProviderError::QuotaExceeded { reason }) if reason.contains(&setting)),
+        "{outcome:?}"
+    );
+}
+
+#[test]
+fn sessions_producers_and_transactions_share_a_quota() {
+    let (mut harness, eve) = start(Resource::Sessions, 3);
+    harness.begin(EVE, 1);
+    for command in
+        [open_session(2), open_producer(2), Command::Begin { transaction: TransactionId::Local(2) }]
+    {
+        assert_exceeds(&mut harness, command, Resource::Sessions);
+    }
+    harness.commit(EVE, 1);
+    harness.call_ok(EVE, open_producer(2));
+    harness.call_ok(EVE, Command::CloseProducer { producer: ProducerId(2) });
+    harness.begin(EVE, 2);
+    harness.step(Input::Disconnected { connection: EVE });
+    assert_eq!(eve.used(Resource::Sessions), 0);
+}
+
+#[test]
+fn consumers_and_browsers_are_charged_by_size() {
+    let (mut harness, eve) = start(Resource::Consumers, 2);
+    let selector = Selector::parse(&["a = 1"; 100].join(" OR ")).ok();
+    for large in [
+        open_consumer(50, &format!("topic://{}>", ".".repeat(1_000)), |_| ()),
+        open_consumer(50, "a,b,c,d,e,f,g,h,i,j,k,l,m,n,o,p", |_| ()),
+        open_consumer(50, "q", |it| it.selector = selector),
+    ] {
+        assert_exceeds(&mut harness, large, Resource::Consumers);
+    }
+    assert!(harness.machine.destinations().is_empty());
+    harness.browser(EVE, &queue("q"));
+    harness.call_ok(EVE, open_consumer(50, "orders.>", |_| ()));
+    assert_exceeds(&mut harness, open_consumer(51, "q", |_| ()), Resource::Consumers);
+    harness.call_ok(EVE, close_consumer(50));
+    harness.call_ok(EVE, open_consumer(51, "q", |_| ()));
+    harness.call_ok(EVE, Command::CloseSession { session: SessionId(1) });
+    assert_eq!(eve.used(Resource::Consumers), 0);
+}
+
+#[test]
+fn wildcard_consumer_is_closed_when_new_queues_take_it_over_its_quota() {
+    let (mut harness, eve) = start(Resource::Consumers, 2);
+    harness.call_ok(EVE, open_consumer(1, ">", |_| ()));
+    let other = harness.connect();
+    for number in 1..=20 {
+        harness.call_ok(other, send(message(&queue(&format!("q{number}")), number), None));
+        if number == 10 {
+            assert_eq!(eve.used(Resource::Consumers), 2);
+        }
+    }
+    assert!(
+        matches!(
+            harness.events[..],
+            [(EVE, Event::SubscriptionEnded { error: ProviderError::QuotaExceeded { .. }, .. })]
+        ),
+        "{:?}",
+        harness.events
+    );
+    assert_eq!((eve.used(Resource::Consumers), harness.stats(&queue(">")).pending), (0, 20));
+    assert_exceeds(&mut harness, open_consumer(2, ">", |_| ()), Resource::Consumers);
+}
+
+#[test]
+fn queues_of_a_wildcard_consumer_group_are_charged_to_its_consumer() {
+    let (mut harness, eve) = start(Resource::Destinations, 1);
+    let group = |number| open_consumer(number, "Consumer.g.VirtualTopic.>", |_| ());
+    harness.call_ok(EVE, group(1));
+    let other = harness.connect();
+    for number in 1..=3 {
+        let topic = Destination::topic(&format!("VirtualTopic.t{number}")).unwrap();
+        harness.call_ok(other, send(message(&topic, number), None));
+    }
+    assert_eq!((eve.used(Resource::Destinations), eve.used(Resource::Consumers)), (2, 0));
+    assert_exceeds(&mut harness, group(2), Resource::Destinations);
+}
+
+#[test]
+fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_the_limit() {
+    let (mut harness, eve) = start(Resource::DurableSubscriptions, 1);
+    let durable = |number, topic, name: &str| {
+        open_consumer(number, topic, |it| it.kind = SubscriptionKind::Durable(name.into()))
+    };
+    for (number, topic) in [(1, "topic://a"), (2, "topic://a"), (3, "topic://b")] {
+        harness.call_ok(EVE, durable(number, topic, "first"));
+        harness.call_ok(EVE, close_consumer(number));
+        assert_eq!(eve.used(Resource::DurableSubscriptions), 1);
+    }
+    assert_exceeds(&mut harness, durable(4, "topic://a", "second"), Resource::DurableSubscriptions);
+    assert_eq!(eve.used(Resource::Consumers), 0);
+    harness.call_ok(EVE, Command::Unsubscribe { name: "first".into() });
+    harness.call_ok(EVE, durable(4, "topic://a", "second"));
+}
+
+#[test]
+fn created_destination_is_charged_until_it_is_deleted() {
+    let (mut harness, eve) = start(Resource::Destinations, 2);
+    harness.call_ok(EVE, send(message(&queue("a"), 1), None));
+    for command in [
+        send(message(&queue("a,b,topic://c"), 2), None),
+        send(scheduled(&queue("b"), 3), None),
+        open_consumer(1, "b,c", |_| ()),
+    ] {
+        assert_exceeds(&mut harness, command, Resource::Destinations);
+    }
+    assert_eq!(harness.machine.destinations(), [queue("a")]);
+    harness.call_ok(EVE, send(message(&queue("a,b"), 4), None));
+    harness.call_ok(EVE, send(message(&queue("b"), 5), None));
+    harness.step(Input::Disconnected { connection: EVE });
+    assert_eq!(eve.used(Resource::Destinations), 2);
+    harness.step(Input::DeleteDestination { request_id: RequestId(1_000), destination: queue("a") });
+    assert_eq!(eve.used(Resource::Destinations), 1);
+}
+
+#[test]
+fn transaction_does_not_commit_after_a_send_has_exceeded_a_quota() {
+    for (resource, rejected) in [
+        (Resource::Destinations, message(&queue("other"), 2)),
+        (Resource::Schedules, scheduled(&queue("q"), 2)),
+    ] {
+        let (mut harness, _) = start(resource, u64::from(resource == Resource::Destinations));
+        harness.begin(EVE, 1);
+        harness.send_in(EVE, 1, message(&queue("q"), 1));
+        assert_exceeds(&mut harness, send(rejected, Some(TransactionId::Local(1))), resource);
+        let commit = harness.commit(EVE, 1);
+        assert!(matches!(harness.outcome(commit), Some(Err(ProviderError::RolledBack { .. }))));
+        assert_eq!(harness.stats(&queue("q")).pending, 0);
+    }
+}
+
+#[test]
+fn scheduled_message_is_charged_from_its_send_until_its_delivery_or_rollback() {
+    let (mut harness, eve) = start(Resource::Schedules, 2);
+    let q = queue("q");
+    let mut large = scheduled(&q, 1);
+    large.set_property("padding", "x".repeat(10_000)).unwrap();
+    assert_exceeds(&mut harness, send(large, None), Resource::Schedules);
+    let first = send(scheduled(&q, 2), None);
+    harness.call_ok(EVE, first.clone());
+    for transaction in [1, 2] {
+        harness.begin(EVE, transaction);
+        harness.call_ok(EVE, send(scheduled(&q, 10 + transaction), Some(TransactionId::Local(transaction))));
+        assert_exceeds(&mut harness, send(scheduled(&q, 3), None), Resource::Schedules);
+        if transaction == 1 {
+            harness.roll_back(EVE, 1);
+        }
+    }
+    harness.commit(EVE, 2);
+    // A resend after a failover succeeds, and is not charged again.
+    harness.call_ok(EVE, first);
+    assert_eq!(eve.used(Resource::Schedules), 2);
+    harness.advance(MINUTE);
+    assert_eq!((eve.used(Resource::Schedules), harness.stats(&q).pending), (0, 2));
+}
+
+#[test]
+fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
+    let (mut harness, eve) = start(Resource::TemporaryDestinations, 1);
+    let replies = harness.temporary_queue(EVE);
+    let second = Command::CreateTemporary { destination: temporary(DestinationKind::Topic, EVE, 9) };
+    assert_exceeds(&mut harness, second, Resource::TemporaryDestinations);
+    harness.call_ok(EVE, send(scheduled(&replies, 1), None));
+    // An open transaction postpones the deletion of the schedules.
+    let other = harness.connect();
+    harness.begin(other, 1);
+    harness.send_in(other, 1, scheduled(&replies, 2));
+    harness.step(Input::Disconnected { connection: EVE });
+    harness.roll_back(other, 1);
+    harness.advance(Duration::from_secs(1));
+    assert_eq!(Resource::ALL.map(|resource| eve.used(resource)), [0; Resource::ALL.len()]);
+    assert!(harness.machine.schedules().is_empty());
+    assert!(matches!(harness.operations.last(), Some(StoreOperation::RemoveQueue(_))));
+}

@@ -1,0 +1,106 @@
+//! The resources that have a quota, and their limits.
+
+use std::collections::BTreeMap;
+
+/// Something that a client can make the broker hold.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Resource {
+    /// Open connections.
+    Connections,
+    /// Sessions, producers and open transactions together.
+    Sessions,
+    /// Consumers and queue browsers.
+    Consumers,
+    /// Durable subscriptions.
+    DurableSubscriptions,
+    /// The queues and topics that the client has created by using them.
+    Destinations,
+    /// Temporary queues and topics.
+    TemporaryDestinations,
+    /// Scheduled messages.
+    Schedules,
+    /// The bytes that acceptors buffer for the client.
+    BufferedBytes,
+}
+
+impl Resource {
+    /// All resources, in declaration order.
+    pub const ALL: [Self; 8] = [
+        Self::Connections,
+        Self::Sessions,
+        Self::Consumers,
+        Self::DurableSubscriptions,
+        Self::Destinations,
+        Self::TemporaryDestinations,
+        Self::Schedules,
+        Self::BufferedBytes,
+    ];
+
+    /// Returns the resource's key in `[broker.quotas]`.
+    #[must_use]
+    pub const fn key(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Sessions => "sessions",
+            Self::Consumers => "consumers",
+            Self::DurableSubscriptions => "durable_subscriptions",
+            Self::Destinations => "destinations",
+            Self::TemporaryDestinations => "temporary_destinations",
+            Self::Schedules => "schedules",
+            Self::BufferedBytes => "buffered_bytes",
+        }
+    }
+
+    /// Returns the limit that applies unless another is configured.
+    #[must_use]
+    pub const fn default_limit(self) -> u64 {
+        match self {
+            Self::Connections | Self::DurableSubscriptions | Self::TemporaryDestinations => 20_000,
+            Self::Sessions => 200_000,
+            Self::Consumers => 50_000,
+            Self::Destinations => 100_000,
+            Self::Schedules => 5_000_000,
+            Self::BufferedBytes => 256 * 1024 * 1024,
+        }
+    }
+
+    pub(super) fn plural_noun(self) -> &'static str {
+        match self {
+            Self::Connections => "connections",
+            Self::Sessions => "sessions, producers and transactions",
+            Self::Consumers => "consumers",
+            Self::DurableSubscriptions => "durable subscriptions",
+            Self::Destinations => "created destinations",
+            Self::TemporaryDestinations => "temporary destinations",
+            Self::Schedules => "scheduled messages",
+            Self::BufferedBytes => "buffered bytes",
+        }
+    }
+}
+
+/// The configured limits: `[broker.quotas]`.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Quotas {
+    /// The limits for each user. A missing resource has its [`Resource::default_limit`].
+    pub limits: BTreeMap<Resource, u64>,
+    /// The limits that replace `limits` for the members of a group. If several of a user's groups limit a
+    /// resource, the highest limit applies.
+    pub groups: BTreeMap<String, BTreeMap<Resource, u64>>,
+}
+
+/// The limit of each resource in [`Resource::ALL`], and the group that has set it.
+pub(super) type Limits = [(u64, Option<Box<str>>); Resource::ALL.len()];
+
+impl Quotas {
+    pub(super) fn resolve(&self, is_member: impl Fn(&str) -> bool) -> Limits {
+        let groups: Vec<_> = self.groups.iter().filter(|(group, _)| is_member(group)).collect();
+        Resource::ALL.map(|resource| {
+            let overrides =
+                groups.iter().filter_map(|(group, limits)| Some((*limits.get(&resource)?, *group)));
+            match overrides.max() {
+                Some((limit, group)) => (limit, Some(group.as_str().into())),
+                None => (self.limits.get(&resource).copied().unwrap_or(resource.default_limit()), None),
+            }
+        })
+    }
+}
