@@ -173,6 +173,6 @@ pub(crate) fn install_from_conda_forge(workspace: &Workspace, name: &str, packag
     Ok(directory.into())
 }
 
-fn succeeds(command: &Cmd<'_>) -> bool {
+pub(crate) fn succeeds(command: &Cmd<'_>) -> bool {
     command.output().is_ok_and(|output| output.status.success())
 }
