@@ -18,6 +18,7 @@ pub fn nearest<S: AsRef<str>>(name: &str, candidates: impl IntoIterator<Item = S
     }
     candidates
         .into_iter()
+        .filter(|candidate| candidate.as_ref().len() <= 2 * MAX_NAME_BYTES)
         .map(|candidate| (similarity(&name.to_lowercase(), &candidate.as_ref().to_lowercase()), candidate))
         .filter(|(similarity, _)| *similarity > SIMILARITY_THRESHOLD)
         .max_by(|(one, _), (other, _)| one.total_cmp(other))

@@ -5,6 +5,7 @@ use std::collections::VecDeque;
 
 use corriere_core::Timestamp;
 
+use super::budget::WorkBudget;
 use super::ids::{ConsumerKey, QueueKey};
 use super::io::Effects;
 use super::queue::Queue;
@@ -13,6 +14,7 @@ use super::queue::Queue;
 pub(crate) struct StepContext {
     now: Timestamp,
     effects: Effects,
+    budget: WorkBudget,
     /// Queues scheduled for dispatch because a message or consumer credit became available.
     due_queues: VecDeque<QueueKey>,
     /// The consumers and browsers that are scheduled for dispatch. A consumer is scheduled when one of its
@@ -37,6 +39,14 @@ impl StepContext {
 
     pub(crate) fn effects(&mut self) -> &mut Effects {
         &mut self.effects
+    }
+
+    pub(crate) fn budget(&mut self) -> &mut WorkBudget {
+        &mut self.budget
+    }
+
+    pub(crate) fn renew_budget(&mut self) {
+        self.budget = WorkBudget::default();
     }
 
     /// Schedules a queue for dispatch, unless it is already scheduled.

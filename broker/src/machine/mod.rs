@@ -9,6 +9,7 @@
 mod admission;
 mod advisories;
 mod attempts;
+mod budget;
 mod cache;
 mod clients;
 mod context;

@@ -10,7 +10,7 @@ use super::cache::MessageCache;
 use super::clients::Clients;
 use super::context::StepContext;
 use super::continuation::OnStored;
-use super::destinations::{Destinations, DurableSubscriptions, Reaper, RetainedMessages};
+use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
 use super::ids::{ConnectionKey, transaction_key};
 use super::io::BrowsedMessage;
@@ -63,6 +63,7 @@ pub struct Machine {
     pub(super) destinations: Destinations,
     pub(super) durables: DurableSubscriptions,
     pub(super) retained: RetainedMessages,
+    pub(super) publications: Publications,
     pub(super) reaper: Reaper,
     pub(super) admission: Admission,
     pub(super) dedup: DuplicateDetector,
@@ -91,6 +92,7 @@ impl Machine {
             marks: DispatchMarks::default(),
             durables: DurableSubscriptions::default(),
             retained: RetainedMessages::new(config.memory_limit),
+            publications: Publications::default(),
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
             dedup: DuplicateDetector::default(),

@@ -1,10 +1,10 @@
-//! Pending timers, ordered by due time.
+//! Pending timers, ordered by due time, and the work that is waiting for a later step's budget.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use corriere_core::Timestamp;
 
-use super::ids::{ConsumerKey, EntryKey, QueueKey};
+use super::ids::{ConsumerKey, EntryKey, QueueKey, TopicKey};
 
 /// A timed event. Timers with the same due time fire in variant order.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,6 +28,10 @@ pub(crate) enum Timer {
     ResumeDispatch(QueueKey),
     /// Resumes a browser's scan after the scan yielded to other work.
     ResumeBrowse(ConsumerKey),
+    /// Resumes offering a topic's messages to its non-durable subscriptions.
+    ResumePublish(TopicKey),
+    /// Resumes choosing the subscribers of uncommitted messages, so that they can leave memory.
+    ResumeBinding,
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.
@@ -37,25 +41,48 @@ pub(crate) enum Timer {
 }
 
 #[derive(Debug, Default)]
-pub(crate) struct Timers(BTreeSet<(Timestamp, Timer)>);
+pub(crate) struct Timers {
+    timed: BTreeSet<(Timestamp, Timer)>,
+    /// The postponed work in first-in, first-out order, so that expensive work cannot starve the rest.
+    postponed: VecDeque<Timer>,
+    /// The elements of `postponed`.
+    is_postponed: BTreeSet<Timer>,
+}
 
 impl Timers {
     pub(crate) fn insert(&mut self, due: Timestamp, timer: Timer) {
-        self.0.insert((due, timer));
+        self.timed.insert((due, timer));
     }
 
     pub(crate) fn remove(&mut self, due: Timestamp, timer: Timer) {
-        self.0.remove(&(due, timer));
+        self.timed.remove(&(due, timer));
     }
 
     pub(crate) fn next_due(&self) -> Option<Timestamp> {
-        self.0.first().map(|(due, _)| *due)
+        self.timed.first().map(|(due, _)| *due)
     }
 
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<Timer> {
         if self.next_due()? > now {
             return None;
         }
-        self.0.pop_first().map(|(_, timer)| timer)
+        self.timed.pop_first().map(|(_, timer)| timer)
+    }
+
+    /// Fires `timer` in a later step, after the work that was postponed earlier.
+    pub(crate) fn postpone(&mut self, timer: Timer) {
+        if self.is_postponed.insert(timer) {
+            self.postponed.push_back(timer);
+        }
+    }
+
+    pub(crate) fn postponed_count(&self) -> usize {
+        self.postponed.len()
+    }
+
+    pub(crate) fn pop_postponed(&mut self) -> Option<Timer> {
+        let timer = self.postponed.pop_front()?;
+        self.is_postponed.remove(&timer);
+        Some(timer)
     }
 }

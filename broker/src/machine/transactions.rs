@@ -242,6 +242,8 @@ pub(crate) struct Transactions {
     bindable: BTreeSet<TransactionKey>,
     /// The transactions that may hold messages that are only in memory.
     spillable: BTreeSet<TransactionKey>,
+    /// The transactions that were taken out of `bindable` although they have unbound messages.
+    paused: BTreeSet<TransactionKey>,
 }
 
 impl Transactions {
@@ -296,6 +298,7 @@ impl Transactions {
         self.pageable.remove(key);
         self.bindable.remove(key);
         self.spillable.remove(key);
+        self.paused.remove(key);
         self.by_key.remove(key)
     }
 
@@ -512,6 +515,19 @@ impl Transactions {
             self.bindable.remove(key);
         }
         has_visited
+    }
+
+    /// Withholds a transaction from [`Self::next_bindable`] until its next send or [`Self::resume_binding`].
+    pub(crate) fn pause_binding(&mut self, key: &TransactionKey) {
+        self.bindable.remove(key);
+        self.paused.insert(key.clone());
+    }
+
+    pub(crate) fn resume_binding(&mut self) {
+        for key in std::mem::take(&mut self.paused) {
+            self.bindable.insert(key.clone());
+            self.spillable.insert(key);
+        }
     }
 
     /// Calls [`UncommittedSends::spill_next`] for the transaction `key`. Call [`Self::bind_next`] first.

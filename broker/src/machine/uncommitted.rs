@@ -183,6 +183,11 @@ impl UncommittedSends {
         true
     }
 
+    /// Returns the send that [`Self::bind_next`] visits next.
+    pub(crate) fn next_unbound(&self) -> Option<&RoutedMessage> {
+        self.sends.get(self.next_to_bind).map(|send| &send.routed)
+    }
+
     /// Visits the next send, and binds it if it goes to a topic. Returns `false` if all sends have been visited.
     /// `origin` is the publisher's connection.
     pub(crate) fn bind_next(

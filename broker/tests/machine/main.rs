@@ -6,6 +6,7 @@
 mod acknowledgement;
 mod advisories;
 mod backoff;
+mod bounded_work;
 mod browsing;
 mod commands;
 mod dead_letters;

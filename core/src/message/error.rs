@@ -54,6 +54,16 @@ pub enum MessageError {
         /// The rule that the property violates.
         reason: String,
     },
+    /// The broker rejected a message because its headers and properties are too large (`MessageFormatException`).
+    #[error(
+        "headers and properties take {size} bytes, and the limit is {limit}; put large values in the body"
+    )]
+    HeadersTooLarge {
+        /// The size in bytes. Each property counts about 60 bytes in addition to its name and value.
+        size: usize,
+        /// The limit in bytes.
+        limit: usize,
+    },
     /// The next stream item was requested while a `byte[]` item was only partially read
     /// (`MessageFormatException`). Finish reading the `byte[]` with `read_bytes` first.
     #[error("{location} is a partially read byte[]; finish reading it with `read_bytes`")]

@@ -345,6 +345,19 @@ impl Message {
         crate::Destination::parse(name, crate::DestinationKind::Queue).ok()
     }
 
+    /// Returns the size in bytes of the headers and properties that a selector can read, in constant time. Each
+    /// property counts about 60 bytes in addition to its name and value.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn header_size(&self) -> usize {
+        let text = |text: &Option<Arc<str>>| text.as_deref().map_or(0, str::len);
+        self.headers.message_id.as_ref().map_or(0, |id| id.producer.len())
+            + text(&self.headers.preserved_id)
+            + text(&self.headers.correlation_id)
+            + text(&self.headers.message_type)
+            + self.properties.size()
+    }
+
     /// Returns the estimated memory usage in bytes, in constant time.
     #[must_use]
     pub fn size(&self) -> usize {

@@ -38,7 +38,8 @@ pub(super) enum Expr {
     /// A `LIKE` or `NOT LIKE` test. Both operators evaluate to false for a value that is not a string.
     Like {
         field: Field,
-        pattern: Pattern,
+        // Boxed, because the size of `Expr` determines how much stack the parser needs.
+        pattern: Box<Pattern>,
         negated: bool,
     },
     IsNull(Field),

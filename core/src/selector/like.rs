@@ -1,68 +1,142 @@
-//! Pattern matching for the `LIKE` operator in message selectors.
+//! Pattern matching for the `LIKE` operator in message selectors, in time linear in the length of the value.
+
+use std::collections::BTreeMap;
+
+/// The maximum number of characters between two `%` wildcards, if one of them is a `_` wildcard.
+pub(super) const MAX_WILDCARD_CHARS: usize = WORDS * u64::BITS as usize;
+const WORDS: usize = 4;
+
+/// Characters to match, with `None` for the `_` wildcard.
+type Segment = Vec<Option<char>>;
+/// A set of positions in a segment.
+type Positions = [u64; WORDS];
 
 /// A `LIKE` pattern, split into segments at its `%` wildcards.
 ///
 /// The first segment must match at the start of the input, and the last segment at the end. Each middle
 /// segment is matched at its earliest possible position, so no backtracking is needed.
-pub(super) struct Pattern(Vec<Segment>);
+pub(super) struct Pattern {
+    first: Segment,
+    middle: Vec<Needle>,
+    /// `None` if the pattern has no `%` wildcard.
+    last: Option<Segment>,
+}
 
-struct Segment {
-    /// Characters to match, with `None` for the `_` wildcard.
-    characters: Vec<Option<char>>,
-    /// The segment as a plain string, or `None` if it contains a `_` wildcard. A plain string allows a
-    /// linear-time substring search.
-    literal: Option<String>,
+/// A segment that can match anywhere.
+enum Needle {
+    Literal(String),
+    Wildcards(Box<ShiftAnd>),
+}
+
+/// The Shift-And search (Baeza-Yates and Gonnet, 1992), which advances all partial matches at once.
+struct ShiftAnd {
+    length: usize,
+    /// The positions of the `_` wildcards.
+    wildcards: Positions,
+    /// The positions that each character matches, including `wildcards`. Sorted by character.
+    characters: Vec<(char, Positions)>,
 }
 
 impl Pattern {
-    pub(super) fn new(pattern: &str, escape: Option<char>) -> Self {
+    /// Returns `None` if a segment exceeds [`MAX_WILDCARD_CHARS`].
+    pub(super) fn new(pattern: &str, escape: Option<char>) -> Option<Self> {
         let (mut segments, mut current) = (Vec::new(), Vec::new());
         let mut input = pattern.chars().peekable();
         while let Some(c) = input.next() {
             match (c, input.next_if(|next| Some(c) == escape && ['%', '_', c].contains(next))) {
                 (_, Some(escaped)) => current.push(Some(escaped)),
-                ('%', None) => segments.push(Segment::new(std::mem::take(&mut current))),
+                ('%', None) => segments.push(std::mem::take(&mut current)),
                 ('_', None) => current.push(None),
                 (_, None) => current.push(Some(c)),
             }
         }
-        segments.push(Segment::new(current));
-        Self(segments)
+        let mut segments = segments.into_iter();
+        let Some(first) = segments.next() else {
+            return Some(Self { first: current, middle: Vec::new(), last: None });
+        };
+        let middle =
+            segments.filter(|it| !it.is_empty()).map(|it| Needle::new(&it)).collect::<Option<_>>()?;
+        Some(Self { first, middle, last: Some(current) })
     }
 
-    /// Returns the worst-case cost of matching this pattern, as a number of passes over the input string.
-    pub(super) fn cost(&self) -> usize {
-        let [_, middle @ .., _] = &self.0[..] else { return 0 };
-        let cost = |segment: &Segment| if segment.literal.is_some() { 1 } else { segment.characters.len() };
-        middle.iter().map(cost).max().unwrap_or(0)
+    /// Returns the cost of searching the value, as a number of plain scans over it.
+    pub(super) fn scans(&self) -> u64 {
+        let scans = |needle: &Needle| if matches!(needle, Needle::Literal(_)) { 1 } else { 4 };
+        self.middle.iter().map(scans).max().unwrap_or(0)
+    }
+
+    /// Returns the length of the pattern, not counting its `%` wildcards.
+    pub(super) fn size(&self) -> usize {
+        let middle = self.middle.iter().map(|needle| match needle {
+            Needle::Literal(literal) => literal.len(),
+            Needle::Wildcards(search) => search.length,
+        });
+        self.first.len() + middle.sum::<usize>() + self.last.as_ref().map_or(0, Vec::len)
     }
 
     pub(super) fn matches(&self, value: &str) -> bool {
-        let [first, middle @ .., last] = &self.0[..] else { return self.0[0].strip(value) == Some("") };
-        first
-            .strip(value)
-            .and_then(|rest| middle.iter().try_fold(rest, |rest, segment| segment.find(rest)))
-            .is_some_and(|rest| consume(last.characters.iter().rev(), rest.chars().rev()))
+        let mut rest = value.chars();
+        if !consume(self.first.iter(), &mut rest) {
+            return false;
+        }
+        let Some(last) = &self.last else { return rest.as_str().is_empty() };
+        let rest = self.middle.iter().try_fold(rest.as_str(), |rest, needle| needle.find(rest));
+        rest.is_some_and(|rest| consume(last.iter().rev(), rest.chars().rev()))
     }
 }
 
-impl Segment {
-    fn new(characters: Vec<Option<char>>) -> Self {
-        Self { literal: characters.iter().copied().collect(), characters }
-    }
-
-    /// If `value` starts with this segment, returns the text after the match.
-    fn strip<'a>(&self, value: &'a str) -> Option<&'a str> {
-        let mut rest = value.chars();
-        consume(self.characters.iter(), &mut rest).then_some(rest.as_str())
+impl Needle {
+    fn new(segment: &[Option<char>]) -> Option<Self> {
+        match segment.iter().copied().collect::<Option<String>>() {
+            Some(literal) => Some(Self::Literal(literal)),
+            None if segment.len() > MAX_WILDCARD_CHARS => None,
+            None => Some(Self::Wildcards(Box::new(ShiftAnd::new(segment)))),
+        }
     }
 
     /// Finds the first occurrence of this segment in `value` and returns the text after the match.
     fn find<'a>(&self, value: &'a str) -> Option<&'a str> {
-        match &self.literal {
-            Some(literal) => value.split_once(literal).map(|(_, rest)| rest),
-            None => value.char_indices().find_map(|(at, _)| self.strip(&value[at..])),
+        match self {
+            Self::Literal(literal) => value.split_once(literal).map(|(_, rest)| rest),
+            Self::Wildcards(search) => search.find(value),
         }
+    }
+}
+
+impl ShiftAnd {
+    fn new(segment: &[Option<char>]) -> Self {
+        let mut wildcards = Positions::default();
+        for (at, _) in segment.iter().enumerate().filter(|(_, it)| it.is_none()) {
+            wildcards[at / 64] |= 1 << (at % 64);
+        }
+        let mut characters = BTreeMap::new();
+        for (at, character) in segment.iter().enumerate() {
+            if let Some(character) = *character {
+                characters.entry(character).or_insert(wildcards)[at / 64] |= 1 << (at % 64);
+            }
+        }
+        Self { length: segment.len(), wildcards, characters: characters.into_iter().collect() }
+    }
+
+    fn find<'a>(&self, value: &'a str) -> Option<&'a str> {
+        let (last_word, last_bit) = ((self.length - 1) / 64, 1_u64 << ((self.length - 1) % 64));
+        // Bit `n` is set if the text read so far ends with the first `n + 1` characters of the segment.
+        let mut partial = Positions::default();
+        let mut rest = value.chars();
+        while let Some(character) = rest.next() {
+            let matching = match self.characters.binary_search_by_key(&character, |(it, _)| *it) {
+                Ok(index) => &self.characters[index].1,
+                Err(_) => &self.wildcards,
+            };
+            let mut carry = 1;
+            for (word, matching) in partial.iter_mut().zip(matching) {
+                (*word, carry) = (((*word << 1) | carry) & matching, *word >> 63);
+            }
+            if partial[last_word] & last_bit != 0 {
+                return Some(rest.as_str());
+            }
+        }
+        None
     }
 }
 

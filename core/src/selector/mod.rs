@@ -2,6 +2,7 @@
 //!
 //! The syntax, the limits and the differences from ActiveMQ are described in `docs/guide/selectors.md`.
 
+mod cost;
 mod expr;
 mod lexer;
 mod like;
@@ -14,6 +15,7 @@ use std::hash::{Hash, Hasher};
 use std::str::FromStr;
 use std::sync::Arc;
 
+use self::cost::{Cost, MAX_SCANS};
 use crate::Message;
 use crate::message::DELIVERY_COUNT;
 
@@ -42,6 +44,7 @@ struct Inner {
     source: Box<str>,
     condition: expr::Expr,
     uses_delivery_count: bool,
+    cost: Cost,
 }
 
 impl Selector {
@@ -49,10 +52,34 @@ impl Selector {
     ///
     /// # Errors
     /// Fails if `source` is blank or is not a valid condition. Also fails if the selector is too long, is
-    /// nested too deeply, or has `LIKE` patterns that are too expensive to match.
+    /// nested too deeply, or is too expensive to evaluate.
     pub fn parse(source: &str) -> Result<Self, SelectorError> {
+        let selector = Self::parse_stored(source)?;
+        let scans = selector.0.cost.scans();
+        if scans > MAX_SCANS {
+            let message = format!(
+                "it needs {scans} scans of a string, and the limit is {MAX_SCANS}; use fewer `LIKE` patterns \
+                 or string conversions"
+            );
+            return Err(SelectorError::new(1, message));
+        }
+        Ok(selector)
+    }
+
+    /// Like [`Selector::parse`], but without the limit on the cost, so that a stored selector keeps its meaning.
+    #[doc(hidden)]
+    pub fn parse_stored(source: &str) -> Result<Self, SelectorError> {
         let (condition, uses_delivery_count) = (parser::parse(source)?, source.contains(DELIVERY_COUNT));
-        Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count })))
+        let cost = Cost::of(&condition);
+        Ok(Self(Arc::new(Inner { source: source.into(), condition, uses_delivery_count, cost })))
+    }
+
+    /// Returns the most work that one evaluation can take, in units of roughly one nanosecond. `header_bytes`
+    /// is the message's [`Message::header_size`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn cost(&self, header_bytes: usize) -> u64 {
+        self.0.cost.for_size(header_bytes)
     }
 
     /// Parses a selector, or returns `None` if `source` is empty or contains only whitespace.

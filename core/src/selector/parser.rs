@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use super::SelectorError;
 use super::expr::{Comparison, Expr, Field, Typing, comparable_id};
 use super::lexer::{Kind, Token, tokenize};
-use super::like::Pattern;
+use super::like::{MAX_WILDCARD_CHARS, Pattern};
 use super::number::{Number, Operator};
 
 const MAX_SOURCE_BYTES: usize = 65_535;
@@ -15,9 +15,6 @@ pub(super) const CONVERT_STRINGS: &str = "convert_string_expressions:";
 
 /// Maximum nesting of parentheses and unary operators.
 const MAX_DEPTH: usize = 64;
-
-/// Limit on the total matching cost of all `LIKE` patterns in a selector. See [`Pattern::cost`].
-const MAX_LIKE_COST: usize = 256;
 
 const COMPARISONS: [(&str, Comparison); 6] = [
     ("=", Comparison::Eq),
@@ -39,7 +36,7 @@ pub(super) fn parse(source: &str) -> Result {
     let (source, typing) = source
         .strip_prefix(CONVERT_STRINGS)
         .map_or((source, Typing::Strict), |rest| (rest, Typing::ConvertStrings));
-    let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0, like_cost: 0 };
+    let mut parser = Parser { typing, tokens: tokenize(source)?, position: 0, depth: 0 };
     let (start, expr) = (parser.peek(), parser.or()?);
     if parser.peek().kind != Kind::End {
         return Err(parser.peek().expected("AND, OR or the end of the selector"));
@@ -84,7 +81,6 @@ struct Parser<'a> {
     tokens: Vec<Token<'a>>,
     position: usize,
     depth: usize,
-    like_cost: usize,
 }
 
 impl<'a> Parser<'a> {
@@ -149,7 +145,7 @@ impl<'a> Parser<'a> {
             }
             Expr::In(field, list)
         } else if self.eat("LIKE") {
-            return Ok(Expr::Like { field: field(left, "LIKE")?, pattern: self.pattern()?, negated });
+            return Ok(Expr::Like { field: field(left, "LIKE")?, pattern: self.pattern()?.into(), negated });
         } else if self.eat("BETWEEN") {
             let (value, low) = (Type::Number.check(left, start)?, self.typed(Type::Number, Self::sum)?);
             self.require("AND")?;
@@ -179,12 +175,9 @@ impl<'a> Parser<'a> {
             let token = self.peek();
             escape = Some(self.string()?.parse().map_err(|_| token.error("ESCAPE must be one character"))?);
         }
-        let pattern = Pattern::new(&text, escape);
-        self.like_cost += pattern.cost();
-        if self.like_cost > MAX_LIKE_COST {
-            return Err(start.error(format!("total cost of LIKE patterns exceeds {MAX_LIKE_COST}")));
-        }
-        Ok(pattern)
+        Pattern::new(&text, escape).ok_or_else(|| {
+            start.error(format!("a part with `_` between two `%` exceeds {MAX_WILDCARD_CHARS} characters"))
+        })
     }
 
     fn sum(&mut self) -> Result {

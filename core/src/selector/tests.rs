@@ -228,8 +228,11 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
         (&"(".repeat(10_000), 66, "nesting exceeds 64"),
         (&"+".repeat(10_000), 66, "nesting exceeds 64"),
         (&"NOT ".repeat(10_000), 261, "nesting exceeds 64"),
-        (&format!("a LIKE '%{}%'", "_".repeat(257)), 8, "cost of LIKE"),
-        (&"a LIKE '%x%' OR ".repeat(257), 16 * 256 + 8, "cost of LIKE"),
+        (&format!("a LIKE '%{}%'", "_".repeat(257)), 8, "exceeds 256 characters"),
+        (&["a LIKE '%x%'"; 65].join(" OR "), 1, "needs 65 scans"),
+        (&["a LIKE '%x_%'"; 17].join(" OR "), 1, "needs 68 scans"),
+        (&["a = b"; 2_080].join(" OR "), 1, "needs 65 scans"),
+        (&format!("convert_string_expressions:{}", ["a > 1"; 65].join(" OR ")), 1, "needs 65 scans"),
     ] {
         let error = Selector::parse(source).unwrap_err();
         assert!(error.column == column && error.message.contains(cause), "{source:.40}: {error}");
@@ -267,6 +270,27 @@ fn selectors_are_compared_and_hashed_by_source_text() {
 
 proptest! {
     #![proptest_config(ProptestConfig::with_cases(2000))]
+
+    /// The padding moves the interesting part of the pattern across the words of the search's bit set.
+    #[test]
+    fn like_agrees_with_backtracking(
+        head in "[aé_]{0,5}", tail in "[aé_]{0,2}%?[aé_]{0,3}", start in "[aé]{0,6}", end in "[aé]{0,6}",
+        padding in prop::sample::select(vec![0_usize, 60, 62, 125, 190, 246]),
+    ) {
+        fn backtrack(pattern: &[char], value: &[char]) -> bool {
+            match pattern.split_first() {
+                None => value.is_empty(),
+                Some(('%', rest)) => (0..=value.len()).any(|skipped| backtrack(rest, &value[skipped..])),
+                Some((first, rest)) => {
+                    value.first().is_some_and(|it| *first == '_' || first == it) && backtrack(rest, &value[1..])
+                }
+            }
+        }
+        let padding = "x".repeat(padding);
+        let (pattern, value) = (format!("%{head}{padding}{tail}%"), format!("{start}{padding}{end}"));
+        let expected = backtrack(&Vec::from_iter(pattern.chars()), &Vec::from_iter(value.chars()));
+        prop_assert_eq!(matches_property(&format!("p LIKE '{pattern}'"), "p", &value), expected);
+    }
 
     #[test]
     fn arbitrary_input_does_not_panic(

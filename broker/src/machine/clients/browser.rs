@@ -12,6 +12,7 @@ use corriere_core::quota::Charge;
 use corriere_core::{Message, Selector, SessionId, SubscriptionId};
 
 use super::credit::ExplicitCredit;
+use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::ids::{EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, BrowseCursor, Entry, EntryState, Queue};
 use crate::store::StoredId;
@@ -82,7 +83,7 @@ impl Browser {
 
     /// Returns the browser's next action, or `None` while it waits for credit or for a message to load.
     /// `backlog` is `None` if the queue was deleted.
-    pub(crate) fn poll(&mut self, backlog: Option<&Backlog>) -> Option<BrowseStep> {
+    pub(crate) fn poll(&mut self, backlog: Option<&Backlog>, budget: &mut WorkBudget) -> Option<BrowseStep> {
         let Some(backlog) = backlog else { return Some(self.finish()) };
         let has_credit = self.credit.available() > 0;
         while let Some((position, id, body)) = self.read_ahead.front() {
@@ -93,7 +94,7 @@ impl Browser {
             {
                 let body = body.clone().filter(|_| has_credit)?;
                 self.read_ahead.pop_front();
-                return Some(self.deliver(body, delivery_count));
+                return Some(self.deliver(body, delivery_count, budget));
             }
             self.read_ahead.pop_front();
         }
@@ -104,7 +105,7 @@ impl Browser {
         }
         let Some(body) = entry.body() else { return Some(self.start_read_ahead(backlog)) };
         self.cursor = Some((at.queue, next));
-        Some(self.deliver(Arc::clone(body), entry.delivery_count()))
+        Some(self.deliver(Arc::clone(body), entry.delivery_count(), budget))
     }
 
     /// Finds the next message that is not quarantined. Returns the message's key, its index entry if the
@@ -139,10 +140,13 @@ impl Browser {
         BrowseStep::Load(loads)
     }
 
-    fn deliver(&mut self, message: Arc<Message>, delivery_count: u32) -> BrowseStep {
-        if self.selector.as_ref().is_some_and(|selector| !selector.matches_delivery(&message, delivery_count))
-        {
-            return BrowseStep::Skip;
+    fn deliver(&mut self, message: Arc<Message>, delivery_count: u32, budget: &mut WorkBudget) -> BrowseStep {
+        budget.charge(MESSAGE_COST);
+        if let Some(selector) = &self.selector {
+            budget.charge(selector.cost(message.header_size()));
+            if !selector.matches_delivery(&message, delivery_count) {
+                return BrowseStep::Skip;
+            }
         }
         self.credit.consume();
         self.last_number += 1;

@@ -404,6 +404,10 @@ impl Consumer {
         }
     }
 
+    pub(super) fn is_draining(&self) -> bool {
+        matches!(self.flow, Flow::Explicit(credit) if !credit.is_drained())
+    }
+
     pub(crate) fn first_reserved(&self) -> Option<EntryKey> {
         self.reserved.first().copied()
     }
@@ -565,10 +569,10 @@ impl Consumer {
         Some((number, unacked.at))
     }
 
-    /// Returns the delivery number and queue entry of the first message that is still in the client's
-    /// prefetch buffer.
-    pub(crate) fn next_prefetched(&self) -> Option<(u64, EntryKey)> {
-        let mut range = self.unacked.range(self.delivered_through + 1..);
+    /// Returns the delivery number and queue entry of the first message after delivery `after` that is still in
+    /// the client's prefetch buffer.
+    pub(crate) fn next_prefetched(&self, after: u64) -> Option<(u64, EntryKey)> {
+        let mut range = self.unacked.range(self.delivered_through.max(after) + 1..);
         let (&number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
         Some((number, unacked.at))
     }

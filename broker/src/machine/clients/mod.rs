@@ -345,12 +345,14 @@ impl Clients {
     }
 
     /// Removes and returns the deferred requests that are ready for a reply (see `confirm_after_dispatch`). A
-    /// request is ready once its consumer or browser is no longer waiting for messages to load.
+    /// request is ready once its consumer or browser is no longer waiting for messages to load. A drain request
+    /// also waits while `is_filling` tells that published messages may still reach the consumer's queue.
     ///
     /// Completing a drain request also revokes the consumer's unused credit.
     pub(crate) fn take_dispatched<'a>(
         &mut self,
         queue: impl Fn(QueueKey) -> Option<&'a Queue>,
+        is_filling: impl Fn(&Queue) -> bool,
         now: Timestamp,
     ) -> Vec<(ConsumerKey, Vec<RequestId>)> {
         if self.awaiting_dispatch.is_empty() {
@@ -359,7 +361,9 @@ impl Clients {
         let is_waiting = |key: &ConsumerKey| match self.consumers.get(key) {
             Some(consumer) => {
                 consumer.can_receive()
-                    && consumer.queues().filter_map(&queue).any(|it| consumer.is_waiting_for_load(it, now))
+                    && consumer.queues().filter_map(&queue).any(|it| {
+                        consumer.is_waiting_for_load(it, now) || (consumer.is_draining() && is_filling(it))
+                    })
             }
             None => self.browsers.get(key).is_some_and(Browser::is_waiting_for_load),
         };

@@ -2,6 +2,7 @@
 
 mod bindings;
 mod durable;
+mod publications;
 mod reaper;
 mod registry;
 mod renames;
@@ -11,6 +12,7 @@ mod temporary;
 mod topic;
 
 pub(crate) use durable::DurableSubscriptions;
+pub(crate) use publications::{Publication, Publications};
 pub(crate) use reaper::Reaper;
 pub(crate) use registry::Destinations;
 pub(crate) use renames::Swap;

@@ -1,7 +1,7 @@
 //! The registry that owns all queues and topics and resolves their names.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, VecDeque};
-use std::ops::Bound;
+use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
@@ -14,6 +14,7 @@ use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
+use crate::machine::budget::{COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, WorkBudget};
 use crate::machine::cache::{MessageRef, RoutedMessage};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
@@ -366,16 +367,102 @@ impl Destinations {
         all.filter(|(_, filter)| filter.accepts(from.as_ref(), message)).map(|(queue, _)| *queue).collect()
     }
 
-    /// Returns whether a message sent to `destination` would reach at least one queue.
-    pub(crate) fn has_recipients(&self, destination: &Destination, message: &Message) -> bool {
-        self.recipients(destination).any(|to| match self.find(&to) {
-            Some(Target::Topic(topic)) => {
-                self.durable_queues(topic, None, message).next().is_some()
-                    || !self.non_durable_queues(topic, None, message).is_empty()
+    /// Like [`Self::non_durable_queues`], but visits only the subscriptions in `keys`. If `budget` runs out, also
+    /// returns the first subscription that was not visited.
+    pub(crate) fn match_non_durable(
+        &self,
+        topic: TopicKey,
+        keys: &RangeInclusive<QueueKey>,
+        from: Option<ConnectionKey>,
+        message: &Message,
+        budget: &mut WorkBudget,
+    ) -> (Vec<QueueKey>, Option<QueueKey>) {
+        let mut queues = Vec::new();
+        let Some(topic) = self.topics.get(&topic) else { return (queues, None) };
+        for (queue, filter) in topic.non_durable.range(keys.clone()) {
+            let Some(is_accepted) = filter.try_accepts(from.as_ref(), message, budget) else {
+                return (queues, Some(*queue));
+            };
+            if is_accepted {
+                budget.charge(MESSAGE_COST);
+                queues.push(*queue);
             }
-            Some(Target::Queue(_)) => true,
-            None => !to.is_topic() && !to.is_temporary(),
-        })
+        }
+        (queues, None)
+    }
+
+    /// Returns whether a message sent to `destination` would reach at least one queue, or `None` if `budget` runs
+    /// out first.
+    pub(crate) fn has_recipients(
+        &self,
+        destination: &Destination,
+        message: &Message,
+        budget: &mut WorkBudget,
+    ) -> Option<bool> {
+        for to in self.recipients(destination) {
+            let topic = match self.find(&to) {
+                Some(Target::Topic(topic)) => self.topics.get(&topic).expected()?,
+                None if to.is_topic() || to.is_temporary() => continue,
+                Some(Target::Queue(_)) | None => return Some(true),
+            };
+            for filter in topic.durable.values() {
+                if filter.try_accepts(None, message, budget)? {
+                    return Some(true);
+                }
+            }
+            for filter in topic.non_durable.values() {
+                if filter.try_accepts(None, message, budget)? {
+                    return Some(true);
+                }
+            }
+        }
+        Some(false)
+    }
+
+    /// Returns the cost of [`Self::durable_queues`] for a message with `header_bytes` of headers.
+    pub(crate) fn durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
+        let filters = self.topics.get(&topic).into_iter().flat_map(|topic| topic.durable.values());
+        filters.map(|filter| filter.cost(header_bytes)).sum()
+    }
+
+    /// Returns the cost of [`Self::non_durable_queues`] for a message with `header_bytes` of headers.
+    pub(crate) fn non_durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
+        let filters = self.topics.get(&topic).into_iter().flat_map(|topic| topic.non_durable.values());
+        filters.map(|filter| filter.cost(header_bytes)).sum()
+    }
+
+    /// Returns the cost of the durable subscriptions that can receive a message together with one to `destination`.
+    pub(crate) fn overlapping_durable_cost(&self, destination: &Destination, header_bytes: usize) -> u64 {
+        let members: Vec<_> = destination.members().collect();
+        let overlaps = |other: &Destination| {
+            // Comparing two composites member by member would itself be expensive.
+            (destination.is_composite() && other.is_composite())
+                || members.iter().any(|it| it.overlaps(other))
+        };
+        let has_selector = |topic: &Topic| topic.durable.values().any(|filter| filter.selector.is_some());
+        let topics = self.topics.values().filter(|topic| has_selector(topic) && overlaps(&topic.destination));
+        topics.flat_map(|topic| topic.durable.values()).map(|filter| filter.cost(header_bytes)).sum()
+    }
+
+    /// Returns whether a message with `header_bytes` of headers can be routed to `destination` in one step.
+    pub(crate) fn is_routing_affordable(&self, destination: &Destination, header_bytes: usize) -> bool {
+        // Only a composite can reach a subscription more than once. Otherwise the number of copies is at most the
+        // number of subscriptions.
+        let copy_cost = if destination.is_composite() { COPY_COST } else { 0 };
+        let mut cost = 0;
+        for to in self.recipients(destination) {
+            cost += copy_cost;
+            if let Some(Target::Topic(topic)) = self.find(&to)
+                && let Some(topic) = self.topics.get(&topic).expected()
+            {
+                cost +=
+                    topic.durable.values().map(|filter| copy_cost + filter.cost(header_bytes)).sum::<u64>();
+            }
+            if cost > MAX_ATOMIC_COST {
+                return false;
+            }
+        }
+        true
     }
 
     /// Builds the store operation that persists `routed` for all of its recipients. Returns `None` if none of

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Message, Selector};
 
+use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::ids::{ConnectionKey, QueueKey};
 use crate::machine::queue::Policy;
 use crate::machine::usage::Usage;
@@ -36,6 +37,25 @@ pub(super) struct Filter<P> {
 impl<P: PartialEq> Filter<P> {
     pub(super) fn new(no_local: bool, subscriber: P, selector: Option<Selector>) -> Self {
         Self { no_local: no_local.then_some(subscriber), selector, is_suspended: false }
+    }
+
+    /// Returns the cost of the selector for a message whose headers and properties take `header_bytes`.
+    pub(super) fn cost(&self, header_bytes: usize) -> u64 {
+        VISIT_COST + self.selector.as_ref().map_or(0, |selector| selector.cost(header_bytes))
+    }
+
+    /// Calls [`Self::accepts`] and charges its cost. Returns `None` if the budget is already spent.
+    pub(super) fn try_accepts(
+        &self,
+        publisher: Option<&P>,
+        message: &Message,
+        budget: &mut WorkBudget,
+    ) -> Option<bool> {
+        if budget.is_spent() {
+            return None;
+        }
+        budget.charge(self.cost(message.header_size()));
+        Some(self.accepts(publisher, message))
     }
 
     pub(super) fn accepts(&self, publisher: Option<&P>, message: &Message) -> bool {

@@ -13,6 +13,7 @@ use corriere_core::{Destination, DiscardReason, Message};
 
 use super::routing::{check_physical, check_sendable};
 use crate::internal;
+use crate::machine::budget::WorkBudget;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::clients::Consumer;
 use crate::machine::continuation::OnStored;
@@ -231,7 +232,12 @@ impl Machine {
             remove_dead_letter_properties(&mut message);
         }
         let destination = message.headers().destination.as_ref().filter(|to| !to.is_wildcard());
-        if !destination.is_some_and(|to| self.destinations.has_recipients(to, &message)) {
+        // A message stays where it is if it is too expensive to route.
+        let has_recipients = |to| {
+            self.check_routing_cost(&message).is_ok()
+                && self.destinations.has_recipients(to, &message, &mut WorkBudget::default()) == Some(true)
+        };
+        if !destination.is_some_and(has_recipients) {
             return self.transfers.count(request, |counts| counts.without_destination += 1);
         }
         let (source, reason) = match action {

@@ -44,20 +44,23 @@ impl Machine {
     /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or when a
     /// message must be paged in.
     pub(super) fn poll_browser(&mut self, key: ConsumerKey) {
-        let mut budget = SCAN_BUDGET;
+        let mut skips = SCAN_BUDGET;
         while let Some(browser) = self.clients.browser_mut(key).expected()
             && let Some(queue) = browser.queue()
-            && let Some(step) = browser.poll(self.destinations.backlog(queue))
         {
+            if self.context.budget().is_spent() {
+                return self.timers.postpone(Timer::ResumeBrowse(key));
+            }
+            let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget()) else {
+                return;
+            };
             match step {
                 BrowseStep::Deliver(dispatch) => self.clients.push_delivery(key.0, dispatch),
                 BrowseStep::Load(loads) => {
                     loads.into_iter().for_each(|(id, at)| self.pager.load_for_browser(id, at, key));
                 }
-                BrowseStep::Skip if budget == 0 => {
-                    return self.timers.insert(self.context.now(), Timer::ResumeBrowse(key));
-                }
-                BrowseStep::Skip => budget -= 1,
+                BrowseStep::Skip if skips == 0 => return self.timers.postpone(Timer::ResumeBrowse(key)),
+                BrowseStep::Skip => skips -= 1,
                 BrowseStep::Scan(at) => return self.scan_page(at, Some(ScanWaiter::Browser(key))),
                 BrowseStep::End => self.context.effects().browse_ends.push(key),
             }

@@ -50,11 +50,11 @@ impl Machine {
             return;
         }
         // A transaction enqueues the copies separately, so `routed` may not list the other recipients.
-        let has_recipients = match routed.message.body() {
-            Some(body) => self.destinations.has_recipients(topic, body),
-            None => self.destinations.recipients(topic).nth(1).is_some(),
-        };
-        if !has_recipients {
+        let has_recipients = routed
+            .message
+            .body()
+            .and_then(|body| self.destinations.has_recipients(topic, body, self.context.budget()));
+        if !has_recipients.unwrap_or_else(|| self.destinations.recipients(topic).nth(1).is_some()) {
             self.push_discard(DiscardReason::NoSubscriber, topic.clone(), None, 1);
         }
     }

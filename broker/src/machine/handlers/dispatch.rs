@@ -8,9 +8,11 @@
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
+use crate::machine::budget::MESSAGE_COST;
 use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey, Target};
+use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 
@@ -34,8 +36,10 @@ impl Machine {
                 continue;
             }
             if let Some(key) = self.context.pop_due_queue() {
-                self.dispatch_ready(key);
-                self.trim(key);
+                // A queue must not drop messages that its consumers have credit for.
+                if self.dispatch_ready(key) {
+                    self.trim(key);
+                }
             } else if let Some(key) = self.context.pop_due_turn() {
                 self.give_turn(key);
             } else if !self.page_out_excess() && !self.apply_full_policies() && !self.flush_advisories() {
@@ -81,24 +85,32 @@ impl Machine {
     }
 
     /// Dispatches a queue's ready messages to its consumers. A consumer stops receiving when it runs out of
-    /// credit or when its next message must first be loaded from the store.
-    fn dispatch_ready(&mut self, queue_key: QueueKey) {
-        let Some(queue) = self.destinations.queue_mut(queue_key) else { return };
+    /// credit or when its next message must first be loaded from the store. Returns `false` if the step's budget
+    /// ran out first.
+    fn dispatch_ready(&mut self, queue_key: QueueKey) -> bool {
+        let Some(queue) = self.destinations.queue_mut(queue_key) else { return true };
         queue.dispatcher_mut().clear_scheduled();
         if let Some(target) = queue.policy().job_target.clone() {
             if target.is_temporary() && self.destinations.find(&target).is_none() {
-                return self.delete_orphaned_jobs(queue_key);
+                self.delete_orphaned_jobs(queue_key);
+            } else {
+                self.fire_due_jobs(queue_key, &target);
             }
-            return self.fire_due_jobs(queue_key, &target);
+            return true;
         }
         if queue.policy().last_value_key.is_some() && !self.discard_superseded(queue_key) {
-            return;
+            return true;
         }
-        while let Some(queue) = self.destinations.queue_mut(queue_key).expected()
-            && let Some((position, key)) = queue.select()
-            && let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some(entry) = queue.backlog().get(position).expected()
-        {
+        let mut is_complete = true;
+        while let Some(queue) = self.destinations.queue_mut(queue_key).expected() {
+            if self.context.budget().is_spent() && queue.backlog().first_ready().is_some() {
+                is_complete = false;
+                break;
+            }
+            let Some((position, key)) = queue.select(self.context.budget()) else { break };
+            let Some(consumer) = self.clients.consumer_mut(key).expected() else { break };
+            let Some(entry) = queue.backlog().get(position).expected() else { break };
+            self.context.budget().charge(MESSAGE_COST);
             if !consumer.has_demand() {
                 consumer.keep_waiting(queue);
                 continue;
@@ -114,9 +126,9 @@ impl Machine {
             consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
             self.clients.push_delivery(key.0, dispatch);
         }
-        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return };
-        if queue.dispatcher_mut().end_pass() {
-            self.timers.insert(self.context.now(), Timer::ResumeDispatch(queue_key));
+        let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
+        if queue.dispatcher_mut().end_pass() || !is_complete {
+            self.timers.postpone(Timer::ResumeDispatch(queue_key));
         }
         // Paging normally keeps the oldest messages in memory. Unwanted ones must not crowd out newer matches.
         let unwanted = queue.dispatcher_mut().take_unwanted();
@@ -129,6 +141,7 @@ impl Machine {
         }
         self.read_ahead(queue_key);
         self.report_slow_consumers(queue_key);
+        is_complete
     }
 
     /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed or paged-out
@@ -206,7 +219,8 @@ impl Machine {
     /// sent only after the available messages have been dispatched to the requesting consumer.
     pub(super) fn confirm_dispatched(&mut self) {
         let queue = |key| self.destinations.queue(key);
-        for (key, requests) in self.clients.take_dispatched(queue, self.context.now()) {
+        let is_filling = |queue: &Queue| matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic));
+        for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.now()) {
             self.sync_dispatcher(key);
             requests.into_iter().for_each(|request| self.confirm(request, Ok(Confirmation::Done)));
         }

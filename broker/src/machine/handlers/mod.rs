@@ -5,7 +5,7 @@
 //! order:
 //!
 //! 1. `flow_control` delays the message if the broker has no space for it.
-//! 2. `routing` finds the message's recipients, and `send` enqueues the message.
+//! 2. `routing` finds the message's recipients, and `send` and `publish` enqueue the message.
 //! 3. `dispatch` passes the message to a consumer.
 //! 4. `ack`, `transaction` or `dead_letter` removes the message, or `requeue` returns it to its queue.
 
@@ -14,6 +14,7 @@ mod ack;
 mod admin;
 mod advisory;
 mod browse;
+mod complexity;
 mod connection;
 mod dead_letter;
 mod deletion;
@@ -25,6 +26,7 @@ mod last_value;
 mod limits;
 mod pages;
 mod paging;
+mod publish;
 mod quota;
 mod recovery;
 mod rename;

@@ -14,14 +14,16 @@ use std::sync::Arc;
 use corriere_core::Message;
 
 use crate::machine::admission::Limit;
-use crate::machine::cache::SpillState;
+use crate::machine::budget::MAX_ATOMIC_COST;
+use crate::machine::cache::{RoutedMessage, SpillState};
 use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
-use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey, TransactionKey};
+use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey, Target, TransactionKey};
 use crate::machine::io::QuarantinedMessage;
 use crate::machine::paging::Load;
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
 use crate::policy::FullPolicy;
 use crate::store::{StoreError, StoredId};
 
@@ -122,9 +124,32 @@ impl Machine {
         }
     }
 
-    /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none.
+    /// Prepares the next send of a transaction to leave memory. Returns `false` if there is none, or if it must wait.
     pub(super) fn bind_next(&mut self, key: &TransactionKey) -> bool {
+        if !self.charge_binding(key) {
+            self.transactions.pause_binding(key);
+            return false;
+        }
         self.transactions.bind_next(key, &self.destinations, &self.retained, &mut self.cache)
+    }
+
+    /// Charges the cost of choosing the subscribers of a transaction's next send. Returns `false` if the send must
+    /// stay in memory instead.
+    fn charge_binding(&mut self, key: &TransactionKey) -> bool {
+        let next = self.transactions.get(key).and_then(|it| it.sends().next_unbound());
+        let Some(RoutedMessage { target: Target::Topic(topic), message, .. }) = next else { return true };
+        // A bound message goes straight to its subscribers, so it would overtake the unfinished publications.
+        if self.context.budget().is_spent() || self.publications.is_pending(*topic) {
+            self.timers.postpone(Timer::ResumeBinding);
+            return false;
+        }
+        let cost =
+            self.destinations.non_durable_cost(*topic, message.body().map_or(0, |it| it.header_size()));
+        if cost > MAX_ATOMIC_COST {
+            return false;
+        }
+        self.context.budget().charge(cost);
+        true
     }
 
     /// Returns the transactions that wait for the memory limit of a destination, which their own earlier sends

@@ -66,7 +66,7 @@ impl Machine {
                 continue;
             }
             // Only valid selectors are stored. If one no longer parses, keeping every message is the safe choice.
-            let selector = durable.selector.as_deref().and_then(|source| Selector::parse(source).ok());
+            let selector = durable.selector.as_deref().and_then(|source| Selector::parse_stored(source).ok());
             let (name, destinations) = (&durable.subscription, &mut machine.destinations);
             if let Some(key) =
                 machine.durables.create(name, &durable.topic, durable.no_local, selector, destinations)

@@ -63,9 +63,11 @@ impl Machine {
     /// Requeues the messages that a consumer prefetched but never passed to the application. A message that
     /// was being redelivered to this consumer stays reserved for the consumer.
     pub(super) fn recall_prefetched(&mut self, key: ConsumerKey) {
+        let mut last = 0;
         while let Some(consumer) = self.clients.consumer_mut(key).expected()
-            && let Some((number, at)) = consumer.next_prefetched()
+            && let Some((number, at)) = consumer.next_prefetched(last)
         {
+            last = number;
             let reserve_for = consumer.recall(number).then_some(key);
             self.unmark(key, at);
             self.requeue(at, reserve_for);

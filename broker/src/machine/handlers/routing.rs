@@ -8,6 +8,7 @@ use corriere_core::message::BRIDGE_SUBSCRIBERS_ONLY;
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{DeliveryMode, Destination, Message};
 
+use crate::machine::budget::COPY_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination};
@@ -62,6 +63,7 @@ impl Machine {
             self.add_durable_copies(part, sender);
         }
         parts.extend(stored_queues.into_iter().map(|to| insert(self, to)));
+        self.context.budget().charge(COPY_COST * parts.len() as u64);
         let mut parts = parts.into_iter();
         let first = parts.next()?;
         Some(RoutedMessage { forwards: parts.collect(), ..first })

@@ -18,6 +18,7 @@ use corriere_core::{Destination, DiscardReason, Message, Schedule, Timestamp};
 use super::access::{MAX_JOBS_PER_STEP, STEP_INTERVAL};
 use crate::internal;
 use crate::machine::admission::{Demand, Limit};
+use crate::machine::budget::{COPY_COST, CRON_COST, MAX_ATOMIC_COST};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, EntryKey, NO_CONNECTION, QueueKey};
@@ -25,6 +26,7 @@ use crate::machine::queue::{EntryState, JobIds, MAX_PAGE_SPAN, Queue};
 use crate::machine::scheduler::{Firing, JobCandidate, UnloadedJob, job};
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
+use crate::machine::warnings::WarningKind;
 use crate::store::{
     DeliveryState, EnqueueReason, Recipient, RecoveredMessage, RemoveReason, ScanRange, StoreOperation,
     StoredId,
@@ -218,6 +220,9 @@ impl Machine {
             let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
                 return self.load_due_jobs(key);
             };
+            if self.context.budget().is_spent() {
+                return self.timers.postpone(Timer::ResumeDispatch(key));
+            }
             if self.suspend_if_denied(key.at(position), &job, target) {
                 suspended += 1;
                 if suspended == MAX_JOBS_PER_STEP {
@@ -239,7 +244,7 @@ impl Machine {
     }
 
     /// Starts delivering a scheduled message (`job`) that is due, by queuing a store batch that appends the
-    /// message to `target`. Returns `false` if the delivery must wait for free space.
+    /// message to `target`. Returns `false` if the delivery must wait.
     fn fire(&mut self, at: EntryKey, job: &Message, target: &Destination) -> bool {
         let Some(entry) = self.destinations.entry(at).expected() else { return false };
         let (stored, due, firings, now) =
@@ -248,6 +253,16 @@ impl Machine {
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
         let next = self.scheduler.calendar().next(&schedule, count, due, now);
         let message = job::delivery(job, target, &schedule, count, now);
+        let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
+        self.context.budget().charge(2 * COPY_COST + cron_cost + message.header_size() as u64);
+        if let Err(error) = self.check_routing_cost(&message) {
+            self.context.budget().charge(MAX_ATOMIC_COST);
+            // The message was confirmed, so it waits until the subscriptions change or an operator cancels it.
+            if self.warnings.is_due(target, WarningKind::Full, now) {
+                self.warn(target.clone(), None, format!("scheduled messages are waiting: {error}"));
+            }
+            return false;
+        }
         if !self.make_space_for_firing(&message, target, next.is_none()) {
             return false;
         }

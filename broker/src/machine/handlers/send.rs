@@ -15,6 +15,7 @@ use super::routing::check_sendable;
 use super::transaction::rolled_back;
 use crate::internal;
 use crate::machine::admission::{DuplicateKey, Original, SendRequest};
+use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
@@ -81,6 +82,7 @@ impl Machine {
             return Err(invalid_destination(destination, "the message has no id"));
         }
         internal::check(destination)?;
+        self.check_send_cost(&send.message)?;
         DuplicateKey::of(&send.message, self.destinations.config())?;
         Ok(())
     }
@@ -214,6 +216,8 @@ impl Machine {
         {
             let queues = self.destinations.durable_queues(topic, self.clients.client_id(sender), body);
             routed.copies.extend(queues.map(|queue| (queue, self.cache.share(&routed.message))));
+            let cost = self.destinations.durable_cost(topic, body.header_size());
+            self.context.budget().charge(cost + MESSAGE_COST * routed.copies.len() as u64);
         }
     }
 
@@ -258,22 +262,14 @@ impl Machine {
     /// publisher's connection, used for `no_local` filtering.
     pub(super) fn enqueue_routed(
         &mut self,
-        routed: RoutedMessage,
+        mut routed: RoutedMessage,
         reason: EnqueueReason,
         from: Option<ConnectionKey>,
     ) {
-        let mut subscribers = Vec::new();
-        if let Target::Topic(topic) = routed.target {
-            if let Some(body) = routed.message.body().expected() {
-                subscribers = self.destinations.non_durable_queues(topic, from, body);
-            }
-            let is_forwarded_to_queue =
-                routed.forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
-            if subscribers.is_empty() && !is_forwarded_to_queue {
-                self.report_if_unmatched(&routed);
-            }
-        }
-        for (queue, copy) in routed.copies {
+        let (copies, forwards) = (std::mem::take(&mut routed.copies), std::mem::take(&mut routed.forwards));
+        let has_recipient =
+            !copies.is_empty() || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
+        for (queue, copy) in copies {
             self.enqueue(queue, copy, reason);
         }
         match routed.target {
@@ -285,17 +281,14 @@ impl Machine {
                     jobs.charge_newest(*charge);
                 }
             }
-            Target::Topic(_) => {
-                for queue in subscribers {
-                    self.enqueue(queue, Arc::clone(&routed.message), reason);
-                }
+            Target::Topic(topic) => {
                 if let Some(body) = routed.message.body() {
                     self.retain(routed.target, body);
                 }
-                self.cache.release(routed.message);
+                self.publish(topic, routed, reason, from, has_recipient);
             }
         }
-        routed.forwards.into_iter().for_each(|forward| self.enqueue_routed(forward, reason, from));
+        forwards.into_iter().for_each(|forward| self.enqueue_routed(forward, reason, from));
     }
 
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the

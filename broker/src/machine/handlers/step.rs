@@ -6,8 +6,9 @@ use corriere_core::quota::Resource;
 
 use crate::internal;
 use crate::machine::advisories::{self, EndpointKey};
+use crate::machine::budget::COPY_COST;
 use crate::machine::continuation::OnStored;
-use crate::machine::errors::not_found;
+use crate::machine::errors::{Expected, not_found};
 use crate::machine::ids::{BatchId, ConnectionKey, RequestId, transaction_key};
 use crate::machine::io::{Effects, Input};
 use crate::machine::state::Machine;
@@ -56,9 +57,17 @@ impl Machine {
 
     pub(super) fn apply(&mut self, now: Timestamp, inputs: impl IntoIterator<Item = Input>) {
         self.context.advance_to(now);
+        self.context.renew_budget();
+        let postponed = self.timers.postponed_count();
         if self.fire_timers() || self.context.has_due_work() {
             self.run_until_idle();
         }
+        if postponed > 0 {
+            self.context.renew_budget();
+            self.resume_postponed(postponed);
+        }
+        // The inputs have a budget of their own, so that other clients' unfinished work does not hold them back.
+        self.context.renew_budget();
         let mut follows_completion = false;
         for input in inputs {
             let input = match &mut self.held {
@@ -100,7 +109,8 @@ impl Machine {
         effects.load = self.pager.take_requests();
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
-        effects.wake_at = self.timers.next_due();
+        effects.wake_at =
+            if self.timers.postponed_count() > 0 { Some(self.context.now()) } else { self.timers.next_due() };
         effects
     }
 
@@ -109,23 +119,42 @@ impl Machine {
         let mut has_fired = false;
         while let Some(timer) = self.timers.pop_due(self.context.now()) {
             has_fired = true;
-            self.admission.recheck();
-            match timer {
-                Timer::SendTimeout(number) => self.fail_blocked_send(number),
-                Timer::Expiry(at) => self.on_expiry(at),
-                Timer::Redelivery(at) => self.on_redelivery_due(at),
-                Timer::RetryDeadLetters => self.retry_dead_letters(),
-                Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
-                Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
-                Timer::RetrySpill => self.resume_spilling(),
-                Timer::CheckSlowConsumers => self.check_slow_consumers(),
-                Timer::Cleanup => self.clean_up(),
-                Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
-                Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
-                Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
-            }
+            self.fire_timer(timer);
         }
         has_fired
+    }
+
+    /// Continues the first `count` pieces of postponed work, until the budget is spent.
+    fn resume_postponed(&mut self, count: usize) {
+        for _ in 0..count {
+            if self.context.budget().is_spent() {
+                return;
+            }
+            let Some(timer) = self.timers.pop_postponed().expected() else { return };
+            self.context.budget().charge(COPY_COST);
+            self.fire_timer(timer);
+            self.run_until_idle();
+        }
+    }
+
+    fn fire_timer(&mut self, timer: Timer) {
+        self.admission.recheck();
+        match timer {
+            Timer::SendTimeout(number) => self.fail_blocked_send(number),
+            Timer::Expiry(at) => self.on_expiry(at),
+            Timer::Redelivery(at) => self.on_redelivery_due(at),
+            Timer::RetryDeadLetters => self.retry_dead_letters(),
+            Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
+            Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
+            Timer::ResumePublish(topic) => self.resume_publications(topic),
+            Timer::ResumeBinding => self.transactions.resume_binding(),
+            Timer::RetrySpill => self.resume_spilling(),
+            Timer::CheckSlowConsumers => self.check_slow_consumers(),
+            Timer::Cleanup => self.clean_up(),
+            Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
+            Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
+            Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
+        }
     }
 
     fn handle_input(&mut self, input: Input) {

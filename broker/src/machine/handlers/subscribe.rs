@@ -88,6 +88,7 @@ impl Machine {
             }
             return Ok(queue.key());
         }
+        self.check_subscription_cost(subscribe)?;
         let queue = self
             .destinations
             .subscribe(connection, subscribe)
@@ -157,6 +158,7 @@ impl Machine {
                 self.check_inactive(&name)
                     .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
+                self.check_subscription_cost(subscribe)?;
                 let charge = self.charge_durable(consumer.0, &name, subscribe)?;
                 let queue = self.durables.create(
                     &name,

@@ -19,6 +19,7 @@ use corriere_core::Selector;
 use super::backlog::{Backlog, MAX_LOADS};
 use super::cursor::Cursor;
 use super::groups::{Access, GroupKey, LaneMask};
+use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
 
@@ -100,8 +101,12 @@ pub(crate) struct Dispatcher {
     /// The exclusive consumers in failover order. The first consumer is active and the rest are on standby.
     exclusive: Vec<Rank>,
     dispatch_count: u64,
-    /// Whether any lane stopped early in the current dispatch pass because it reached [`SCAN_BUDGET`].
+    /// Whether any lane stopped early in the current dispatch pass because it reached [`SCAN_BUDGET`] or spent the
+    /// work budget.
     has_yielded: bool,
+    /// The lane with which a search starts. It moves past a lane that has spent the work budget, so that an
+    /// expensive selector cannot starve the others.
+    first_lane: LaneId,
     /// The messages that failed to match at least one selector in the current dispatch pass.
     unmatched: Vec<Position>,
     /// Consumers that must acknowledge a message before they can receive another, and that have not been
@@ -136,7 +141,9 @@ impl Dispatcher {
         if is_exclusive {
             self.exclusive.push(rank);
             self.exclusive[1..].sort_by_key(|rank| rank.priority);
-            self.refresh_eligibility();
+            if self.exclusive.len() == 1 {
+                self.refresh_eligibility();
+            }
         }
     }
 
@@ -167,7 +174,10 @@ impl Dispatcher {
         let was_active = self.exclusive_consumer() == Some(key);
         self.exclusive.retain(|rank| rank.key != key);
         if was_active {
-            self.refresh_eligibility();
+            match self.exclusive_consumer() {
+                Some(successor) => self.update(successor, |_| {}),
+                None => self.refresh_eligibility(),
+            }
         }
         was_active
     }
@@ -234,7 +244,11 @@ impl Dispatcher {
 
     /// Returns the first in-memory message that can be dispatched now, and the highest-ranked consumer that
     /// can receive it.
-    pub(super) fn select(&mut self, backlog: &mut Backlog) -> Option<(Position, ConsumerKey)> {
+    pub(super) fn select(
+        &mut self,
+        backlog: &mut Backlog,
+        work: &mut WorkBudget,
+    ) -> Option<(Position, ConsumerKey)> {
         loop {
             if backlog.needs_rescan() {
                 let (rewinds, requeued) = backlog.take_rescan();
@@ -243,10 +257,19 @@ impl Dispatcher {
                     requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
                 }
             }
-            let (mut best, mut from, mut is_stale) = (None, 0, false);
-            while let Some((&id, _)) = self.lanes.range(from..).find(|(_, lane)| !lane.eligible.is_empty()) {
-                best = self.seek(id, backlog, &mut is_stale).into_iter().chain(best).min();
-                from = id + 1;
+            let (mut best, mut is_stale) = (None, false);
+            for mut ids in [self.first_lane..LaneId::MAX, 0..self.first_lane] {
+                while !ids.is_empty()
+                    && !work.is_spent()
+                    && let Some((&id, _)) =
+                        self.lanes.range(ids.clone()).find(|(_, it)| !it.eligible.is_empty())
+                {
+                    best = self.seek(id, backlog, work, &mut is_stale).into_iter().chain(best).min();
+                    ids.start = id + 1;
+                    if work.is_spent() {
+                        (self.first_lane, self.has_yielded) = (id + 1, true);
+                    }
+                }
             }
             if !is_stale {
                 return best.map(|(position, rank)| (position, rank.key));
@@ -257,9 +280,16 @@ impl Dispatcher {
     /// Advances a lane's cursor to the first deliverable message, and returns the message's position and
     /// recipient. Sets `is_stale` if the search changed state that other lanes depend on, in which case the
     /// caller must search those lanes again.
-    fn seek(&mut self, id: LaneId, backlog: &mut Backlog, is_stale: &mut bool) -> Option<(Position, Rank)> {
+    fn seek(
+        &mut self,
+        id: LaneId,
+        backlog: &mut Backlog,
+        work: &mut WorkBudget,
+        is_stale: &mut bool,
+    ) -> Option<(Position, Rank)> {
         let budget = self.lane_budget();
-        loop {
+        while !work.is_spent() {
+            work.charge(VISIT_COST);
             let lane = self.lanes.get_mut(&id)?;
             let Some(position) = lane.cursor.head(backlog) else {
                 (lane.skipped_in_row, lane.skipped_in_scan) = (0, 0);
@@ -269,7 +299,7 @@ impl Dispatcher {
                 *is_stale = true;
                 return None;
             };
-            let action = self.examine(id, position, backlog)?;
+            let action = self.examine(id, position, backlog, work)?;
             let lane = self.lanes.get_mut(&id)?;
             match action {
                 Action::Dispatch(rank) => {
@@ -308,6 +338,7 @@ impl Dispatcher {
                 }
             }
         }
+        None
     }
 
     fn lane_budget(&self) -> usize {
@@ -316,14 +347,27 @@ impl Dispatcher {
 
     /// Decides what dispatch lane `id` (a group of consumers that scan the queue together) does with the
     /// ready message at `position`. Returns `None` if the message must be paged in first.
-    fn examine(&self, id: LaneId, position: Position, backlog: &Backlog) -> Option<Action> {
+    fn examine(
+        &self,
+        id: LaneId,
+        position: Position,
+        backlog: &Backlog,
+        work: &mut WorkBudget,
+    ) -> Option<Action> {
         let (lane, entry) = (self.lanes.get(&id)?, backlog.get(position)?);
-        let matches = |lane: &Lane| entry.body().map(|body| entry.matches(lane.selector.as_ref(), body));
+        let mut matches = |lane: &Lane| {
+            let body = entry.body()?;
+            if let Some(selector) = &lane.selector {
+                work.charge(selector.cost(body.header_size()));
+            }
+            Some(entry.matches(lane.selector.as_ref(), body))
+        };
         // A lane does not have to return to a message that its selector rejects when the group is released.
-        let skip_group = || Action::Skip(entry.group.filter(|_| matches(lane) != Some(false)));
+        let skip_group =
+            |is_match: Option<bool>| Action::Skip(if is_match == Some(false) { None } else { entry.group });
         let action = match entry.group.map_or(Access::Any, |group| backlog.groups.access(group)) {
             Access::Any => Action::Dispatch(*lane.eligible.first()?),
-            Access::Paused => return Some(skip_group()),
+            Access::Paused => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {
                 let owner = self.members.get(&key).expected()?;
                 let owners_lane = self.lanes.get(&owner.lane).expected()?;
@@ -332,7 +376,7 @@ impl Dispatcher {
                 } else if owner.lane == id {
                     return Some(Action::Fork(key));
                 } else if owners_lane.selector == lane.selector || matches(owners_lane)? {
-                    return Some(skip_group());
+                    return Some(skip_group(matches(lane)));
                 } else {
                     Action::Revoke(entry.group?)
                 }
@@ -352,6 +396,8 @@ impl Dispatcher {
     /// lane in use has skipped them.
     pub(crate) fn take_unwanted(&mut self) -> Vec<Position> {
         let in_use = || self.lanes.values().filter(|lane| lane.members > 0 || lane.private_to.is_some());
+        self.unmatched.sort_unstable();
+        self.unmatched.dedup();
         self.unmatched.retain(|position| in_use().all(|lane| lane.cursor.has_skipped(*position)));
         take(&mut self.unmatched)
     }
@@ -372,7 +418,10 @@ impl Dispatcher {
             // Stop at the first unloaded entry. Loads beyond it could use up the read-ahead limits and starve it.
             let mut is_resident = true;
             let next = next.take_while(|it| replace(&mut is_resident, backlog.get(*it).is_some()));
-            let next = next.filter(|it| backlog.needs_load(*it) && self.examine(*id, *it, backlog).is_none());
+            // No selector is evaluated, because these messages have no body.
+            let work = &mut WorkBudget::default();
+            let next =
+                next.filter(|it| backlog.needs_load(*it) && self.examine(*id, *it, backlog, work).is_none());
             wanted.extend(next.enumerate().map(|(index, position)| (index, lane.skipped_in_row, position)));
         }
         wanted.sort_unstable();

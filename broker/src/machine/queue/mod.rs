@@ -27,6 +27,7 @@ pub(crate) use job_ids::JobIds;
 pub(crate) use pages::MAX_PAGE_SPAN;
 pub(crate) use policy::Policy;
 
+use super::budget::WorkBudget;
 use super::cache::MessageRef;
 use super::errors::Expected;
 use super::ids::{ConsumerKey, Location, Position, QueueKey, Target, TopicKey};
@@ -376,8 +377,12 @@ impl Queue {
 
     /// Selects the next message to dispatch. Returns the message's position and the consumer that should
     /// receive it.
-    pub(crate) fn select(&mut self) -> Option<(Position, ConsumerKey)> {
-        self.dispatcher.select(&mut self.backlog)
+    pub(crate) fn select(&mut self, budget: &mut WorkBudget) -> Option<(Position, ConsumerKey)> {
+        // The search has its own budget, so that an ordinary one compares all consumers even at the end of a step.
+        let mut search = WorkBudget::default();
+        let selected = self.dispatcher.select(&mut self.backlog, &mut search);
+        budget.charge(search.spent());
+        selected
     }
 
     /// Marks a message as in flight to `consumer`. Returns its entry and the message to deliver.

@@ -6,11 +6,14 @@ use corriere_core::message::DELIVERY_TIME;
 use corriere_core::schedule::{CRON, DELAY};
 use corriere_core::{MessageError, Schedule, Timestamp};
 use croner::parser::{CronParser, Seconds, Year};
+use croner::{CronComponent, CronPattern, Weekday};
 use jiff::tz::TimeZone;
 
 /// The start of the year 5000. Later delivery times are rejected, as their unit is probably wrong.
 const LATEST: Timestamp = Timestamp(95_617_584_000_000);
 const MAX_CRON_BYTES: usize = 512;
+/// How far ahead to search for a matching time. The rarest date, 29 February on a given weekday, recurs within 40 years.
+const SEARCH_YEARS: i16 = 40;
 
 /// Looks up `UTC`, `system` or a name in the IANA time zone database.
 pub(crate) fn time_zone(name: &str) -> Result<TimeZone, jiff::Error> {
@@ -82,15 +85,41 @@ impl Calendar {
         let parser =
             CronParser::builder().seconds(Seconds::Disallowed).year(Year::Disallowed).sloppy_ranges(true);
         let cron = parser.build().parse(expression);
-        let cron = cron
+        let mut cron = cron
             .map_err(|error| format!("{expression:?} is not a valid five-field cron expression: {error}"))?;
         let start = jiff::Timestamp::from_second((time.0 / 1_000) as i64).ok();
-        let slot = start.and_then(|start| {
-            cron.find_next_occurrence(&start.to_zoned_datetime(self.zone.clone()), false).ok()
-        });
-        let slot = slot.ok_or_else(|| format!("{expression:?} never matches"))?;
+        let never = || format!("{expression:?} never matches");
+        // Left alone, croner searches day by day until the year 5000 before it gives up.
+        if !matches_any_date(&cron.pattern) {
+            return Err(never());
+        }
+        let start = start.ok_or_else(never)?.to_zoned_datetime(self.zone.clone());
+        cron.pattern.years = years_from(start.year()).ok_or_else(never)?;
+        let slot = cron.find_next_occurrence(&start, false).map_err(|_| never())?;
         Ok(Timestamp(slot.timestamp().as_millisecond() as u64))
     }
+}
+
+/// Returns whether the day and month fields can match. Every day of a leap year and of a common year falls on
+/// every weekday at some time.
+fn matches_any_date(pattern: &CronPattern) -> bool {
+    use Weekday::{Friday, Monday, Saturday, Sunday, Thursday, Tuesday, Wednesday};
+    let months = (1..=12).map(|month| (2000, month)).chain([(2001, 2)]);
+    months.filter(|(_, month)| pattern.month_match(*month).unwrap_or(false)).any(|(year, month)| {
+        (1..=31).any(|day| {
+            let weekdays = [Sunday, Monday, Tuesday, Wednesday, Thursday, Friday, Saturday];
+            weekdays.into_iter().any(|weekday| pattern.day_match(year, month, day, weekday).unwrap_or(false))
+        })
+    })
+}
+
+/// Returns a year field that ends the search after `SEARCH_YEARS`, for times that daylight saving always skips.
+fn years_from(first: i16) -> Option<CronComponent> {
+    const LAST_YEAR: u16 = 5_000;
+    let mut years = CronComponent::new(1, LAST_YEAR, 0, 0);
+    let last = (first + SEARCH_YEARS).min(LAST_YEAR.cast_signed());
+    years.parse(&format!("{first}-{last}")).ok()?;
+    Some(years)
 }
 
 #[cfg(test)]
@@ -117,6 +146,26 @@ mod tests {
         assert_eq!(deliveries(&daily, "2026-10-24T12:00Z", 2), ["25T00:30:00", "26T01:30:00"]);
         let quarters: Vec<_> = (0..9).map(|n| format!("25T{:02}:{:02}:00", n / 4, n % 4 * 15)).collect();
         assert_eq!(deliveries(&Schedule::cron("0,15,30,45 * * * *"), "2026-10-24T23:59Z", 9), quarters);
+    }
+
+    #[test]
+    fn impossible_dates_are_recognised_without_a_search_and_the_rarest_date_is_found() {
+        let is_possible = |text: &str| matches_any_date(&text.parse::<croner::Cron>().unwrap().pattern);
+        for never in ["* * 31 2,4,6,9,11 *", "* * 30 2 *", "* * 1 * +1#5", "* * 30W 2 *"] {
+            assert!(!is_possible(never), "{never}");
+        }
+        assert!(is_possible("* * 28 2 +1L") && is_possible("* * 22 2 +1#4"));
+        let utc = Calendar::new("UTC");
+        let at = |text: &str| Timestamp(text.parse::<jiff::Timestamp>().unwrap().as_millisecond() as u64);
+        assert_eq!(utc.slot_after("0 0 29 2 +MON", at("2072-03-01T00:00Z")), Ok(at("2112-02-29T00:00Z")));
+    }
+
+    #[test]
+    fn search_for_a_time_that_daylight_saving_skips_ends_after_40_years() {
+        let years = years_from(2026).unwrap().values();
+        assert_eq!((years.first(), years.last()), (Some(&2026), Some(&2066)));
+        let berlin = Calendar { zone: TimeZone::posix("CET-1CEST,M3.5.0,M10.5.0/3").unwrap() };
+        assert!(berlin.slot_after("* 2 * 3 0L", Timestamp(0)).unwrap_err().contains("never matches"));
     }
 
     #[test]

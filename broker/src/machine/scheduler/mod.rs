@@ -104,6 +104,10 @@ impl Scheduler {
         job::newest_subscription(job).map(|key| if id <= self.recovered.0 { self.recovered.1 } else { key })
     }
 
+    pub(crate) fn subscription_limit(&self) -> Option<QueueKey> {
+        self.subscription_limit
+    }
+
     pub(crate) fn set_subscription_limit(&mut self, newest: Option<QueueKey>) {
         self.subscription_limit = newest;
     }

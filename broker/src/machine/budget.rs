@@ -1,0 +1,44 @@
+//! Limits how long one step holds the broker lock.
+//!
+//! Work is counted in the units of `Selector::cost`, roughly nanoseconds. Two rules apply:
+//!
+//! - Work that can be interrupted is charged to the step's [`WorkBudget`]. When the budget is spent, the handler
+//!   calls `Timers::postpone`, and a later step continues. This covers dispatch, browsing, publishing to
+//!   non-durable subscriptions, and scheduled deliveries.
+//! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
+//!   before it has any effect. See `handlers/complexity.rs`.
+
+/// The work after which a step postpones what it can.
+const STEP_COST: u64 = 2_000_000;
+/// The most that an operation may cost if it cannot be interrupted.
+pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
+
+/// The cost of visiting a subscription or a dispatch lane, without its selector.
+pub(crate) const VISIT_COST: u64 = 16;
+/// The cost of enqueuing or dispatching a message.
+pub(crate) const MESSAGE_COST: u64 = 128;
+/// The cost of making and storing a copy of a message.
+pub(crate) const COPY_COST: u64 = 1_000;
+/// The cost of finding the next time that matches a cron expression.
+pub(crate) const CRON_COST: u64 = 50_000;
+
+/// The work that has been done. A handler checks the budget before each piece of work and charges it afterwards,
+/// so every step makes progress.
+#[derive(Debug, Default)]
+pub(crate) struct WorkBudget {
+    spent: u64,
+}
+
+impl WorkBudget {
+    pub(crate) fn charge(&mut self, cost: u64) {
+        self.spent += cost;
+    }
+
+    pub(crate) fn is_spent(&self) -> bool {
+        self.spent >= STEP_COST
+    }
+
+    pub(crate) fn spent(&self) -> u64 {
+        self.spent
+    }
+}

@@ -1,0 +1,77 @@
+//! Rejects the requests whose work can be neither kept short nor spread over several steps.
+//!
+//! Only new messages and subscriptions are checked, so recovery loads everything that was stored.
+
+use corriere_core::provider::{ProviderError, Subscribe};
+use corriere_core::{Message, MessageError};
+
+use crate::machine::advisories::subscribed_topics;
+use crate::machine::budget::MAX_ATOMIC_COST;
+use crate::machine::errors::invalid_destination;
+use crate::machine::state::Machine;
+
+/// The limit on a message's headers and properties. It bounds the cost of evaluating one selector.
+const MAX_HEADER_BYTES: usize = 128 * 1024;
+/// The size of headers and properties up to which no selector can make a send to a single topic fail.
+const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
+/// The cost up to which a selector is always accepted, whatever other subscribers have asked for.
+const SIMPLE_SELECTOR_COST: u64 = 10_000;
+
+impl Machine {
+    pub(super) fn check_send_cost(&self, message: &Message) -> Result<(), ProviderError> {
+        let size = message.header_size();
+        if size > MAX_HEADER_BYTES {
+            return Err(MessageError::HeadersTooLarge { size, limit: MAX_HEADER_BYTES }.into());
+        }
+        self.check_routing_cost(message)
+    }
+
+    /// Checks the cost of finding the recipients that store `message`. They share one store operation, so they
+    /// must be found in one step.
+    pub(super) fn check_routing_cost(&self, message: &Message) -> Result<(), ProviderError> {
+        let Some(to) = &message.headers().destination else { return Ok(()) };
+        let size = message.header_size();
+        let needs_check = to.is_composite() || (to.is_topic() && size > ORDINARY_HEADER_BYTES);
+        if !needs_check || self.destinations.is_routing_affordable(to, size) {
+            return Ok(());
+        }
+        let reason = if to.is_composite() {
+            "its members have too many recipients or durable selectors for one send; send to fewer members"
+                .to_owned()
+        } else {
+            format!(
+                "its durable subscriptions' selectors are too expensive for {size} bytes of headers and \
+                 properties; {ORDINARY_HEADER_BYTES} bytes are always accepted"
+            )
+        };
+        Err(invalid_destination(to, reason))
+    }
+
+    /// Checks the selector of a topic subscription that is about to be created.
+    pub(super) fn check_subscription_cost(&self, subscribe: &Subscribe) -> Result<(), ProviderError> {
+        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else { return Ok(()) };
+        let cost = selector.cost(ORDINARY_HEADER_BYTES);
+        if cost <= SIMPLE_SELECTOR_COST {
+            return Ok(());
+        }
+        let replay_cost = || {
+            let retained = self.retained.matching(topic);
+            retained.iter().map(|message| selector.cost(message.header_size())).sum::<u64>()
+        };
+        let subject = if subscribed_topics(subscribe).next().is_some() {
+            "an advisory topic"
+        } else if subscribe.is_retroactive && replay_cost() > MAX_ATOMIC_COST {
+            "so many retained messages"
+        } else if subscribe.kind.is_durable()
+            && cost + self.destinations.overlapping_durable_cost(topic, ORDINARY_HEADER_BYTES)
+                > MAX_ATOMIC_COST
+        {
+            "a topic whose durable subscriptions already have many expensive selectors"
+        } else {
+            return Ok(());
+        };
+        let reason =
+            format!("the selector is too expensive for {subject}; shorten it or use fewer `LIKE` patterns");
+        Err(invalid_destination(topic, reason))
+    }
+}

@@ -1,0 +1,74 @@
+//! Offers topic messages to non-durable subscriptions, in as many steps as their selectors need.
+//!
+//! Each subscription receives a topic's messages in order, and only those published after its creation.
+
+use std::sync::Arc;
+
+use crate::machine::budget::MESSAGE_COST;
+use crate::machine::cache::RoutedMessage;
+use crate::machine::destinations::Publication;
+use crate::machine::errors::Expected;
+use crate::machine::ids::{ConnectionKey, QueueKey, TopicKey};
+use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
+use crate::store::EnqueueReason;
+
+impl Machine {
+    /// Enqueues `routed`, which has no copies or forwards, on the matching non-durable subscriptions of `topic`.
+    /// `has_recipient` tells whether the message has reached another queue.
+    pub(super) fn publish(
+        &mut self,
+        topic: TopicKey,
+        routed: RoutedMessage,
+        reason: EnqueueReason,
+        from: Option<ConnectionKey>,
+        has_recipient: bool,
+    ) {
+        let remaining = QueueKey(0)..=self.destinations.last_key();
+        let subscription_limit = self.scheduler.subscription_limit();
+        let publication = Publication { routed, reason, from, remaining, subscription_limit, has_recipient };
+        if self.publications.is_pending(topic) {
+            self.publications.push_back(topic, publication);
+        } else {
+            self.advance_publication(topic, publication);
+        }
+    }
+
+    /// Continues the unfinished publications of `topic` until the step's budget is spent.
+    pub(super) fn resume_publications(&mut self, topic: TopicKey) {
+        while self.publications.is_pending(topic) {
+            if self.context.budget().is_spent() {
+                return self.timers.postpone(Timer::ResumePublish(topic));
+            }
+            let Some(publication) = self.publications.pop_front(topic).expected() else { return };
+            self.context.budget().charge(MESSAGE_COST);
+            self.scheduler.set_subscription_limit(publication.subscription_limit);
+            self.advance_publication(topic, publication);
+            self.scheduler.set_subscription_limit(None);
+        }
+    }
+
+    /// Finishes the topic's oldest publication, or postpones the rest of it.
+    fn advance_publication(&mut self, topic: TopicKey, mut publication: Publication) {
+        let Publication { routed, reason, from, remaining, has_recipient, .. } = &mut publication;
+        let (queues, next) = match routed.message.body().expected() {
+            Some(body) => {
+                self.destinations.match_non_durable(topic, remaining, *from, body, self.context.budget())
+            }
+            None => (Vec::new(), None),
+        };
+        *has_recipient |= !queues.is_empty();
+        for queue in queues {
+            self.enqueue(queue, Arc::clone(&routed.message), *reason);
+        }
+        if let Some(next) = next {
+            *remaining = next..=*remaining.end();
+            self.publications.push_front(topic, publication);
+            return self.timers.postpone(Timer::ResumePublish(topic));
+        }
+        if !*has_recipient {
+            self.report_if_unmatched(routed);
+        }
+        self.cache.release(publication.routed.message);
+    }
+}

@@ -1,0 +1,307 @@
+//! Tests that no client can make a single step do much work, and that the work still gets done.
+
+use std::time::Duration;
+
+use corriere_broker::BrokerConfig;
+use corriere_broker::machine::{ConnectionKey, Input, Machine};
+use corriere_broker::store::{LifetimeStats, Recovered, RecoveredSubscription, SubscriptionName};
+use corriere_core::message::RETAIN;
+use corriere_core::provider::{Command, Confirmation, Credit, ProviderError, Subscribe};
+use corriere_core::{Destination, Message, MessageError, Schedule, Selector, SessionId, SubscriptionId};
+
+use super::durable::prices;
+use super::harness::*;
+
+/// Returns a selector that matches if `condition` does. Its 64 searches of `p` use up a step's budget if `p` has
+/// 32 KiB.
+fn expensive(condition: &str) -> Option<Selector> {
+    Selector::parse_optional(&format!("{}{condition}", "p LIKE '%b%' OR ".repeat(64))).unwrap()
+}
+
+fn with_property(mut message: Message, bytes: usize) -> Message {
+    let sequence = message.headers().message_id.as_ref().unwrap().sequence;
+    message.set_property("n", sequence.cast_signed()).unwrap();
+    message.set_property("p", "a".repeat(bytes)).unwrap();
+    message
+}
+
+fn large(destination: &Destination, sequence: u64) -> Message {
+    with_property(non_persistent(destination, sequence), 32 * 1024)
+}
+
+impl Harness {
+    fn selecting(
+        &mut self,
+        connection: ConnectionKey,
+        to: &Destination,
+        selector: Option<Selector>,
+    ) -> Consumer {
+        self.custom_consumer(connection, to, window(1_000), |it| it.selector = selector)
+    }
+
+    /// Ticks until no work is postponed, and returns the number of steps.
+    fn finish_postponed(&mut self) -> usize {
+        let mut steps = 0;
+        while self.wake_at == Some(self.now) {
+            self.step(Input::Tick);
+            steps += 1;
+            assert!(steps < 10_000, "postponed work makes no progress");
+        }
+        steps
+    }
+
+    fn try_subscribe(
+        &mut self,
+        connection: ConnectionKey,
+        configure: impl FnOnce(&mut Subscribe),
+    ) -> Outcome {
+        let session = self.session(connection);
+        let mut request = subscribe(session, SubscriptionId(session.0 + 10_000), &prices(), window(1));
+        configure(&mut request);
+        self.call(connection, Command::OpenSubscription(Box::new(request)))
+    }
+}
+
+#[track_caller]
+fn assert_rejected(outcome: Outcome, text: &str) {
+    let error = outcome.unwrap_err().to_string();
+    assert!(error.contains(text), "{error}");
+}
+
+#[test]
+fn message_with_huge_headers_is_rejected() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.call_ok(connection, send(with_property(message(&queue("q"), 1), 127 * 1024), None));
+    let mut correlated = message(&queue("q"), 2);
+    correlated.headers_mut().correlation_id = Some("a".repeat(1 << 20).into());
+    for message in [correlated, with_property(message(&queue("q"), 3), 1 << 20)] {
+        let error = harness.call(connection, send(message, None)).unwrap_err();
+        assert!(
+            matches!(error, ProviderError::InvalidMessage(MessageError::HeadersTooLarge { .. })),
+            "{error}"
+        );
+    }
+    assert_eq!(harness.pending(&queue("q")), [1]);
+}
+
+#[test]
+fn expensive_subscriptions_receive_a_topic_in_order_over_many_steps_while_other_topics_proceed() {
+    let mut harness = Harness::new();
+    let (connection, other) = (harness.connect(), Destination::topic("other").unwrap());
+    let bystander = harness.consumer(connection, &other, window(10));
+    let subscribers: Vec<_> =
+        (0..20).map(|_| harness.selecting(connection, &prices(), expensive("n <> 2"))).collect();
+    harness.begin(connection, 1);
+    (1..=3).for_each(|n| _ = harness.send_in(connection, 1, large(&prices(), n)));
+    harness.commit(connection, 1);
+    assert!(harness.stats(&prices()).pending <= 1, "the commit evaluated many selectors");
+    harness.send(connection, with_property(non_persistent(&prices(), 4), 0));
+    let late = harness.consumer(connection, &prices(), window(10));
+
+    harness.send(connection, non_persistent(&other, 1));
+    assert_eq!(sequences(&harness.received(bystander)), [1]);
+    assert!(harness.finish_postponed() >= 50);
+    for subscriber in subscribers {
+        assert_eq!(sequences(&harness.received(subscriber)), [1, 3, 4]);
+    }
+    assert!(harness.received(late).is_empty());
+    harness.call_ok(connection, Command::Close);
+    assert_eq!(harness.machine.memory_used(), 0);
+}
+
+#[test]
+fn drain_waits_for_a_message_that_is_still_being_published() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    (0..10).for_each(|_| _ = harness.selecting(connection, &prices(), expensive("FALSE")));
+    let consumer = harness.consumer(connection, &prices(), Credit::Explicit);
+    harness.send(connection, large(&prices(), 1));
+    harness.grant(consumer, 1);
+    let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
+    assert_eq!(harness.outcome(drain), None);
+    harness.finish_postponed();
+    assert_eq!(harness.outcome(drain), Some(&Ok(Confirmation::Done)));
+    assert_eq!(sequences(&harness.received(consumer)), [1]);
+}
+
+#[test]
+fn uncommitted_messages_leave_memory_although_their_subscribers_take_several_steps_to_choose() {
+    let memory_limit = 20 * large(&prices(), 0).size() as u64;
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit, ..BrokerConfig::default() });
+    let connection = harness.connect();
+    let subscriber = harness.connect_as(Some("client"));
+    harness.durable(subscriber, "d");
+    harness.selecting(connection, &prices(), expensive("FALSE"));
+    harness.begin(connection, 1);
+    (1..=15)
+        .for_each(|n| _ = harness.send_in(connection, 1, with_property(message(&prices(), n), 32 * 1024)));
+    let mut big = Message::text("x".repeat(memory_limit as usize / 2));
+    *big.headers_mut() = message(&queue("q"), 1).headers().clone();
+    let other = harness.connect();
+    let request = harness.send(other, big);
+    assert_eq!(harness.outcome(request), None);
+    assert!(harness.finish_postponed() > 1);
+    assert_eq!(harness.outcome(request), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
+fn expensive_scan_of_a_queue_starves_neither_other_selectors_nor_other_queues() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    for n in 1..=60 {
+        harness.send(connection, large(&queue("a"), n));
+        harness.send(connection, large(&queue("b"), n));
+    }
+    let slow = harness.selecting(connection, &queue("a"), expensive("n = 60"));
+    let same_queue = harness.selecting(connection, &queue("a"), Selector::parse("n = 59").ok());
+    let other_queue = harness.selecting(connection, &queue("b"), expensive("n = 3"));
+    (0..10).for_each(|_| harness.step(Input::Tick));
+    assert_eq!(sequences(&harness.received(same_queue)), [59]);
+    assert_eq!(sequences(&harness.received(other_queue)), [3]);
+    assert!(harness.received(slow).is_empty());
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(slow)), [60]);
+}
+
+#[test]
+fn browser_evaluates_one_expensive_selector_per_step() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    (1..=20).for_each(|n| _ = harness.send(connection, large(&queue("q"), n)));
+    // The last message keeps the browser from reaching the end.
+    harness.send(connection, large(&queue("q"), 21));
+    let (session, subscription) = (SessionId(1), SubscriptionId(900));
+    let selector = expensive("n = 20");
+    harness.call_ok(connection, Command::Browse { subscription, session, destination: queue("q"), selector });
+    let browser = Consumer { connection, session, subscription };
+    harness.grant(browser, 1);
+    assert!(harness.finish_postponed() >= 19);
+    assert_eq!(sequences(&harness.received(browser)), [20]);
+}
+
+#[test]
+fn huge_credit_is_served_over_several_steps_before_a_drain_completes() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    (1..=20_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue("q"), n)));
+    let consumer = harness.consumer(connection, &queue("q"), Credit::Explicit);
+    harness.grant(consumer, u32::MAX);
+    let mut received = harness.received(consumer);
+    assert!(received.len() < 20_000);
+    harness.call_ok(connection, Command::Drain { subscription: consumer.subscription });
+    received.extend(harness.received(consumer));
+    assert!(sequences(&received).into_iter().eq(1..=20_000));
+}
+
+#[test]
+fn cron_schedules_that_are_due_together_fire_over_several_steps() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    for n in 1..=200 {
+        let mut message = message(&queue("q"), n);
+        Schedule::cron("* * * * *").apply_to(&mut message);
+        harness.call_ok(connection, send(message, None));
+    }
+    harness.store_paused = true;
+    harness.operations.clear();
+    harness.now = harness.now.saturating_add(Duration::from_secs(60));
+    harness.step(Input::Tick);
+    assert!((1..100).contains(&harness.appended().len()));
+    harness.finish_postponed();
+    assert_eq!(harness.appended().len(), 200);
+}
+
+#[test]
+fn durable_selectors_are_limited_so_that_ordinary_messages_are_always_accepted() {
+    let mut harness = Harness::new();
+    let connection = harness.connect_as(Some("client"));
+    let mut scheduled = large(&prices(), 1);
+    Schedule::after(Duration::from_secs(1)).apply_to(&mut scheduled);
+    harness.call_ok(connection, send(scheduled, None));
+    let mut subscribe = |name: &str, topic: &str, selector| {
+        harness.try_durable(connection, name, |it| {
+            (it.destination, it.selector) = (Destination::topic(topic).unwrap(), selector);
+        })
+    };
+    let accepted: Vec<_> = (0..100)
+        .map(|n| subscribe(&n.to_string(), "prices", expensive("TRUE")))
+        .map_while(|(consumer, outcome)| outcome.ok().map(|_| consumer))
+        .collect();
+    assert!((20..40).contains(&accepted.len()));
+    assert_rejected(subscribe("wildcard", ">", expensive("TRUE")).1, "selector is too expensive");
+    assert!(subscribe("unrelated", "other", expensive("TRUE")).1.is_ok());
+    let (simple, _) = subscribe("simple", "prices", Selector::parse("p LIKE '%a%'").ok());
+
+    harness.call_ok(connection, send(with_property(message(&prices(), 2), 3_000), None));
+    assert_rejected(harness.call(connection, send(large(&prices(), 3), None)), "selectors are too expensive");
+
+    harness.advance(Duration::from_secs(2));
+    assert_eq!(sequences(&harness.received(simple)), [2]);
+    assert!(harness.warnings.iter().any(|it| it.text.contains("scheduled messages are waiting")));
+    for (n, consumer) in accepted.into_iter().enumerate() {
+        harness.close_session(consumer);
+        harness.call_ok(connection, Command::Unsubscribe { name: n.to_string().into() });
+    }
+    harness.advance(Duration::from_secs(1));
+    assert_eq!(sequences(&harness.received(simple)), [1], "the scheduled message was lost");
+}
+
+#[test]
+fn composite_send_is_rejected_if_wildcards_multiply_its_recipients() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    for n in 0..100 {
+        harness.consumer(connection, &Destination::topic(&format!(">,unused{n}")).unwrap(), window(1));
+    }
+    let composite = |members: usize| {
+        let names: Vec<_> = (0..members).map(|n| n.to_string()).collect();
+        send(non_persistent(&Destination::topic(&names.join(",")).unwrap(), 1), None)
+    };
+    assert_rejected(harness.call(connection, composite(100)), "too many recipients");
+    harness.call_ok(connection, composite(10));
+}
+
+#[test]
+fn expensive_selector_is_rejected_for_advisories_and_for_many_retained_messages() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    for n in 0..10 {
+        let mut message = large(&Destination::topic(&format!("kept.{n}")).unwrap(), n);
+        message.properties_mut_unchecked().set_unchecked(RETAIN, true.into());
+        harness.call_ok(connection, send(message, None));
+    }
+    let mut subscribe = |topic: &str| {
+        harness.try_subscribe(connection, |it| {
+            (it.destination, it.selector) = (Destination::topic(topic).unwrap(), expensive("TRUE"));
+            it.is_retroactive = true;
+        })
+    };
+    assert_rejected(subscribe("ActiveMQ.Advisory.Connection"), "advisory topic");
+    assert_rejected(subscribe("kept.>"), "retained messages");
+    assert!(subscribe("kept.none").is_ok());
+}
+
+#[test]
+fn stored_selector_above_the_limit_still_filters_after_a_restart() {
+    let source = format!("{}n = 2", "p LIKE '%b%' OR ".repeat(200));
+    assert!(Selector::parse(&source).is_err());
+    let subscription = RecoveredSubscription {
+        subscription: SubscriptionName { client_id: "client".into(), name: "d".into() },
+        topic: prices(),
+        no_local: false,
+        totals: LifetimeStats::default(),
+        messages: Vec::new(),
+        selector: Some(source.into()),
+        shared: false,
+        offline_since: None,
+        last_sequence: 0,
+        pages: Vec::new(),
+    };
+    let recovered = Recovered { subscriptions: vec![subscription], ..Recovered::default() };
+    let mut harness =
+        Harness::from_machine(Machine::recovered(BrokerConfig::default(), recovered, true, NOW));
+    let connection = harness.connect();
+    (1..=3).for_each(|n| harness.call_ok(connection, send(with_property(message(&prices(), n), 10), None)));
+    assert_eq!(harness.appended(), [2]);
+}
