@@ -1,24 +1,27 @@
-//! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors.
-//!
-//! This binary has a single test, because memory use is measured for the whole process.
+//! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors. The module
+//! `hostile_sessions` adds attacks that consist of valid input.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 #[path = "acceptors/clients.rs"]
 #[allow(dead_code, reason = "shared with the `acceptors` tests")]
 mod clients;
+mod hostile_sessions;
 #[path = "acceptors/server.rs"]
 #[allow(dead_code, reason = "shared with the `acceptors` tests")]
 mod server;
 
 use peak_alloc::PeakAlloc;
 use tokio::io::AsyncWriteExt;
+use tokio::sync::Mutex;
 
 use crate::clients::Peer;
 use crate::server::Server;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
+/// Held by the running test, because memory use is measured for the whole process.
+static MEASUREMENT: Mutex<()> = Mutex::const_new(());
 
 const MIB: usize = 1024 * 1024;
 /// The header of a WebSocket frame that declares 2^62 bytes and has a mask of zeros.
@@ -74,6 +77,7 @@ fn attacks() -> Vec<(Start, Vec<u8>, &'static str)> {
 
 #[tokio::test]
 async fn hostile_input_is_rejected_without_exhausting_memory_or_affecting_other_clients() {
+    let _measurement = MEASUREMENT.lock().await;
     let (server, attacks) = (Server::start("auto", "wireFormat.maxFrameSize=262144").await, attacks());
     let mut healthy = Peer::stomp(server.url()).await;
     healthy.subscribe("/queue/q").await;

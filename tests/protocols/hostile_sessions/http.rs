@@ -1,0 +1,132 @@
+//! The REST acceptor and the admin API. Each request carries the credentials.
+
+use std::fmt::Write;
+
+use base64::Engine;
+use base64::engine::general_purpose::STANDARD;
+use serde_json::{Map, json};
+
+use super::attacks::{Action, HUGE_BYTES, Place, TRICKLE_BYTES};
+use super::{Identity, PASSWORD, Protocol};
+
+const JSON: &str = "application/json";
+
+struct Rest {
+    identity: Identity,
+    last_id: usize,
+}
+
+struct Admin(Identity);
+
+pub(super) fn rest(identity: Identity) -> Box<dyn Protocol> {
+    Box::new(Rest { identity, last_id: 0 })
+}
+
+pub(super) fn admin(identity: Identity) -> Box<dyn Protocol> {
+    Box::new(Admin(identity))
+}
+
+/// Returns the head of a request. `line` consists of the method and the path.
+fn head(identity: &Identity, line: &str, media_type: &str, length: usize) -> String {
+    let credentials = STANDARD.encode(format!("{}:{PASSWORD}", identity.user));
+    format!(
+        "{line} HTTP/1.1\r\nhost: localhost\r\nauthorization: Basic {credentials}\r\n\
+         content-type: {media_type}\r\ncontent-length: {length}\r\n\r\n"
+    )
+}
+
+fn request(identity: &Identity, line: &str, media_type: &str, body: &str) -> String {
+    head(identity, line, media_type, body.len()) + body
+}
+
+fn escape(text: &str) -> String {
+    let mut escaped = String::new();
+    for byte in text.bytes() {
+        if byte.is_ascii_alphanumeric() || b"._*".contains(&byte) {
+            escaped.push(byte.into());
+        } else {
+            write!(escaped, "%{byte:02X}").unwrap();
+        }
+    }
+    escaped
+}
+
+impl Protocol for Rest {
+    fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
+        Vec::new()
+    }
+
+    fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
+        self.last_id += 1;
+        let identity = &self.identity;
+        let path = |to: &Place| format!("/api/message?destination={}://{}", to.kind(), escape(&to.name));
+        let text = match action {
+            Action::Send(message) => {
+                let mut line = format!("POST {}&persistent={}", path(&message.to), message.is_persistent);
+                for (name, value) in &message.properties {
+                    write!(line, "&{name}={}", escape(value)).unwrap();
+                }
+                request(identity, &line, "text/plain", &message.body())
+            }
+            Action::Subscribe { to, selector, .. } => {
+                let selector = escape(selector.as_deref().unwrap_or_default());
+                let mut line = format!("GET {}&readTimeout=0&lease=600000&selector={selector}", path(to));
+                if to.is_topic {
+                    write!(line, "&clientId=c{}-{}", identity.number, self.last_id).unwrap();
+                }
+                request(identity, &line, "text/plain", "")
+            }
+            Action::Begin => String::new(),
+            Action::Bomb(to) => {
+                let line = format!("POST {}&amq-msg-type=stream", path(to));
+                request(identity, &line, JSON, &format!("[{}0]", "0,".repeat(500_000)))
+            }
+            Action::StartHuge(to) => head(identity, &format!("POST {}", path(to)), "text/plain", HUGE_BYTES),
+            Action::Trickle => "x".repeat(TRICKLE_BYTES),
+        };
+        output.extend_from_slice(text.as_bytes());
+    }
+}
+
+impl Protocol for Admin {
+    fn login(&mut self) -> Vec<(Vec<u8>, &'static [u8])> {
+        Vec::new()
+    }
+
+    fn render(&mut self, action: &Action, output: &mut Vec<u8>) {
+        let post = |to: &Place| format!("POST /api/v1/{}s/{}/messages", to.kind(), escape(&to.name));
+        let text = match action {
+            Action::Send(message) => {
+                let properties: Map<_, _> = message
+                    .properties
+                    .iter()
+                    .map(|(name, value)| ((*name).to_owned(), json!(value)))
+                    .collect();
+                // The text needs no escaping, which would be slow for a large body.
+                let body = format!(
+                    r#"{{"messages":[{{"persistent":{},"properties":{},"body":{{"text":"{}"}}}}]}}"#,
+                    message.is_persistent,
+                    json!(properties),
+                    message.body()
+                );
+                request(&self.0, &post(&message.to), JSON, &body)
+            }
+            Action::Subscribe { to, selector, .. } => {
+                let body = json!({ "selector": selector, "limit": 1_000, "lease_ms": 600_000 });
+                let line = format!("POST /api/v1/queues/{}/receive", escape(&to.name));
+                request(&self.0, &line, JSON, &body.to_string())
+            }
+            Action::Begin => String::new(),
+            Action::Bomb(to) => request(
+                &self.0,
+                &post(to),
+                JSON,
+                &format!(r#"{{"messages":[{}{{}}]}}"#, "{},".repeat(2_000_000)),
+            ),
+            // The admin API has a lower size limit than the acceptors.
+            Action::StartHuge(to) => head(&self.0, &post(to), JSON, HUGE_BYTES / 3),
+            Action::Trickle => " ".repeat(TRICKLE_BYTES / 3),
+        };
+        output.extend_from_slice(text.as_bytes());
+    }
+}
