@@ -3,7 +3,8 @@
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_net::Network;
+use corriere_core::quota::{Quotas, Resource};
+use corriere_net::{Network, NetworkOptions};
 use corriere_tests::client_helpers::wait_until;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
@@ -191,12 +192,21 @@ async fn rejected_request_leaves_the_queue_unchanged() {
 #[tokio::test]
 async fn send_to_a_full_queue_fails_immediately_if_too_many_sends_are_already_blocked() {
     let config = BrokerConfig { memory_limit: 100_000, ..BrokerConfig::default() };
-    let server =
-        Server::start_with("http", "wireFormat.maxFrameSize=65536", config, Network::default()).await;
+    let network = Network::new(NetworkOptions {
+        quotas: Quotas { limits: [(Resource::BufferedBytes, 65_536)].into(), ..Quotas::default() },
+        ..NetworkOptions::default()
+    });
+    let server = Server::start_with("http", "", config, network).await;
     let (line, body) = (format!("{SEND}&JMSDeliveryMode=non_persistent"), "x".repeat(10_000));
     let sends: FuturesUnordered<_> = (0..30).map(|_| server.http(&line, &[], &body)).collect();
     // The clock does not advance, so the send timeout cannot cause this response.
-    assert!(sends.any(|response| std::future::ready(response.first_line.contains("503"))).await);
+    assert!(
+        sends
+            .any(|response| std::future::ready(
+                response.first_line.contains("503") && response.text().contains("buffered_bytes")
+            ))
+            .await
+    );
 }
 
 #[tokio::test]

@@ -7,22 +7,23 @@ use std::time::Duration;
 use corriere_broker::BrokerConfig;
 use corriere_broker::fs::Disk;
 use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_net::driver::Limits;
 use corriere_openwire::Structure;
-use corriere_openwire::acceptor::{AcceptorOptions, ConnectionLimits};
+use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
 use tokio::io::AsyncWriteExt;
 
 use crate::client_extensions::corriere_client;
 use crate::peer::{Peer, class_and_message, queue, topic};
-use crate::server::{Server, broker_config};
+use crate::server::{Server, broker_config, with_limits};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Starts a broker with low limits on memory and on asynchronous sends.
 async fn small_server() -> Server {
     let settings = BrokerConfig { memory_limit: 40_000, send_timeout: SEND_TIMEOUT, ..broker_config() };
-    let limits = ConnectionLimits { max_async_send_bytes: 20_000, ..ConnectionLimits::default() };
-    Server::start_with("", settings, AcceptorOptions { limits, ..AcceptorOptions::default() }).await
+    let limits = Limits { max_async_send_bytes: 20_000, ..Limits::default() };
+    Server::start_with("", settings, with_limits(limits)).await
 }
 
 /// Connects a client and sends messages until the broker's memory is full. Returns the client and an
@@ -134,10 +135,8 @@ async fn blocked_sync_send_times_out_without_delaying_other_requests() {
 
 #[tokio::test]
 async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
-    let limits = ConnectionLimits { max_queued_responses: 100, ..ConnectionLimits::default() };
-    let server =
-        Server::start_with("", broker_config(), AcceptorOptions { limits, ..AcceptorOptions::default() })
-            .await;
+    let limits = Limits { max_output_bytes: 25_600, ..Limits::default() };
+    let server = Server::start_with("", broker_config(), with_limits(limits)).await;
     let peer = server.client().await;
     let mut flush = Vec::new();
     let request = FlushCommand { command_id: 7, response_required: true };
@@ -168,10 +167,8 @@ async fn acceptor_stops_reading_if_the_client_does_not_read_its_responses() {
 #[tokio::test]
 async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_socket() {
     const COUNT: usize = 2_000;
-    let limits = ConnectionLimits { max_queued_responses: 50, ..ConnectionLimits::default() };
-    let server =
-        Server::start_with("", broker_config(), AcceptorOptions { limits, ..AcceptorOptions::default() })
-            .await;
+    let limits = Limits { max_output_bytes: 12_800, ..Limits::default() };
+    let server = Server::start_with("", broker_config(), with_limits(limits)).await;
     let orders = queue("orders");
     let mut sender = server.client().await;
     sender.open_and_send(&orders, &[]).await;
@@ -202,10 +199,8 @@ async fn broker_limits_dispatch_to_a_pull_consumer_that_never_reads_from_its_soc
 #[tokio::test]
 async fn broker_limits_dispatch_to_a_client_that_grants_credit_but_never_reads_its_socket() {
     const COUNT: u64 = 2_000;
-    let limits = ConnectionLimits { max_pulled_messages: 50, ..ConnectionLimits::default() };
-    let server =
-        Server::start_with("", broker_config(), AcceptorOptions { limits, ..AcceptorOptions::default() })
-            .await;
+    let options = AcceptorOptions { max_pulled_messages: 50, ..AcceptorOptions::default() };
+    let server = Server::start_with("", broker_config(), options).await;
     let orders = queue("orders");
     let mut sender = server.client().await;
     sender.open_and_send(&orders, &[]).await;

@@ -7,6 +7,8 @@ use std::time::Duration;
 use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_core::{Clock, Destination, RedeliveryPolicy, Timestamp};
+use corriere_net::driver::Limits;
+use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_openwire::structures::{self as wire, FlushCommand};
 
@@ -29,6 +31,12 @@ pub(crate) fn broker_config() -> BrokerConfig {
         ..RedeliveryPolicy::default()
     };
     BrokerConfig { redelivery, ..BrokerConfig::default() }
+}
+
+/// Returns the options of an acceptor whose connections have the given limits.
+pub(crate) fn with_limits(limits: Limits) -> AcceptorOptions {
+    let network = Network::new(NetworkOptions { limits, ..NetworkOptions::default() });
+    AcceptorOptions { network, ..AcceptorOptions::default() }
 }
 
 impl Server {

@@ -36,15 +36,15 @@ impl Handshake {
         client: Option<&Client>,
     ) -> Result<(ConnectOptions, Open), Disconnect> {
         let mut options = ConnectOptions::new(ConnectionId::unique());
-        let mut requested = self.socket.reader.protocol_header().await?;
+        let mut requested = self.socket.protocol_header().await?;
         if requested == Some(FrameKind::Sasl) {
             self.output.protocol_header(FrameKind::Sasl);
             let result = self.authenticate(client, &mut options).await;
             let code = if result.is_ok() { SaslCode::Ok } else { SaslCode::Auth };
             self.output.sasl(&SaslOutcome { code, additional_data: None })?;
             result?;
-            self.socket.writer.write_all(&mut self.output).await?;
-            requested = self.socket.reader.protocol_header().await?;
+            self.socket.flush(&mut self.output).await?;
+            requested = self.socket.protocol_header().await?;
         }
         self.output.protocol_header(FrameKind::Amqp);
         if requested != Some(FrameKind::Amqp) {
@@ -53,8 +53,8 @@ impl Handshake {
             return Err(Condition::FRAMING_ERROR.error(reason).into());
         }
         self.is_negotiated = true;
-        self.socket.writer.write_all(&mut self.output).await?;
-        let frame = self.socket.reader.frame(FrameKind::Amqp).await?;
+        self.socket.flush(&mut self.output).await?;
+        let frame = self.socket.frame(FrameKind::Amqp).await?;
         let (Performative::Open(open), _) = frame.performative()? else {
             return Err(Condition::ILLEGAL_STATE.error("the first frame must be `open`").into());
         };
@@ -90,8 +90,8 @@ impl Handshake {
 
     /// Writes the pending output and reads the client's next SASL frame.
     async fn exchange<T: DeserializeOwned>(&mut self) -> Result<T, Disconnect> {
-        self.socket.writer.write_all(&mut self.output).await?;
-        let frame = self.socket.reader.frame(FrameKind::Sasl).await?;
+        self.socket.flush(&mut self.output).await?;
+        let frame = self.socket.frame(FrameKind::Sasl).await?;
         Ok(deserialize(Encoded::read(&mut &frame.body[..])?)?)
     }
 
@@ -107,7 +107,7 @@ impl Handshake {
                 return Err(Condition::INVALID_FIELD
                     .error(format_args!("idle-time-out must be at least {MIN_IDLE_TIMEOUT_MILLIS} ms")));
             }
-            self.socket.writer.set_heartbeat_interval(Duration::from_millis(millis.into()) / 2);
+            self.socket.set_heartbeat_interval(Duration::from_millis(millis.into()) / 2);
         }
         Ok(())
     }

@@ -44,7 +44,7 @@ impl Amqp {
     }
 
     fn handshake(&self, stream: Stream) -> Handshake {
-        Handshake::new(Socket::new(stream, self.broker.network.frame_budget(), &self.options))
+        Handshake::new(Socket::new(stream, &self.options))
     }
 
     /// Opens the connection. Returns the provider connection, the client's container id and its user name.
@@ -105,7 +105,7 @@ impl Amqp {
             let _ = output.performative(0, &self.open_frame(properties));
             let _ = output.performative(0, &Close { error: Some(refusal(error)) });
         }
-        socket.close(&mut output).await;
+        socket.close(&mut output, self.broker.network.limits().close_linger).await;
     }
 }
 
@@ -140,6 +140,7 @@ impl Protocol for Amqp {
                 let user = self.broker.network.has_users().then_some(user);
                 let Handshake { socket, output, .. } = handshake;
                 let connection = Connection::new(
+                    &self.broker,
                     upstream,
                     inbound,
                     output,
@@ -147,7 +148,7 @@ impl Protocol for Amqp {
                     user,
                     self.options.max_message_bytes,
                 );
-                connection.serve(socket, &client, &self.broker.network).await;
+                connection.serve(socket, &client).await;
             }
             Err(Disconnect::Io(error)) => {
                 tracing::debug!(%peer, %error, "client disconnected during the AMQP handshake");

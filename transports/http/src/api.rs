@@ -97,8 +97,8 @@ async fn send(
             caller.check_write(destination).await?;
         }
     }
-    let (content, reservation) =
-        body::read(body, options.max_body_bytes, broker.network.frame_budget()).await?;
+    let mut meter = caller.meter();
+    let content = body::read(body, options.max_body_bytes, &mut meter).await?;
     let destination = match destination {
         Some(destination) => destination,
         None => {
@@ -118,7 +118,7 @@ async fn send(
     let mut message = message::decode(parameters, content_type, &content, broker.provider.clock().now())?;
     drop(content);
     message.headers_mut().destination = Some(destination);
-    let id = caller.send(message, reservation).await?;
+    let id = caller.send(message, meter).await?;
     Ok(([("messageID", id.to_string())], "Message sent").into_response())
 }
 

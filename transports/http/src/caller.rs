@@ -8,11 +8,11 @@ use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
 use corriere_core::provider::{ConnectOptions, Password};
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector};
+use corriere_net::driver::{BUFFERED_BYTES_SETTING, Meter};
 use corriere_net::web::basic_credentials;
-use corriere_net::{BrokerContext, Client, FrameReservation, Upstream, inbound_channel};
+use corriere_net::{BrokerContext, Client, Upstream, inbound_channel};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
-use tokio::sync::Semaphore;
 
 use crate::browser;
 use crate::consumer::Consumer;
@@ -26,16 +26,12 @@ pub(crate) struct Context {
     pub(crate) broker: BrokerContext,
     pub(crate) options: HttpOptions,
     pub(crate) registry: Arc<Registry>,
-    /// The memory budget for sends that may block because their destination is full. A permit represents one
-    /// byte.
-    send_budget: Semaphore,
 }
 
 impl Context {
     pub(crate) fn new(broker: BrokerContext, options: HttpOptions) -> Self {
         let registry = Registry::start(broker.provider.clock(), options.max_consumers);
-        let send_budget = Semaphore::new(options.max_body_bytes.min(Semaphore::MAX_PERMITS));
-        Self { broker, options, registry, send_budget }
+        Self { broker, options, registry }
     }
 }
 
@@ -107,24 +103,30 @@ impl Caller {
         Ok(())
     }
 
+    /// Creates a meter that charges this request to its user's memory budget.
+    pub(crate) fn meter(&self) -> Meter {
+        self.peer.client.budget().input_meter()
+    }
+
     /// Sends a message and waits for the broker's confirmation. If the future is dropped while flow control
     /// is blocking the send, the message is discarded.
-    pub(crate) async fn send(
-        self,
-        mut message: Message,
-        mut reservation: FrameReservation,
-    ) -> Result<MessageId> {
+    pub(crate) async fn send(self, mut message: Message, mut meter: Meter) -> Result<MessageId> {
+        // A small body is read even if the user's budget is full, so its send must not block.
+        let may_block = !meter.is_full(message.size(), false);
+        meter.set_buffered(message.size());
+        meter.release();
         let upstream = self.take_producer().await?;
         let id = upstream.next_message_id();
         message.headers_mut().message_id = Some(id.clone());
-        // A blocked send must not keep its frame reservation, because that would delay the large messages of
-        // all protocols. A send that does not fit in the send budget is therefore not allowed to block.
-        let size = u32::try_from(message.size().min(self.context.options.max_body_bytes)).ok();
-        let permit = size.and_then(|size| self.context.send_budget.try_acquire_many(size).ok());
-        if permit.is_some() {
-            reservation.release();
+        match upstream.send(message, None, (!may_block).then_some(Duration::ZERO)).await {
+            Ok(_) => {}
+            Err(error) if !may_block && error.is_resource_exhausted() => {
+                let reason =
+                    format!("{error}; too many sends are already waiting ({BUFFERED_BYTES_SETTING})");
+                return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, reason));
+            }
+            Err(error) => return Err(error.into()),
         }
-        upstream.send(message, None, permit.is_none().then_some(Duration::ZERO)).await?;
         *self.peer.producer.lock() = Some((self.user, upstream));
         Ok(id)
     }

@@ -11,6 +11,7 @@ use corriere_core::quota::{Account, Resource};
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
+use crate::driver::Budget;
 use crate::network::Network;
 use crate::registry::Registration;
 use crate::user_id::UserIdConnection;
@@ -79,7 +80,7 @@ impl Client {
     }
 
     /// Returns the quota account of the user who authenticated last on this socket. Before that, and on a broker
-    /// without users, the socket has an account of its own. Charge buffers to it as [`Resource::BufferedBytes`].
+    /// without users, the socket has an account of its own.
     #[must_use]
     pub fn account(&self) -> Account {
         self.account.lock().clone()
@@ -92,6 +93,12 @@ impl Client {
         let account = self.network.ledger().log_in(&principal.to_string(), is_member);
         *self.account.lock() = account.clone();
         account
+    }
+
+    /// Returns the memory budget of the user who authenticated last on this socket.
+    #[must_use]
+    pub fn budget(&self) -> Budget {
+        self.network.budgets().get(&self.account())
     }
 
     pub(crate) fn is_authenticated(&self) -> bool {

@@ -5,7 +5,7 @@
 //! [`Protocol`]. The protocol reads the client's credentials and calls [`Client::connect`], which
 //! authenticates the client and returns a provider connection that authorizes every command. A protocol
 //! therefore only translates between its frames and the provider SPI. [`Protocols`] selects the protocol for
-//! a listen URL, and implements `auto://`.
+//! a listen URL, and implements `auto://`. The [`driver`] performs the socket I/O of a connection.
 //!
 //! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `web` feature adds
 //! the code that STOMP, WebSocket and HTTP share.
@@ -15,7 +15,7 @@ mod bind_error;
 mod client;
 mod descriptors;
 mod detect;
-mod frame_budget;
+pub mod driver;
 mod listen_url;
 mod listener;
 #[cfg(feature = "web")]
@@ -38,7 +38,7 @@ pub use bind_error::{BindError, describe_bind_error};
 pub use client::{Client, shutdown_requested};
 pub use descriptors::raise_descriptor_limit;
 pub use detect::detect_protocol;
-pub use frame_budget::{FrameBudget, FrameReservation, SMALL_FRAME_BYTES, parse_max_frame_size};
+pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions};

@@ -13,7 +13,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::bind_error::BindError;
 use crate::descriptors;
-use crate::frame_budget::FrameBudget;
+use crate::driver::{Budgets, Limits};
 use crate::registry::Registry;
 #[cfg(feature = "security")]
 use crate::security::{ANONYMOUS, AuthenticationError, Permission, Principal, Rule, Security, UsersError};
@@ -35,10 +35,9 @@ pub struct NetworkOptions {
     /// Maximum total number of connections across all acceptors. The effective limit is lower if the process
     /// has too few file descriptors. Default: 50,000.
     pub max_connections: usize,
-    /// Memory limit for partially received large frames (over 64 KiB), shared by all connections. When the
-    /// limit is reached, large frames are read one at a time. Default: 32 MiB.
-    pub max_partial_frame_bytes: usize,
-    /// Maximum total size of the sends that are still blocked by flow control after their client has
+    /// The limits of each connection.
+    pub limits: Limits,
+    /// Maximum total size of one user's sends that are still blocked by flow control after their client has
     /// disconnected. Sends beyond this limit are discarded and logged. Default: 16 MiB.
     pub max_orphaned_send_bytes: usize,
     /// Time after which a client that has not authenticated is disconnected. It applies only if users are
@@ -61,7 +60,7 @@ impl Default for NetworkOptions {
     fn default() -> Self {
         Self {
             max_connections: 50_000,
-            max_partial_frame_bytes: 32 * 1024 * 1024,
+            limits: Limits::default(),
             max_orphaned_send_bytes: 16 * 1024 * 1024,
             authentication_timeout: Duration::from_secs(60),
             allow_anonymous: false,
@@ -85,8 +84,7 @@ struct State {
     max_connections: usize,
     connections: Arc<Semaphore>,
     rejections: Arc<Semaphore>,
-    orphaned_send_bytes: Arc<Semaphore>,
-    frame_budget: FrameBudget,
+    budgets: Budgets,
     registry: Arc<Registry>,
     ledger: Ledger,
 }
@@ -107,8 +105,7 @@ impl Network {
             max_connections,
             connections: semaphore(max_connections),
             rejections: semaphore(MAX_CONCURRENT_REJECTIONS),
-            orphaned_send_bytes: semaphore(options.max_orphaned_send_bytes),
-            frame_budget: FrameBudget::new(options.max_partial_frame_bytes),
+            budgets: Budgets::new(options.max_orphaned_send_bytes),
             registry: Arc::default(),
             ledger: Ledger::new(options.quotas.clone()),
             options,
@@ -144,22 +141,21 @@ impl Network {
         self.0.options.tls.as_ref()
     }
 
-    /// Returns the memory budget for partially received frames.
+    /// Returns the limits of each connection.
     #[must_use]
-    pub fn frame_budget(&self) -> FrameBudget {
-        self.0.frame_budget.clone()
+    pub fn limits(&self) -> Limits {
+        self.0.options.limits
     }
 
-    /// Reserves memory for orphaned sends, which are sends that are still blocked by flow control after their
-    /// client has disconnected. Returns `None` if the reservation would exceed
-    /// [`NetworkOptions::max_orphaned_send_bytes`].
-    ///
-    /// Such a connection still counts towards the connection limit. Each reservation therefore takes at least 1/128
-    /// of the budget, so that disconnected producers cannot lock out the consumer that would unblock them.
+    /// Returns the bytes that each connected user holds in its [`Budget`](crate::driver::Budget). `None`
+    /// stands for all clients of a broker without users.
     #[must_use]
-    pub fn reserve_orphaned_sends(&self, bytes: u32) -> Option<OwnedSemaphorePermit> {
-        let minimum = u32::try_from(self.0.options.max_orphaned_send_bytes / 128).unwrap_or(u32::MAX);
-        Arc::clone(&self.0.orphaned_send_bytes).try_acquire_many_owned(bytes.max(minimum)).ok()
+    pub fn buffered_bytes(&self) -> Vec<(Option<Arc<str>>, usize)> {
+        self.0.budgets.usage()
+    }
+
+    pub(crate) fn budgets(&self) -> &Budgets {
+        &self.0.budgets
     }
 
     /// Binds a TCP socket to `address` (`HOST:PORT`) for a server that runs its own accept loop. That

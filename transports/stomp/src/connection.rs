@@ -1,31 +1,23 @@
-//! Runs a connection's event loop, including backpressure and shutdown.
+//! Runs a connection's event loop and shuts the connection down.
 
 use std::pin::pin;
 use std::time::Duration;
 
 use corriere_core::Clock;
-use corriere_net::{
-    BrokerContext, CLOSE_LINGER, Client, Inbound, Network, Stream, inbound_channel, shutdown_requested,
-};
+use corriere_core::provider::{Confirmation, Receipt};
+use corriere_net::driver::{self, Cost, Driver, Event, Output, Pending, Writer};
+use corriere_net::{BrokerContext, Client, Inbound, Stream, inbound_channel, shutdown_requested};
 use tokio::sync::mpsc::UnboundedReceiver;
 use tokio::time::timeout;
 
-use crate::codec::Framing;
-use crate::codec::websocket::Control;
+use crate::codec::websocket::{Control, NORMAL_CLOSURE};
+use crate::codec::{Encoder, Frame, Framing};
 use crate::error::{Error, Result};
 use crate::handshake;
-use crate::link::{Reader, Writer};
+use crate::input::Input;
 use crate::options::StompOptions;
-use crate::receipts::Receipts;
+use crate::receipts::{Receipts, Request};
 use crate::session::Session;
-
-/// The connection stops reading from the socket while the frames that the broker has not confirmed, or the
-/// responses that have not been written, exceed this size. TCP backpressure then slows the client.
-const MAX_BACKLOG_BYTES: usize = 2 * 1024 * 1024;
-/// How long sends may stay blocked by flow control before the connection is closed. The timeout applies only
-/// while the blocked sends delay an `ERROR` frame or prevent the broker from reading the client's
-/// acknowledgements.
-const STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(crate) async fn serve(
     broker: &BrokerContext,
@@ -37,28 +29,32 @@ pub(crate) async fn serve(
     // The writer batches frames itself. If the socket is broken, the first read reports it.
     let _ = stream.set_nodelay(true);
     let (read, write) = stream.into_split();
-    let mut reader = Reader::new(read, framing, broker.network.frame_budget());
-    let mut writer = Writer::new(write, framing);
-    let (sink, inbound) = inbound_channel();
-    let accepted = Box::pin(handshake::accept(broker, options, client, &mut reader, &mut writer, sink)).await;
-    let (result, input) = match accepted {
+    let (mut input, mut writer, mut encoder) =
+        (Input::new(read, framing), Writer::new(write), Encoder::new(framing));
+    let (limits, (sink, inbound)) = (broker.network.limits(), inbound_channel());
+    let accepted =
+        Box::pin(handshake::accept(broker, options, client, &mut input, &mut writer, &mut encoder, sink))
+            .await;
+    let result = match accepted {
         Ok(Some(upstream)) => {
             let mut connection = Connection {
-                session: Session::new(upstream, writer.encoder.version),
+                session: Session::new(upstream, encoder.version),
+                driver: Driver::new(Pending::in_order(), limits, broker.provider.clock()),
                 receipts: Receipts::default(),
                 writer: &mut writer,
-                clock: broker.provider.clock(),
+                encoder: &mut encoder,
                 client,
             };
-            let result = connection.run(&mut reader, inbound).await;
-            let input = reader.into_stream();
-            let finished = connection.finish(&broker.network, result.is_err()).await;
-            (result.and_then(|receipt| finished.map(|()| receipt)), input)
+            let result = connection.run(&mut input, inbound).await;
+            input.discard_frames();
+            connection.driver.stop_reading(&mut input.reader);
+            let finished = connection.finish(broker.provider.clock(), result.is_err()).await;
+            result.and_then(|receipt| finished.map(|()| receipt))
         }
-        other => (other.map(|_| None), reader.into_stream()),
+        other => other.map(|_| None),
     };
     match result {
-        Ok(Some(receipt)) => writer.encoder.receipt(&receipt),
+        Ok(Some(receipt)) => encoder.receipt(&receipt),
         Ok(None) => {}
         Err(error) if error.is_silent => {
             tracing::debug!(peer = %client.address(), %error, "closing STOMP connection");
@@ -67,17 +63,19 @@ pub(crate) async fn serve(
             if !*client.stopping().borrow() {
                 tracing::warn!(peer = %client.address(), %error, "closing STOMP connection");
             }
-            writer.encoder.error(&error);
+            encoder.error(&error);
         }
     }
-    writer.close(input).await;
+    encoder.control(Control::Close, &NORMAL_CLOSURE);
+    driver::close(input.reader, writer, encoder.buffer, limits.close_linger).await;
 }
 
 struct Connection<'a> {
     session: Session,
+    driver: Driver<Request>,
     receipts: Receipts,
     writer: &'a mut Writer,
-    clock: Clock,
+    encoder: &'a mut Encoder,
     client: &'a Client,
 }
 
@@ -85,67 +83,80 @@ impl Connection<'_> {
     /// Serves the client until it disconnects. Returns the `receipt` header of its `DISCONNECT` frame.
     async fn run(
         &mut self,
-        reader: &mut Reader,
+        input: &mut Input,
         mut inbound: UnboundedReceiver<Inbound>,
     ) -> Result<Option<String>> {
+        self.driver.charge_to(&self.client.budget());
+        self.writer.charge_to(self.client.budget(), self.driver.limits());
         let mut interruption = pin!(interruption(self.client));
-        let mut stall_deadline = None;
         loop {
-            while let Some(raw) = reader.next_buffered()? {
-                let frame = raw.parse(self.writer.encoder.version)?;
+            while let Some(raw) = input.next_buffered()? {
+                let frame = raw.parse(self.encoder.version)?;
                 let receipt = frame.get("receipt");
                 if frame.command == "DISCONNECT" {
                     self.session.record_disconnect();
                     return Ok(receipt.map(str::to_owned));
                 }
-                let outcome =
-                    self.session.handle(&frame).await.map_err(|error| error.with_receipt(receipt))?;
-                self.receipts.push(outcome, receipt, raw.size(), frame.command == "SEND");
-                self.receipts.encode_completed(&mut self.writer.encoder)?;
+                self.submit(&frame, raw.size()).await.map_err(|error| error.with_receipt(receipt))?;
+                self.confirm_completed()?;
+            }
+            if input.is_closed() {
+                return input.check_disconnect(&driver::Error::Closed).map(|()| None);
             }
             while let Ok(item) = inbound.try_recv() {
                 self.session.receive(item)?;
             }
             if self.writer.is_idle() {
-                if let Some(payload) = reader.take_ping() {
-                    self.writer.encoder.control(Control::Pong, &payload);
+                if let Some(payload) = input.take_ping() {
+                    self.encoder.control(Control::Pong, &payload);
                 }
                 self.session.report_written();
-                self.session.encode_deliveries(&mut self.writer.encoder);
+                self.session.encode_deliveries(self.encoder, self.writer);
+                self.writer.start_batch(&mut self.encoder.buffer);
             }
-            self.writer.start_batch();
 
-            let is_blocked = self.receipts.bytes() > MAX_BACKLOG_BYTES;
-            let has_capacity = !is_blocked && self.writer.encoder.buffer.len() <= MAX_BACKLOG_BYTES;
-            let may_read = has_capacity || reader.is_reading_large_frame();
-            let now = self.clock.now();
-            stall_deadline = (is_blocked && self.session.has_unacked())
-                .then(|| stall_deadline.unwrap_or(now.saturating_add(STALL_TIMEOUT)));
+            let (demand, output) = (input.demand(), Output::Writer(self.writer, &mut self.encoder.buffer));
+            let has_unacked = || self.session.has_unacked();
             tokio::select! {
                 error = &mut interruption => return Err(error),
-                () = self.writer.advance() => {}
                 Some(item) = inbound.recv() => self.session.receive(item)?,
-                completed = self.receipts.next() => {
-                    stall_deadline = None;
-                    if let Some(id) = completed? {
-                        self.writer.encoder.receipt(&id);
+                event = self.driver.next(&mut input.reader, demand, output, has_unacked) => match event {
+                    Ok(Event::Completed(request, outcome)) => {
+                        self.receipts.confirm(&request, outcome, self.encoder)?;
+                        self.confirm_completed()?;
                     }
-                    self.receipts.encode_completed(&mut self.writer.encoder)?;
-                }
-                is_open = reader.fill(), if may_read => if !is_open? {
-                    return Ok(None);
+                    Ok(Event::HeartbeatDue) => self.encoder.heartbeat(),
+                    Ok(Event::Idle) => input.free_spare_memory(),
+                    // A client that cannot be written to may have sent messages that the broker has not read yet.
+                    Ok(Event::Input | Event::Writable) | Err(driver::Error::Write(_)) => {}
+                    Err(error) => return input.check_disconnect(&error).map(|()| None),
                 },
-                () = self.clock.sleep(stall_deadline.unwrap_or(now).since(now)), if stall_deadline.is_some() => {
-                    return Err(Error::new(
-                        "sends are blocked by flow control and prevent the broker from reading this \
-                         connection's acknowledgements; use separate connections for sending and receiving",
-                    ));
-                }
-            }
-            if !may_read {
-                reader.restart_timers();
             }
         }
+    }
+
+    async fn submit(&mut self, frame: &Frame<'_>, frame_bytes: usize) -> Result {
+        let (receipt, is_send) = (frame.get("receipt"), frame.command == "SEND");
+        let (outcome, cost) = if is_send {
+            let (outcome, cost) = self.session.send(frame).await?;
+            (outcome, Cost { bytes: cost.bytes + receipt.map_or(0, str::len), ..cost })
+        } else {
+            let cost = Cost { bytes: frame_bytes, ..Cost::default() };
+            match self.session.handle(frame).await? {
+                Some(outcome) => (outcome, cost),
+                None if receipt.is_some() => (Receipt::ready(Ok(Confirmation::Done)), cost),
+                None => return Ok(()),
+            }
+        };
+        self.driver.track(Request { receipt: receipt.map(str::to_owned), is_send }, outcome, cost);
+        Ok(())
+    }
+
+    fn confirm_completed(&mut self) -> Result {
+        while let Some((request, outcome)) = self.driver.try_next_completed() {
+            self.receipts.confirm(&request, outcome, self.encoder)?;
+        }
+        Ok(())
     }
 
     /// Requeues the unacknowledged messages, waits for the broker to confirm the client's outstanding frames,
@@ -153,29 +164,27 @@ impl Connection<'_> {
     ///
     /// `has_error` indicates that the connection is closing because of an error, in which case the wait has a
     /// timeout.
-    async fn finish(self, network: &Network, has_error: bool) -> Result {
-        let Self { mut session, mut receipts, writer, clock, client } = self;
-        if timeout(CLOSE_LINGER, writer.flush()).await.is_ok() && writer.is_idle() {
+    async fn finish(self, clock: Clock, has_error: bool) -> Result {
+        let Self { mut session, mut driver, mut receipts, writer, encoder, client } = self;
+        let limits = *driver.limits();
+        if matches!(timeout(limits.close_linger, writer.flush(&mut encoder.buffer)).await, Ok(Ok(()))) {
             session.report_written();
         }
         session.abort_transactions();
         session.close_subscriptions();
 
         // Closing the provider connection discards blocked sends, so they first get time to complete.
-        let permit =
-            u32::try_from(receipts.bytes()).ok().and_then(|bytes| network.reserve_orphaned_sends(bytes));
-        let patience = if permit.is_some() { STALL_TIMEOUT } else { Duration::ZERO };
+        let permit = driver.reserve_orphaned_sends();
+        let patience = if permit.is_some() { limits.stall_timeout } else { Duration::ZERO };
         // A client that has simply disconnected regards its messages as sent, so a timeout would lose them.
         let has_timeout = has_error || permit.is_none();
         let (mut closed, mut errors) = (None, Vec::new());
-        while !receipts.is_empty() {
+        while driver.has_pending() {
             tokio::select! {
                 biased;
-                completed = receipts.next() => match completed {
-                    Ok(Some(id)) => writer.encoder.receipt(&id),
-                    Ok(None) => {}
-                    Err(error) => errors.push(error),
-                },
+                Some((request, outcome)) = driver.next_completed() => {
+                    errors.extend(receipts.confirm(&request, outcome, encoder).err());
+                }
                 () = clock.sleep(patience), if has_timeout && closed.is_none() => closed = Some(session.close()),
                 _ = interruption(client), if closed.is_none() => closed = Some(session.close()),
             }

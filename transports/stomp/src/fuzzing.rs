@@ -33,10 +33,10 @@ pub fn fuzz(data: &[u8]) {
 }
 
 fn split(input: &[u8], read_bytes: usize) -> Vec<RawFrame> {
-    let (mut decoder, mut frames) = (FrameDecoder::new(1 << 20), Vec::new());
+    let (mut decoder, mut buffer, mut frames) = (FrameDecoder::new(1 << 20), BytesMut::new(), Vec::new());
     for chunk in input.chunks(read_bytes) {
-        decoder.buffer.extend_from_slice(chunk);
-        while let Some(result) = decoder.next_frame().transpose() {
+        buffer.extend_from_slice(chunk);
+        while let Some(result) = decoder.next_frame(&mut buffer).transpose() {
             let Ok(frame) = result else { return frames };
             frames.push(frame);
         }
@@ -51,10 +51,11 @@ fn split(input: &[u8], read_bytes: usize) -> Vec<RawFrame> {
 pub fn fuzz_websocket(data: &[u8]) {
     let Some((&choice, input)) = data.split_first() else { return };
     let decode = |read_bytes| {
-        let (mut decoder, mut payload) = (PayloadDecoder::default(), BytesMut::new());
+        let (mut decoder, mut buffer, mut payload) =
+            (PayloadDecoder::default(), BytesMut::new(), BytesMut::new());
         let result = input.chunks(read_bytes).try_for_each(|chunk| {
-            decoder.buffer.extend_from_slice(chunk);
-            decoder.decode(&mut payload)
+            buffer.extend_from_slice(chunk);
+            decoder.decode(&mut buffer, &mut payload)
         });
         (result, payload, decoder.ping, decoder.is_closed)
     };

@@ -5,13 +5,14 @@ use std::time::Duration;
 
 use corriere_core::ConnectionId;
 use corriere_core::provider::{ConnectOptions, DeliverySink, Password};
+use corriere_net::driver::{IdleTimeout, Writer};
 use corriere_net::mapping::MappingError;
 use corriere_net::{BrokerContext, Client, Upstream};
 use tokio::time::timeout;
 
-use crate::codec::{RawFrame, Version};
+use crate::codec::{Encoder, Version};
 use crate::error::{Error, Result};
-use crate::link::{Reader, Writer};
+use crate::input::Input;
 use crate::options::{Heartbeat, StompOptions};
 
 /// Performs the STOMP handshake: reads the `CONNECT` frame, connects to the broker and encodes the
@@ -21,13 +22,14 @@ pub(crate) async fn accept(
     broker: &BrokerContext,
     options: &StompOptions,
     client: &Client,
-    reader: &mut Reader,
+    input: &mut Input,
     writer: &mut Writer,
+    encoder: &mut Encoder,
     sink: Arc<dyn DeliverySink>,
 ) -> Result<Option<Upstream>> {
     let limit = options.connect_timeout;
     let late = |_| Error::new(format!("no CONNECT frame was received within {limit:?}"));
-    let Some(raw) = timeout(limit, first_frame(reader)).await.map_err(late)?? else { return Ok(None) };
+    let Some(raw) = timeout(limit, input.first_frame()).await.map_err(late)?? else { return Ok(None) };
     let frame = raw.parse(Version::V1_0)?;
     if !matches!(frame.command, "CONNECT" | "STOMP") {
         return Err(Error::new(format!("expected CONNECT, but received {}", frame.command)));
@@ -54,8 +56,7 @@ pub(crate) async fn accept(
 
     let milliseconds = |interval: Option<Duration>| interval.unwrap_or_default().as_millis();
     let Heartbeat { from_client, to_client } = heartbeat;
-    writer
-        .encoder
+    encoder
         .frame("CONNECTED")
         .header("version", version.as_str())
         .header("server", concat!("Corriere/", env!("CARGO_PKG_VERSION")))
@@ -63,18 +64,12 @@ pub(crate) async fn accept(
         .optional("response-id", frame.get("request-id"))
         .header("heart-beat", format_args!("{},{}", milliseconds(to_client), milliseconds(from_client)))
         .finish(b"");
-    writer.encoder.version = version;
+    encoder.version = version;
     // Half of the interval leaves a margin for clients that allow no grace period.
-    writer.heartbeat = to_client.map(|interval| interval / 2);
-    reader.set_limits(options.max_frame_bytes, from_client.map(|it| it.mul_f64(options.grace_multiplier)));
+    writer.set_heartbeat_interval(to_client.map(|interval| interval / 2));
+    input
+        .reader
+        .set_idle_timeout(from_client.map(|it| IdleTimeout::Bytes(it.mul_f64(options.grace_multiplier))));
+    input.frames.max_frame_bytes = options.max_frame_bytes;
     Ok(Some(upstream))
-}
-
-async fn first_frame(reader: &mut Reader) -> Result<Option<RawFrame>> {
-    while reader.fill().await? {
-        if let Some(frame) = reader.next_buffered()? {
-            return Ok(Some(frame));
-        }
-    }
-    Ok(None)
 }

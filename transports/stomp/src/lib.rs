@@ -15,15 +15,15 @@
 //! ```
 //!
 //! One task serves each connection. The `codec` module converts between bytes and frames without doing I/O,
-//! `link` reads and writes the socket, and `session` translates frames to the provider SPI. The event loop in
-//! `connection` joins these parts and applies backpressure.
+//! and `session` translates frames to the provider SPI. The event loop in `connection` joins these parts with
+//! the connection driver of `corriere-net`.
 
 mod codec;
 mod connection;
 mod error;
 mod fuzzing;
 mod handshake;
-mod link;
+mod input;
 mod message;
 mod options;
 mod protocol;

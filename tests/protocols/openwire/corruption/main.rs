@@ -17,7 +17,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use bytes::Bytes;
-use corriere_openwire::acceptor::AcceptorOptions;
+use corriere_net::driver::Limits;
 use corriere_openwire::{Structure, WireFormat};
 use peak_alloc::PeakAlloc;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,7 +25,7 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use peer::queue;
-use server::{Server, broker_config};
+use server::{Server, broker_config, with_limits};
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
@@ -81,7 +81,7 @@ async fn run_all() {
 
 /// Starts a new broker and acceptor, and replays one corrupted conversation for each entry in `cases`.
 async fn run_cases(conversations: &[Vec<Vec<u8>>], cases: &[(Position, Corruption)]) {
-    let options = AcceptorOptions { close_linger: Duration::from_millis(50), ..AcceptorOptions::default() };
+    let options = with_limits(Limits { close_linger: Duration::from_millis(50), ..Limits::default() });
     let server = Server::start_with("?wireFormat.maxFrameSize=1000000", broker_config(), options).await;
     let mut bystander = server.client().await;
     bystander.open_and_send(&queue("bystander"), &[]).await;

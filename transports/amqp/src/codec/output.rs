@@ -12,8 +12,6 @@ const TRANSFER_OVERHEAD_BYTES: usize = 48;
 #[derive(Debug)]
 pub(crate) struct Output {
     buffer: Vec<u8>,
-    /// The number of bytes at the start of `buffer` that have been written to the socket.
-    written: usize,
     max_frame_bytes: usize,
     /// A run of consecutive deliveries that the broker has accepted. A single `disposition` frame confirms
     /// them all.
@@ -29,7 +27,7 @@ struct AcceptedRange {
 
 impl Output {
     pub(crate) fn new() -> Self {
-        Self { buffer: Vec::new(), written: 0, max_frame_bytes: MAX_FRAME_BYTES, accepted: None }
+        Self { buffer: Vec::new(), max_frame_bytes: MAX_FRAME_BYTES, accepted: None }
     }
 
     /// Applies the client's frame size limit, which must be at least `MIN_FRAME_BYTES`.
@@ -37,23 +35,15 @@ impl Output {
         self.max_frame_bytes = bytes.min(MAX_FRAME_BYTES);
     }
 
-    /// Returns the number of bytes that are waiting to be written.
+    /// Returns the number of bytes that wait behind the write in progress.
     pub(crate) fn backlog(&self) -> usize {
-        self.buffer.len() - self.written
+        self.buffer.len()
     }
 
-    /// Returns the bytes to write next.
-    pub(crate) fn unwritten(&mut self) -> &[u8] {
+    /// Returns the encoded frames, for the socket's writer to take.
+    pub(crate) fn buffer(&mut self) -> &mut Vec<u8> {
         self.encode_accepted();
-        &self.buffer[self.written..]
-    }
-
-    /// Records that the socket accepted `count` bytes.
-    pub(crate) fn advance(&mut self, count: usize) {
-        self.written += count;
-        if self.written >= self.backlog() {
-            self.buffer.drain(..std::mem::take(&mut self.written));
-        }
+        &mut self.buffer
     }
 
     pub(crate) fn protocol_header(&mut self, kind: FrameKind) {
@@ -61,8 +51,6 @@ impl Output {
     }
 
     pub(crate) fn heartbeat(&mut self) {
-        // The connection is idle, so it does not need the capacity that its last burst used.
-        self.buffer.shrink_to_fit();
         self.frame(FrameKind::Amqp, 0, |_| ());
     }
 

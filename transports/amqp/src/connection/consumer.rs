@@ -106,7 +106,11 @@ impl Consumer {
 
     /// Returns whether the consumer has credit for its next message, and that message needs several frames.
     pub(super) fn is_next_large(&self) -> bool {
-        self.credit > 0 && self.queue.front().is_some_and(|next| next.message.size() > MAX_FRAME_BYTES)
+        self.credit > 0 && self.next_size() > MAX_FRAME_BYTES
+    }
+
+    pub(super) fn next_size(&self) -> usize {
+        self.queue.front().map_or(0, |next| next.message.size())
     }
 
     /// Removes the next queued message and deducts one link credit. Returns `None` if the queue is empty or

@@ -7,8 +7,8 @@
 mod acks;
 mod consumer;
 mod handlers;
+mod operation;
 mod producer;
-mod receipts;
 mod session;
 mod state;
 mod task;

@@ -3,13 +3,14 @@
 use std::collections::{BTreeMap, VecDeque};
 
 use corriere_core::{ProducerId, SubscriptionId};
-use corriere_net::{Inbound, Upstream};
+use corriere_net::driver::{Driver, Pending};
+use corriere_net::{BrokerContext, Inbound, Upstream};
 use tokio::sync::mpsc::UnboundedReceiver;
 
 use super::acks::AckBatch;
 use super::consumer::Consumer;
+use super::operation::Operation;
 use super::producer::Producer;
-use super::receipts::Receipts;
 use super::session::Sessions;
 use super::transactions::Transactions;
 use crate::codec::Output;
@@ -32,7 +33,7 @@ pub(crate) struct Connection {
     /// They still count as scheduled.
     pub(super) waiting_for_memory: VecDeque<SubscriptionId>,
     pub(super) transactions: Transactions,
-    pub(super) receipts: Receipts,
+    pub(super) driver: Driver<Operation>,
     pub(super) acks: AckBatch,
     /// The total size of the messages whose last frame has not arrived yet.
     pub(super) incomplete_bytes: usize,
@@ -42,6 +43,7 @@ pub(crate) struct Connection {
 
 impl Connection {
     pub(crate) fn new(
+        broker: &BrokerContext,
         upstream: Upstream,
         inbound: UnboundedReceiver<Inbound>,
         output: Output,
@@ -62,7 +64,7 @@ impl Connection {
             scheduled: VecDeque::new(),
             waiting_for_memory: VecDeque::new(),
             transactions: Transactions::default(),
-            receipts: Receipts::default(),
+            driver: Driver::new(Pending::any_order(), broker.network.limits(), broker.provider.clock()),
             acks: AckBatch::default(),
             incomplete_bytes: 0,
             // `Upstream` has opened the producer with the number 1.

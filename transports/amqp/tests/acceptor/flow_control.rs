@@ -1,5 +1,7 @@
 //! Link credit, session windows and multi-frame transfers.
 
+use corriere_core::quota::{Quotas, Resource};
+use corriere_net::{Network, NetworkOptions};
 use fe2o3_amqp_types::definitions::{Handle, SenderSettleMode};
 
 use crate::support::*;
@@ -137,4 +139,30 @@ async fn stalled_sessions_hold_a_limited_number_of_large_messages() {
     peer.send_on(2, credit(0, 1), &[]).await;
     while peer.receive().await.0.more {}
     assert!(peer.receive().await.0.more);
+}
+
+#[tokio::test]
+async fn incomplete_messages_stay_charged_and_do_not_block_a_message_within_the_fair_share() {
+    let network = Network::new(NetworkOptions {
+        quotas: Quotas { limits: [(Resource::BufferedBytes, 4 << 20)].into(), ..Quotas::default() },
+        ..NetworkOptions::default()
+    });
+    let server = Server::start_on("", network.clone()).await;
+    let start_message = async |peer: &mut Peer, handle, message: &[u8]| {
+        peer.attach(sender(handle, "orders")).await;
+        for part in message.chunks(60_000) {
+            peer.send(Transfer { more: true, ..transfer(handle, handle) }, part).await;
+        }
+    };
+    let mut parked = [Peer::open(&server).await, Peer::open(&server).await];
+    for peer in &mut parked {
+        start_message(peer, 0, &data(3 << 20)).await;
+        // Completing a message on another link must not free the memory of the first.
+        start_message(peer, 1, &data(10)).await;
+        assert!(peer.request(transfer(1, 1), &[]).await.is_accepted());
+    }
+    let mut bystander = Peer::open(&server).await;
+    start_message(&mut bystander, 0, &data(900_000)).await;
+    assert!(bystander.request(transfer(0, 0), &[]).await.is_accepted());
+    assert!(network.buffered_bytes()[0].1 >= 6 << 20);
 }

@@ -31,6 +31,10 @@ pub(crate) struct Server {
 
 impl Server {
     pub(crate) async fn start(query: &str) -> Self {
+        Self::start_on(query, Network::default()).await
+    }
+
+    pub(crate) async fn start_on(query: &str, network: Network) -> Self {
         let mut policy = DestinationPolicy::new(corriere_core::DestinationPattern::queue("bounded").unwrap());
         policy.limits.max_messages = Some(10);
         let mut config = BrokerConfig {
@@ -43,7 +47,7 @@ impl Server {
         let name = ConnectionId::unique();
         let broker =
             Arc::new(Broker::start(name.as_str(), config, Arc::new(MemoryStore), Clock::system()).unwrap());
-        let (url, network) = (format!("amqp://127.0.0.1:0{query}"), Network::default());
+        let url = format!("amqp://127.0.0.1:0{query}");
         let listener = Listener::bind(&url, network.clone(), HANG_TIMEOUT, |_, options| {
             Amqp::new(BrokerContext { provider: broker.clone(), name: "test".into(), network }, options)
         });

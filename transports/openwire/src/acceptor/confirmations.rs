@@ -1,15 +1,10 @@
-//! Tracks in-flight commands until the provider completes them.
+//! What to do when the provider completes a command.
 
-use std::future::Future;
-use std::pin::Pin;
 use std::sync::Arc;
-use std::task::{Context, Poll};
 
-use corriere_core::provider::{Confirmation, ProviderError, Receipt};
 use corriere_core::{Destination, SessionId, SubscriptionId, TransactionId};
 
 use super::advisories::AdvisoryInterest;
-use super::limits::MemoryUsage;
 use super::lost_sends::SendInfo;
 use crate::codec::structures as wire;
 
@@ -68,48 +63,6 @@ impl PendingAction {
             Self::Sent { send_info, .. } => send_info.transaction.is_none(),
             Self::TransactionEnded { is_commit, .. } => *is_commit,
             _ => false,
-        }
-    }
-}
-
-/// A future that resolves when the provider completes a command.
-#[derive(Debug)]
-pub(super) struct PendingCommand {
-    receipt: Receipt,
-    pending: Option<(PendingAction, MemoryUsage)>,
-}
-
-/// A completed command and its result.
-#[derive(Debug)]
-pub(super) struct CompletedCommand {
-    pub(super) action: PendingAction,
-    pub(super) usage: MemoryUsage,
-    pub(super) outcome: Result<Confirmation, ProviderError>,
-}
-
-impl PendingCommand {
-    pub(super) fn new(receipt: Receipt, action: PendingAction, usage: MemoryUsage) -> Self {
-        Self { receipt, pending: Some((action, usage)) }
-    }
-
-    /// Returns whether this is a non-transacted asynchronous send, which flow control may block indefinitely.
-    pub(super) fn has_no_timeout(&self) -> bool {
-        let Some((PendingAction::Sent { responder, send_info, .. }, _)) = &self.pending else { return false };
-        !responder.is_required && send_info.transaction.is_none()
-    }
-}
-
-impl Future for PendingCommand {
-    type Output = CompletedCommand;
-
-    fn poll(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<CompletedCommand> {
-        let Poll::Ready(outcome) = Pin::new(&mut self.receipt).poll(context) else {
-            return Poll::Pending;
-        };
-        match self.pending.take() {
-            Some((action, usage)) => Poll::Ready(CompletedCommand { action, usage, outcome }),
-            // Polled after completion.
-            None => Poll::Pending,
         }
     }
 }

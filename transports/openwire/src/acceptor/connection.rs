@@ -6,29 +6,26 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Command, Confirmation, ProviderConnection, ProviderError, Receipt};
 use corriere_core::{DiscardReason, ProducerId, SessionId, SubscriptionId};
-use corriere_net::{Client, ReadHalf, Registration, Stream, shutdown_requested};
-use futures_util::stream::FuturesUnordered;
-use futures_util::{FutureExt, StreamExt};
+use corriere_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, SMALL_FRAME_BYTES};
+use corriere_net::{Client, Registration, Stream, shutdown_requested};
+use futures_util::FutureExt;
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use super::confirmations::{CompletedCommand, PendingAction, PendingCommand, Responder};
+use super::confirmations::{PendingAction, Responder};
 use super::deliveries::{ConnectionEvent, Deliveries};
 use super::exceptions::Rejection;
-use super::limits::{InFlight, MAX_HANDSHAKE_FRAME_BYTES, MemoryUsage};
+use super::handlers::InflatingSend;
 use super::lost_sends::LostSends;
 use super::pulls::PullTimers;
 use super::shared::Shared;
 use super::shutdown::{CloseReason, reject_handshake};
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
-use crate::codec::structures as wire;
+use crate::codec::{Structure, structures as wire};
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
-
-/// The nominal size of an in-flight command other than a send, used to enforce the connection's memory limit.
-const COMMAND_OVERHEAD_BYTES: usize = 512;
 
 /// The maximum number of commands that the event loop takes from the read buffer before it checks whether the
 /// provider has completed earlier commands.
@@ -90,8 +87,10 @@ pub(super) struct Connection {
     /// The frame size limit in bytes, which also limits the decoded size of a message.
     pub(super) maximum_frame_size: usize,
     pub(super) client: Arc<Client>,
-    pub(super) pending_commands: FuturesUnordered<PendingCommand>,
-    pub(super) in_flight: InFlight,
+    pub(super) driver: Driver<PendingAction>,
+    /// The encoded size of the command that is being handled, or zero between commands.
+    pub(super) frame_bytes: usize,
+    pub(super) inflating: Option<Box<InflatingSend>>,
     /// Number of pending commands for which [`PendingAction::delays_close`] is true.
     pub(super) close_blockers: usize,
     /// A close request that is deferred until pending sends and commits complete.
@@ -112,8 +111,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     // Best effort: this affects only latency.
     let _ = stream.set_nodelay(shared.wire_options.tcp_no_delay);
     let (read, write) = stream.into_split();
-    let reader = CommandReader::new(read, wire::WireFormatInfo::MAXIMUM_FRAME_SIZE);
-    let mut reader = reader.with_budget(shared.options.network.frame_budget());
+    let mut reader = CommandReader::new(read, wire::WireFormatInfo::MAXIMUM_FRAME_SIZE);
     let mut writer = CommandWriter::new(write);
     let handshake_result = tokio::select! {
         handshake_result = handshake(&mut reader, &mut writer, &shared.wire_options) => handshake_result,
@@ -125,8 +123,8 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     };
     tracing::debug!(%peer, version = %negotiated.format.version, "OpenWire format negotiated");
     let (sender, events) = unbounded_channel();
-    reader.set_max_frame_size(MAX_HANDSHAKE_FRAME_BYTES);
-    let deliveries = Arc::new(Deliveries::new(sender, shared.options.limits.max_pulled_messages));
+    reader.set_max_frame_size(SMALL_FRAME_BYTES);
+    let deliveries = Arc::new(Deliveries::new(sender, shared.options.max_pulled_messages));
     let is_corriere = extensions::is_supported_by(&negotiated.properties);
     deliveries.send_notification(shared.broker_info());
     let write_loop = WriteLoop {
@@ -137,6 +135,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     };
     let mut writer_task = JoinSet::new();
     writer_task.spawn(write_loop.run(writer));
+    let driver = Driver::new(Pending::any_order(), shared.options.network.limits(), shared.provider.clock());
     let mut connection = Connection {
         shared,
         peer,
@@ -152,8 +151,9 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
         pull_timers: PullTimers::default(),
         maximum_frame_size: negotiated.format.maximum_frame_size,
         client,
-        pending_commands: FuturesUnordered::new(),
-        in_flight: InFlight::default(),
+        driver,
+        frame_bytes: 0,
+        inflating: None,
         close_blockers: 0,
         pending_close: None,
         is_output_closed: false,
@@ -183,50 +183,30 @@ impl Shared {
 impl Connection {
     async fn run(
         &mut self,
-        reader: &mut CommandReader<ReadHalf>,
+        reader: &mut CommandReader,
         mut events: UnboundedReceiver<ConnectionEvent>,
         writer: &mut JoinSet<Result<(), LinkError>>,
         stopping: &mut watch::Receiver<bool>,
     ) -> CloseReason {
         let eviction = self.client.eviction();
-        let limits = self.shared.options.limits;
-        let (clock, mut stall_deadline) = (self.shared.provider.clock(), None);
         loop {
-            if stall_deadline.is_none() && !self.in_flight.has_capacity(limits) {
-                stall_deadline = Some(clock.now().saturating_add(limits.stall_timeout));
-            }
-            let has_capacity =
-                self.in_flight.has_capacity(limits) && self.deliveries.write_backlog.has_capacity(limits);
-            // Always finish reading a large frame, because it holds part of the memory budget that all
-            // connections share.
-            let may_read = has_capacity || reader.is_reading_large_frame();
+            let (demand, backlog) = (self.demand(reader), self.deliveries.write_backlog.bytes());
+            let depends_on_backlog = self.driver.depends_on_queue(backlog);
+            let has_unacked = || self.deliveries.has_unacked();
             let step = tokio::select! {
                 biased;
                 () = shutdown_requested(stopping) => Err(CloseReason::Stopping),
                 () = eviction.notified() => Err(CloseReason::Evicted),
                 Some(event) = events.recv() => self.handle_event(event),
-                Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    self.on_completed(completed);
-                    while let Some(Some(completed)) = self.pending_commands.next().now_or_never() {
-                        self.on_completed(completed);
-                    }
-                    stall_deadline = None;
-                    Ok(())
-                }
                 Some(written) = writer.join_next(), if !writer.is_empty() => Err(CloseReason::from_writer_result(written)),
-                () = self.deliveries.write_backlog.changed(), if !has_capacity => Ok(()),
                 Some(subscription) = self.pull_timers.next(), if !self.pull_timers.is_empty() => {
                     self.on_pull_timeout(subscription);
                     Ok(())
                 }
-                () = clock.sleep_until(stall_deadline.unwrap_or_default()), if stall_deadline.is_some() => {
-                    stall_deadline = None;
-                    self.on_stall_timeout()
+                event = self.driver.next(&mut reader.socket, demand, Output::Queued(backlog), has_unacked) => {
+                    self.on_driver_event(event, reader, |_| true).await
                 }
-                read = reader.next(), if may_read => match read {
-                    Ok(structure) => self.handle_commands(structure, reader).await,
-                    Err(error) => Err(CloseReason::ReadFailed(error)),
-                },
+                () = self.deliveries.write_backlog.changed(), if depends_on_backlog => Ok(()),
             };
             if let Err(close_reason) = step {
                 return close_reason;
@@ -237,50 +217,54 @@ impl Connection {
         }
     }
 
-    /// Checks for a deadlock after backpressure has paused socket reads for `stall_timeout`.
-    ///
-    /// Returns an error, which closes the connection, if the client has both blocked asynchronous sends and
-    /// unacknowledged messages. The sends may be waiting for the client's own acks to free space, but those
-    /// acks cannot arrive while reads are paused.
-    fn on_stall_timeout(&self) -> Result<(), CloseReason> {
-        let state = self.deliveries.lock();
-        let awaits_acks = state.consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some());
-        // Other commands have their own timeout, after which reading resumes.
-        if !awaits_acks || !self.pending_commands.iter().any(PendingCommand::has_no_timeout) {
-            return Ok(());
+    pub(super) fn demand(&self, reader: &mut CommandReader) -> Demand {
+        match &self.inflating {
+            Some(send) => Demand::Memory(send.needed_bytes()),
+            None if reader.needs_input() => Demand::Input { assembled: 0 },
+            None => Demand::Memory(0),
         }
-        let reason = format!(
-            "asynchronous sends have been blocked by flow control for {:?} and prevent this connection's \
-             acknowledgements from being read; use a separate connection for producers or set \
-             `jms.producerWindowSize`",
-            self.shared.options.limits.stall_timeout
-        );
-        Err(CloseReason::Rejected(Rejection::new(wire::JavaException::ResourceAllocation, reason)))
     }
 
-    /// Handles the command `first`, followed by a batch of the commands that are already in the read buffer.
-    async fn handle_commands(
+    /// Handles the result of [`Driver::next`]. Skips the commands that do not match `filter`.
+    pub(super) async fn on_driver_event(
         &mut self,
-        first: crate::Structure,
-        reader: &mut CommandReader<ReadHalf>,
+        event: Result<Event<PendingAction>, driver::Error>,
+        reader: &mut CommandReader,
+        filter: fn(&Structure) -> bool,
     ) -> Result<(), CloseReason> {
-        let limits = self.shared.options.limits;
-        let mut next = Some(first);
+        match event? {
+            Event::Input => {}
+            Event::Completed(action, outcome) => {
+                self.on_completed(action, outcome);
+                while let Some((action, outcome)) = self.driver.try_next_completed() {
+                    self.on_completed(action, outcome);
+                }
+                return Ok(());
+            }
+            Event::Writable | Event::HeartbeatDue | Event::Idle => return Ok(()),
+        }
+        if let Some(send) = self.inflating.take() {
+            self.continue_inflating(send);
+            if self.inflating.is_some() {
+                tokio::task::yield_now().await;
+            }
+            return Ok(());
+        }
         for _ in 0..MAX_COMMAND_BATCH {
-            let Some(structure) = next else { return Ok(()) };
-            self.handle_command(structure).await?;
+            let Some(structure) = reader.next_buffered().map_err(CloseReason::ReadFailed)? else { break };
+            self.frame_bytes = reader.last_frame_bytes();
+            if filter(&structure) {
+                self.handle_command(structure).await?;
+            }
+            self.frame_bytes = 0;
             if self.upstream.is_some() {
                 reader.set_max_frame_size(self.maximum_frame_size);
             }
-            if !self.in_flight.has_capacity(limits) || !self.deliveries.write_backlog.has_capacity(limits) {
-                return Ok(());
+            if self.inflating.is_some() || !self.driver.may_continue(self.deliveries.write_backlog.bytes()) {
+                break;
             }
-            next = reader.next_buffered().map_err(CloseReason::ReadFailed)?;
         }
-        match next {
-            Some(structure) => self.handle_command(structure).await,
-            None => Ok(()),
-        }
+        Ok(())
     }
 
     fn handle_event(&mut self, handle_event: ConnectionEvent) -> Result<(), CloseReason> {
@@ -338,36 +322,33 @@ impl Connection {
     /// Submits a command to the provider. `action` runs when the command completes.
     pub(super) fn submit(&mut self, command: Command, action: PendingAction) -> Result<(), Rejection> {
         let receipt = self.provider()?.submit(command);
-        self.track_receipt_with_usage(receipt, action, MemoryUsage::Request(COMMAND_OVERHEAD_BYTES));
+        self.track_receipt(receipt, action);
         Ok(())
     }
 
     /// Schedules `action` to run when a previously submitted command completes.
     pub(super) fn track_receipt(&mut self, receipt: Receipt, action: PendingAction) {
-        self.track_receipt_with_usage(receipt, action, MemoryUsage::Request(COMMAND_OVERHEAD_BYTES));
+        self.track_receipt_with_cost(receipt, action, Cost { bytes: self.frame_bytes, ..Cost::default() });
     }
 
-    pub(super) fn track_receipt_with_usage(
+    pub(super) fn track_receipt_with_cost(
         &mut self,
         mut receipt: Receipt,
         action: PendingAction,
-        usage: MemoryUsage,
+        cost: Cost,
     ) {
         // Most non-persistent sends complete at once. Earlier commands must get their responses first.
         if matches!(action, PendingAction::Sent { .. })
-            && self.pending_commands.is_empty()
+            && !self.driver.has_pending()
             && let Some(outcome) = (&mut receipt).now_or_never()
         {
             return self.run_action(action, outcome);
         }
-        self.in_flight.acquire(usage);
         self.close_blockers += usize::from(action.delays_close());
-        self.pending_commands.push(PendingCommand::new(receipt, action, usage));
+        self.driver.track(action, receipt, cost);
     }
 
-    pub(super) fn on_completed(&mut self, completed: CompletedCommand) {
-        let CompletedCommand { action, usage, outcome } = completed;
-        self.in_flight.release(usage);
+    pub(super) fn on_completed(&mut self, action: PendingAction, outcome: Outcome) {
         self.close_blockers -= usize::from(action.delays_close());
         self.run_action(action, outcome);
         if self.close_blockers == 0 {
@@ -375,7 +356,7 @@ impl Connection {
         }
     }
 
-    fn run_action(&mut self, action: PendingAction, outcome: Result<Confirmation, ProviderError>) {
+    fn run_action(&mut self, action: PendingAction, outcome: Outcome) {
         let (confirmation, outcome) = match outcome {
             Ok(confirmation) => (confirmation, Ok(())),
             Err(error) => (Confirmation::Done, Err(error)),

@@ -7,19 +7,20 @@ use std::collections::BTreeMap;
 
 use corriere_core::provider::{DeliverySink, Dispatch, Event, PREFETCH_REPORT_BYTES, ProviderError};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
+use corriere_net::driver::Budget;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
 
 use super::advisories::{Advisory, AdvisoryConsumers};
 use super::consumer_info::{durable_name, prefetch};
-use super::limits::WriteBacklog;
 use super::pulls::{CreditAction, Grants, Pulls};
 use super::unacked::UnackedDeliveries;
 use super::undeliverable_log::UndeliverableLog;
+use super::write_backlog::{ITEM_BYTES, WriteBacklog};
 use crate::codec::Structure;
 use crate::codec::conversion::ConversionError;
 use crate::codec::structures as wire;
-use crate::link::Outbox;
+use crate::link::{Outbox, OutboxItem};
 
 /// An item that is queued to be written to the client's socket.
 #[derive(Debug)]
@@ -32,15 +33,31 @@ pub(super) enum Outgoing {
     Delivery(Delivery),
     /// A notification that a temporary destination was created or deleted.
     Advisory(Advisory),
+    /// Tells the writer task whom to charge for the deliveries that follow.
+    LoggedIn(Budget),
 }
 
 impl Outgoing {
-    /// Returns whether the item counts towards the `max_queued_responses` limit.
-    pub(super) fn is_counted(&self) -> bool {
+    /// Returns the size with which the item counts towards the limit on unwritten output.
+    pub(super) fn backlog_bytes(&self) -> usize {
+        let text_bytes = |exception: &Option<wire::Throwable>| {
+            exception.as_ref().and_then(|exception| exception.message.as_deref()).map_or(0, str::len)
+        };
         match self {
-            Self::Notification(_) => false,
-            Self::Response(_) | Self::Advisory(_) => true,
-            Self::Delivery(delivery) => delivery.is_pulled,
+            Self::Response(Structure::ExceptionResponse(it)) => ITEM_BYTES + text_bytes(&it.exception),
+            Self::Response(Structure::ConnectionError(it)) => ITEM_BYTES + text_bytes(&it.exception),
+            Self::Response(_) | Self::Advisory(_) => ITEM_BYTES,
+            Self::Delivery(delivery) if delivery.is_pulled => ITEM_BYTES,
+            Self::Delivery(_) | Self::Notification(_) | Self::LoggedIn(_) => 0,
+        }
+    }
+}
+
+impl OutboxItem for Outgoing {
+    fn message_bytes(&self) -> usize {
+        match self {
+            Self::Delivery(delivery) => delivery.dispatch.message.size(),
+            _ => 0,
         }
     }
 }
@@ -51,7 +68,7 @@ pub(super) struct Delivery {
     consumer: wire::ConsumerId,
     sequence: i64,
     /// Whether the delivery is for a pull consumer (zero prefetch). Pull consumers have no prefetch window,
-    /// so their deliveries are limited by `max_queued_responses` instead.
+    /// so their deliveries count as unwritten responses instead.
     is_pulled: bool,
     /// Whether to send `MarkWritten` to the provider when this delivery is taken from the outgoing queue to
     /// be written to the socket.
@@ -228,6 +245,11 @@ impl Deliveries {
         self.state.lock()
     }
 
+    /// Returns whether a consumer has messages that the client must acknowledge.
+    pub(super) fn has_unacked(&self) -> bool {
+        self.lock().consumers.values().any(|it| !it.is_browser && it.unacked.oldest().is_some())
+    }
+
     /// Queues a broker-initiated command to be written to the client.
     pub(super) fn send_notification(&self, structure: impl Into<Structure>) {
         self.enqueue(Outgoing::Notification(structure.into()));
@@ -238,9 +260,7 @@ impl Deliveries {
     }
 
     fn enqueue(&self, outgoing: Outgoing) {
-        if outgoing.is_counted() {
-            self.write_backlog.add();
-        }
+        self.write_backlog.add(outgoing.backlog_bytes());
         self.outbox.push(outgoing);
     }
 

@@ -25,7 +25,6 @@ mod consumer_info;
 mod deliveries;
 mod exceptions;
 mod handlers;
-mod limits;
 mod listener;
 mod lost_sends;
 mod protocol;
@@ -35,9 +34,9 @@ mod shutdown;
 mod transactions;
 mod unacked;
 mod undeliverable_log;
+mod write_backlog;
 mod writer;
 
-pub use limits::ConnectionLimits;
 pub use listener::Acceptor;
 pub use protocol::OpenWire;
 pub use shared::AcceptorOptions;

@@ -6,11 +6,10 @@ use async_trait::async_trait;
 use corriere_core::ConnectionId;
 use corriere_core::provider::Provider;
 use corriere_core::url_option::{UrlOption, flag, milliseconds};
-use corriere_net::{Client, ListenOptions, Protocol, Stream};
+use corriere_net::{Client, ListenOptions, Protocol, Stream, parse_max_frame_size};
 
 use super::advisories::AdvisoryPublisher;
 use super::connection::serve;
-use super::limits::MAX_HANDSHAKE_FRAME_BYTES;
 use super::shared::{AcceptorOptions, Shared};
 use super::shutdown::reject_connection;
 use crate::codec::negotiation::WireFormatOptions;
@@ -59,10 +58,7 @@ const OPTIONS: &[UrlOption<ListenOptions<WireFormatOptions>>] = &[
     UrlOption {
         name: "wireFormat.maxFrameSize",
         set: |options, value| {
-            // The handshake and error responses must fit in a frame.
-            let size = value.parse().ok().filter(|size| *size >= MAX_HANDSHAKE_FRAME_BYTES);
-            let size = size.ok_or("at least 65536 bytes")?;
-            options.protocol.maximum_frame_size = size;
+            options.protocol.maximum_frame_size = parse_max_frame_size(value)?;
             Ok(())
         },
     },

@@ -7,7 +7,6 @@ use corriere_core::provider::Provider;
 use corriere_net::Network;
 
 use super::advisories::AdvisoryPublisher;
-use super::limits::ConnectionLimits;
 use crate::codec::negotiation::WireFormatOptions;
 
 /// Acceptor settings that are not part of the listen URL.
@@ -15,10 +14,9 @@ use crate::codec::negotiation::WireFormatOptions;
 pub struct AcceptorOptions {
     /// The broker name reported to clients. Default: `localhost`.
     pub broker_name: Arc<str>,
-    /// Per-connection limits on in-flight work.
-    pub limits: ConnectionLimits,
-    /// How long a socket stays open after a fatal error, so that the client can read the error. Default: 2 s.
-    pub close_linger: Duration,
+    /// Maximum total number of messages in flight to a connection's zero-prefetch consumers, even if they have
+    /// requested more. Every consumer is allowed one message in flight regardless of this limit. Default: 512.
+    pub max_pulled_messages: usize,
     /// Time allowed for flushing pending writes at shutdown. Default: 500 ms.
     pub flush_timeout: Duration,
     /// The broker-wide connection limits, users and TLS certificates. Pass the same `Network` to all
@@ -30,8 +28,7 @@ impl Default for AcceptorOptions {
     fn default() -> Self {
         Self {
             broker_name: "localhost".into(),
-            limits: ConnectionLimits::default(),
-            close_linger: Duration::from_secs(2),
+            max_pulled_messages: 512,
             flush_timeout: Duration::from_millis(500),
             network: Network::default(),
         }

@@ -8,9 +8,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use corriere_core::provider::Command;
-use corriere_net::{ReadHalf, Stream, WriteHalf, shutdown_requested};
-use futures_util::StreamExt;
-use tokio::sync::{OwnedSemaphorePermit, watch};
+use corriere_net::driver::{self, Event, Output};
+use corriere_net::{Stream, shutdown_requested};
+use tokio::sync::watch;
 use tokio::task::{JoinError, JoinSet};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
@@ -45,6 +45,17 @@ pub(super) enum CloseReason {
     Stopping,
 }
 
+impl From<driver::Error> for CloseReason {
+    fn from(error: driver::Error) -> Self {
+        let reason = match error {
+            driver::Error::Deadlock(_) => format!("{error}, or set `jms.producerWindowSize`"),
+            driver::Error::BudgetFull(_) => error.to_string(),
+            error => return Self::ReadFailed(error.into()),
+        };
+        Self::Rejected(Rejection::new(JavaException::ResourceAllocation, reason))
+    }
+}
+
 impl CloseReason {
     pub(super) fn from_writer_result(result: Result<Result<(), LinkError>, JoinError>) -> Self {
         match result {
@@ -66,12 +77,12 @@ impl Connection {
     pub(super) async fn shut_down(
         mut self,
         close_reason: CloseReason,
-        mut reader: CommandReader<ReadHalf>,
+        mut reader: CommandReader,
         mut writer: JoinSet<Result<(), LinkError>>,
         mut stopping: watch::Receiver<bool>,
     ) {
         let peer = self.peer;
-        let mut close_linger = self.shared.options.close_linger;
+        let mut close_linger = self.driver.limits().close_linger;
         let allows_orphaned_sends = close_reason.allows_orphaned_sends();
         let mut rejection = None;
         // `None` unless the client initiated the disconnect.
@@ -132,9 +143,15 @@ impl Connection {
         }
         if let Some(rejection) = rejection {
             self.send_connection_error(&rejection);
+            self.abandon_inflating(&rejection);
             self.process_acks_only(&mut reader, &rejection, Instant::now() + close_linger).await;
         }
-        let orphan_permit = self.reserve_orphaned_sends().filter(|_| allows_orphaned_sends);
+        self.abandon_inflating(&Rejection::illegal_state(
+            "the connection closed while the send waited for memory",
+        ));
+        self.driver.stop_reading(&mut reader.socket);
+        let has_orphaned_sends = allows_orphaned_sends && self.close_blockers > 0;
+        let orphan_permit = if has_orphaned_sends { self.driver.reserve_orphaned_sends() } else { None };
         self.release_resources(orphan_permit.is_some());
         self.log_disconnect(is_graceful);
         self.close_output();
@@ -142,7 +159,7 @@ impl Connection {
             let flush = async {
                 while writer.join_next().await.is_some() {}
                 if discard_input {
-                    reader.discard().await;
+                    reader.socket.discard().await;
                 }
             };
             // Do not wait indefinitely for a client that is not reading.
@@ -180,7 +197,7 @@ impl Connection {
 
     /// Executes the commands that the client has already sent, without sending responses. Stops at the end of
     /// the input or at `deadline`.
-    async fn process_remaining_input(&mut self, reader: &mut CommandReader<ReadHalf>, deadline: Instant) {
+    async fn process_remaining_input(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.close_output();
         self.process_until(reader, deadline, has_lasting_effect, |_| false).await;
     }
@@ -191,10 +208,11 @@ impl Connection {
     ///
     /// A command that has not completed by `deadline` gets no response, so a failover client will resend it.
     /// Sending an error instead would raise an exception in the application.
-    async fn finish(&mut self, reader: &mut CommandReader<ReadHalf>, deadline: Instant) {
+    async fn finish(&mut self, reader: &mut CommandReader, deadline: Instant) {
         self.deliveries.stop_dispatch();
         if self.upstream.is_some() {
-            let is_idle = |connection: &Self| connection.pending_commands.is_empty();
+            let is_idle =
+                |connection: &Self| !connection.driver.has_pending() && connection.inflating.is_none();
             self.process_until(reader, deadline, has_lasting_effect, is_idle).await;
         }
         self.close_output();
@@ -210,30 +228,22 @@ impl Connection {
     /// - The loop is idle and `is_done` returns `true`.
     async fn process_until(
         &mut self,
-        reader: &mut CommandReader<ReadHalf>,
+        reader: &mut CommandReader,
         deadline: Instant,
         filter: fn(&Structure) -> bool,
         is_done: fn(&Self) -> bool,
     ) {
         // Let the runtime poll the socket for new data.
         tokio::task::yield_now().await;
-        let limits = self.shared.options.limits;
         loop {
-            let can_respond = self.is_output_closed || self.deliveries.write_backlog.has_capacity(limits);
-            let has_capacity =
-                can_respond && self.in_flight.has_capacity(limits) || reader.is_reading_large_frame();
+            let backlog = if self.is_output_closed { 0 } else { self.deliveries.write_backlog.bytes() };
+            let (demand, is_done) = (self.demand(reader), is_done(self));
             let result = tokio::select! {
                 biased;
-                Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    self.on_completed(completed);
-                    Ok(())
+                event = self.driver.next(&mut reader.socket, demand, Output::Queued(backlog), || false) => {
+                    self.on_driver_event(event, reader, filter).await
                 }
-                read = reader.next(), if has_capacity => match read {
-                    Ok(structure) if filter(&structure) => self.handle_command(structure).await,
-                    Ok(_) => Ok(()),
-                    Err(_) => return,
-                },
-                () = ready(()), if is_done(self) => return,
+                () = ready(()), if is_done => return,
                 () = sleep_until(deadline) => return,
             };
             if result.is_err() {
@@ -245,27 +255,35 @@ impl Connection {
     /// Processes acks and rejects all other commands until the client disconnects or `deadline` passes.
     async fn process_acks_only(
         &mut self,
-        reader: &mut CommandReader<ReadHalf>,
+        reader: &mut CommandReader,
         rejection: &Rejection,
         deadline: Instant,
     ) {
-        let limits = self.shared.options.limits;
+        self.driver.ignore_backlog();
         loop {
-            let next = tokio::select! {
-                biased;
-                Some(completed) = self.pending_commands.next(), if !self.pending_commands.is_empty() => {
-                    self.on_completed(completed);
+            let demand = self.demand(reader);
+            let next = self.driver.next(&mut reader.socket, demand, Output::Queued(0), || true);
+            let structure = match timeout_at(deadline, next).await {
+                Ok(Ok(Event::Completed(action, outcome))) => {
+                    self.on_completed(action, outcome);
                     continue;
                 }
-                next = timeout_at(deadline, reader.next()) => next,
+                Ok(Ok(Event::Input)) => match reader.next_buffered() {
+                    Ok(Some(structure)) => structure,
+                    Ok(None) => continue,
+                    Err(_) => return,
+                },
+                Ok(Ok(_)) => continue,
+                Ok(Err(_)) | Err(_) => return,
             };
-            let Ok(Ok(structure)) = next else { return };
+            self.frame_bytes = reader.last_frame_bytes();
             let responder = Responder::for_command(&structure);
+            let can_respond = self.deliveries.write_backlog.bytes() <= self.driver.limits().max_output_bytes;
             match structure {
                 Structure::MessageAck(ack) => {
                     let result = self.acknowledge(&ack, responder);
                     if let Err(rejection) = result
-                        && self.deliveries.write_backlog.has_capacity(limits)
+                        && can_respond
                     {
                         self.respond_error(responder, rejection);
                     }
@@ -274,19 +292,19 @@ impl Connection {
                 Structure::Message(message) if !responder.is_required => {
                     self.record_lost_send(&message, rejection);
                 }
-                _ if responder.is_required && self.deliveries.write_backlog.has_capacity(limits) => {
-                    self.respond_error(responder, rejection.clone());
-                }
+                _ if responder.is_required && can_respond => self.respond_error(responder, rejection.clone()),
                 _ => {}
             }
         }
     }
 
-    /// Reserves memory so that blocked sends can keep waiting after the socket closes. Returns `None` if no
-    /// sends are blocked or the memory budget is exhausted.
-    fn reserve_orphaned_sends(&self) -> Option<OwnedSemaphorePermit> {
-        let bytes = u32::try_from(self.in_flight.bytes()).ok().filter(|_| self.close_blockers > 0)?;
-        self.shared.options.network.reserve_orphaned_sends(bytes)
+    /// Rejects the send whose body is being inflated, if there is one.
+    fn abandon_inflating(&mut self, rejection: &Rejection) {
+        match self.inflating.take() {
+            Some(send) if send.responder.is_required => self.respond_error(send.responder, rejection.clone()),
+            Some(send) => self.record_lost_send(&send.message, rejection),
+            None => {}
+        }
     }
 
     /// Drops the provider connection. If sends are still blocked by flow control, keeps the provider
@@ -344,9 +362,9 @@ impl Connection {
 
     async fn await_send_outcomes(&mut self) {
         while self.close_blockers > 0
-            && let Some(completed) = self.pending_commands.next().await
+            && let Some((action, outcome)) = self.driver.next_completed().await
         {
-            self.on_completed(completed);
+            self.on_completed(action, outcome);
         }
     }
 }
@@ -367,8 +385,8 @@ fn is_oneway(command: &Structure) -> bool {
 /// format, because no other format was negotiated.
 pub(super) async fn reject_handshake(
     shared: &Shared,
-    mut reader: CommandReader<ReadHalf>,
-    mut writer: CommandWriter<WriteHalf>,
+    reader: CommandReader,
+    writer: CommandWriter,
     peer: SocketAddr,
     error: &LinkError,
 ) {
@@ -379,39 +397,34 @@ pub(super) async fn reject_handshake(
     }
     tracing::warn!(%peer, %error, "connection rejected: handshake failed");
     let rejection = Rejection::new(JavaException::Io, error);
-    send_error_and_close(shared, &mut reader, &mut writer, rejection).await;
+    send_error_and_close(shared, reader, writer, rejection).await;
 }
 
 /// Rejects a new client because a connection limit has been reached. Sends an error, then closes the
 /// socket.
 pub(super) async fn reject_connection(shared: Arc<Shared>, stream: Stream, reason: String) {
     let (read, write) = stream.into_split();
-    let mut reader = CommandReader::new(read, 0);
+    let reader = CommandReader::new(read, 0);
     let mut writer = CommandWriter::new(write);
     let Ok(info) = shared.wire_options.info() else { return };
     if writer.put(&info.into()).is_ok() {
         let rejection = Rejection::new(JavaException::ResourceAllocation, reason);
-        send_error_and_close(&shared, &mut reader, &mut writer, rejection).await;
+        send_error_and_close(&shared, reader, writer, rejection).await;
     }
 }
 
 async fn send_error_and_close(
     shared: &Shared,
-    reader: &mut CommandReader<ReadHalf>,
-    writer: &mut CommandWriter<WriteHalf>,
+    reader: CommandReader,
+    mut writer: CommandWriter,
     rejection: Rejection,
 ) {
     let exception = Some(rejection.into_throwable());
     let error = ConnectionError { exception, ..ConnectionError::default() };
-    let send_error = async {
-        writer.put(&error.into())?;
-        writer.flush().await?;
-        writer.shutdown().await?;
-        reader.discard().await;
-        Ok::<_, LinkError>(())
-    };
-    // Best effort: the client may not be reading.
-    let _ = timeout(shared.options.close_linger, send_error).await;
+    if writer.put(&error.into()).is_ok() {
+        let linger = shared.options.network.limits().close_linger;
+        driver::close(reader.socket, writer.socket, writer.output, linger).await;
+    }
 }
 
 #[cfg(test)]

@@ -3,8 +3,6 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_net::WriteHalf;
-
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
 use crate::link::{CommandWriter, LinkError, drain_outbox};
@@ -22,15 +20,16 @@ impl WriteLoop {
     ///
     /// # Errors
     /// Fails on a socket error, or if a response exceeds the client's maximum frame size.
-    pub(super) async fn run(self, mut writer: CommandWriter<WriteHalf>) -> Result<(), LinkError> {
+    pub(super) async fn run(self, mut writer: CommandWriter) -> Result<(), LinkError> {
         let Self { shared, deliveries, is_corriere, keep_alive } = self;
-        let encode = |outgoing: Outgoing, writer: &mut CommandWriter<WriteHalf>| {
-            if outgoing.is_counted() {
-                deliveries.write_backlog.remove();
-            }
+        let encode = |outgoing: Outgoing, writer: &mut CommandWriter| {
+            deliveries.write_backlog.remove(outgoing.backlog_bytes());
             match outgoing {
                 Outgoing::Notification(structure) | Outgoing::Response(structure) => {
                     writer.put(&structure)?;
+                }
+                Outgoing::LoggedIn(budget) => {
+                    writer.socket.charge_to(budget, &shared.options.network.limits());
                 }
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
                 Outgoing::Delivery(mut delivery) => {

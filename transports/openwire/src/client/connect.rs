@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{ConnectOptions, DeliverySink, ProviderError};
-use corriere_net::{ReadHalf, Stream, WriteHalf};
+use corriere_net::Stream;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
@@ -28,8 +28,8 @@ pub(super) const FIRST_COMMAND_ID: i32 = 1;
 
 /// The read and write halves of a connected socket, together with the negotiated wire format.
 pub(super) struct Link {
-    pub(super) reader: CommandReader<ReadHalf>,
-    pub(super) writer: CommandWriter<WriteHalf>,
+    pub(super) reader: CommandReader,
+    pub(super) writer: CommandWriter,
     pub(super) negotiated: NegotiatedFormat,
 }
 

@@ -9,7 +9,6 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use corriere_core::provider::{DeliverySink, ProviderError};
-use corriere_net::{ReadHalf, WriteHalf};
 use tokio::runtime::Handle;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -52,11 +51,7 @@ pub(super) async fn run(
 }
 
 /// Handles incoming commands until reading fails.
-async fn read_loop(
-    shared: &Shared,
-    reader: &mut CommandReader<ReadHalf>,
-    sink: &dyn DeliverySink,
-) -> LinkError {
+async fn read_loop(shared: &Shared, reader: &mut CommandReader, sink: &dyn DeliverySink) -> LinkError {
     loop {
         let first = {
             let next = reader.next();
@@ -130,10 +125,10 @@ async fn close_timeout(shared: &Shared) -> LinkError {
 async fn write_loop(
     shared: &Shared,
     outbox: &Outbox<Structure>,
-    mut writer: CommandWriter<WriteHalf>,
+    mut writer: CommandWriter,
     keep_alive: Option<Duration>,
 ) -> LinkError {
-    let put = |structure, writer: &mut CommandWriter<_>| encode(shared, &structure, writer);
+    let put = |structure, writer: &mut CommandWriter| encode(shared, &structure, writer);
     let written = match drain_outbox(outbox, &mut writer, keep_alive, put).await {
         Ok(()) => writer.shutdown().await,
         Err(error) => Err(error),
@@ -149,11 +144,7 @@ async fn write_loop(
 ///
 /// If an asynchronous send in a transaction cannot be encoded, the whole connection fails. This prevents an
 /// already queued commit from committing the transaction without the message.
-fn encode(
-    shared: &Shared,
-    structure: &Structure,
-    writer: &mut CommandWriter<WriteHalf>,
-) -> Result<(), LinkError> {
+fn encode(shared: &Shared, structure: &Structure, writer: &mut CommandWriter) -> Result<(), LinkError> {
     let Err(error) = writer.put(structure) else { return Ok(()) };
     if matches!(structure, Structure::Message(it) if it.transaction_id.is_some() && !it.response_required) {
         return Err(error.into());

@@ -8,7 +8,6 @@ use corriere_core::provider::{
     AcknowledgeMode, Command, ConnectOptions, DeliverySink, Dispatch, Event, Provider, ProviderConnection,
     ProviderError,
 };
-use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 use super::{TcpProvider, address::Address};
@@ -26,8 +25,8 @@ pub(super) struct MockBroker {
 
 /// The broker's side of one connection.
 pub(super) struct MockPeer {
-    reader: CommandReader<OwnedReadHalf>,
-    writer: CommandWriter<OwnedWriteHalf>,
+    reader: CommandReader,
+    writer: CommandWriter,
 }
 
 /// A sink that records deliveries and events.
@@ -90,8 +89,10 @@ impl MockBroker {
     /// Accepts a socket and negotiates the wire format.
     pub(super) async fn accept_and_negotiate(&self, wire_options: &WireFormatOptions) -> MockPeer {
         let (read, write) = self.accept().await.into_split();
-        let mut peer =
-            MockPeer { reader: CommandReader::new(read, 1_000_000), writer: CommandWriter::new(write) };
+        let mut peer = MockPeer {
+            reader: CommandReader::new(Box::new(read), 1_000_000),
+            writer: CommandWriter::new(Box::new(write)),
+        };
         handshake(&mut peer.reader, &mut peer.writer, wire_options).await.unwrap();
         peer
     }

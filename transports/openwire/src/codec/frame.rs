@@ -42,8 +42,8 @@ impl FrameDecoder {
     /// If a frame is partially received, more space may be reserved for the rest of it. That reservation is
     /// capped at the number of bytes already buffered, because the frame's declared size is untrusted.
     pub fn reserve(&mut self, minimum: usize) {
-        let missing =
-            self.declared_size().map_or(0, |size| (size + PREFIX_BYTES).saturating_sub(self.buffer.len()));
+        let missing = declared_size(&self.buffer)
+            .map_or(0, |size| (size + PREFIX_BYTES).saturating_sub(self.buffer.len()));
         self.buffer.reserve(missing.min(self.buffer.len()).max(minimum));
     }
 
@@ -54,17 +54,7 @@ impl FrameDecoder {
     /// # Errors
     /// Fails if the declared size is zero or exceeds the limit. The stream cannot be decoded any further.
     pub fn next_frame(&mut self) -> Result<Option<Bytes>, FrameError> {
-        let Some(size) = self.declared_size() else {
-            return Ok(None);
-        };
-        if size > self.maximum || size == 0 {
-            return Err(FrameError { size, maximum: self.maximum });
-        }
-        if self.buffer.len() < PREFIX_BYTES + size {
-            return Ok(None);
-        }
-        self.buffer.advance(PREFIX_BYTES);
-        Ok(Some(self.buffer.split_to(size).freeze()))
+        split_frame(&mut self.buffer, self.maximum)
     }
 
     /// Returns whether the buffer contains unconsumed bytes. If it does when the stream ends, the last frame
@@ -73,20 +63,29 @@ impl FrameDecoder {
     pub fn has_partial_frame(&self) -> bool {
         !self.buffer.is_empty()
     }
+}
 
-    /// Returns `(declared size, bytes received)` for a partially received frame, or `None` if there is no
-    /// such frame. Both values exclude the size prefix.
-    pub(crate) fn partial_frame(&self) -> Option<(usize, usize)> {
-        let size = self.declared_size()?;
-        Some((size, self.buffer.len().saturating_sub(PREFIX_BYTES)))
-            .filter(|(size, received)| received < size)
-    }
+/// Removes the first frame from `buffer`. See [`FrameDecoder::next_frame`].
+pub(crate) fn split_frame(buffer: &mut BytesMut, maximum: usize) -> Result<Option<Bytes>, FrameError> {
+    let Some(size) = complete_frame_size(buffer, maximum)? else { return Ok(None) };
+    buffer.advance(PREFIX_BYTES);
+    Ok(Some(buffer.split_to(size).freeze()))
+}
 
-    fn declared_size(&self) -> Option<usize> {
-        let prefix = self.buffer.first_chunk::<PREFIX_BYTES>()?;
-        // A negative size becomes a value above `MAX_FRAME_BYTES`.
-        Some(usize::try_from(u32::from_be_bytes(*prefix)).unwrap_or(usize::MAX - PREFIX_BYTES))
+/// Returns the size of the first frame in `buffer`, or `None` if the frame is incomplete.
+pub(crate) fn complete_frame_size(buffer: &[u8], maximum: usize) -> Result<Option<usize>, FrameError> {
+    let Some(size) = declared_size(buffer) else { return Ok(None) };
+    let maximum = maximum.min(MAX_FRAME_BYTES);
+    if size > maximum || size == 0 {
+        return Err(FrameError { size, maximum });
     }
+    Ok((buffer.len() >= PREFIX_BYTES + size).then_some(size))
+}
+
+fn declared_size(buffer: &[u8]) -> Option<usize> {
+    let prefix = buffer.first_chunk::<PREFIX_BYTES>()?;
+    // A negative size becomes a value above `MAX_FRAME_BYTES`.
+    Some(usize::try_from(u32::from_be_bytes(*prefix)).unwrap_or(usize::MAX - PREFIX_BYTES))
 }
 
 /// The error returned when a frame is empty or too large.

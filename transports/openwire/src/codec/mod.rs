@@ -15,6 +15,7 @@ mod version;
 pub use error::{DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind};
 pub use format::{DEFAULT_MAXIMUM_FRAME_SIZE, WireFormat};
 pub use frame::{FrameDecoder, FrameError};
+pub(crate) use frame::{complete_frame_size, split_frame};
 pub use structure::Structure;
 pub use version::Version;
 

@@ -3,6 +3,7 @@
 use std::io;
 use std::time::Duration;
 
+use corriere_net::driver;
 use thiserror::Error;
 
 use crate::codec::negotiation::NegotiationError;
@@ -17,15 +18,9 @@ pub(crate) enum LinkError {
     /// The peer closed the connection in the middle of a frame.
     #[error("connection closed by peer in the middle of a frame")]
     Truncated,
-    #[error("inactivity timeout: no data received for {limit:?}")]
-    InactivityTimeout { limit: Duration },
-    /// The peer is sending a large frame at less than the minimum transfer rate. This is an error because the
-    /// partial frame holds memory that other connections need.
-    #[error(
-        "frame is arriving too slowly: received {received} of {size} bytes; expected at least {rate} \
-         bytes per second"
-    )]
-    SlowFrame { received: usize, size: usize, rate: usize },
+    /// The peer has missed a deadline.
+    #[error("{0}")]
+    Timeout(driver::Error),
     #[error("peer did not send its wire format (WireFormatInfo) within {limit:?}")]
     HandshakeTimeout { limit: Duration },
     #[error("expected WireFormatInfo as the first command, got {found}")]
@@ -42,4 +37,15 @@ pub(crate) enum LinkError {
     Encode(#[from] EncodeError),
     #[error("{0}")]
     Io(#[from] io::Error),
+}
+
+impl From<driver::Error> for LinkError {
+    fn from(error: driver::Error) -> Self {
+        match error {
+            driver::Error::Closed => Self::Closed,
+            driver::Error::Truncated => Self::Truncated,
+            driver::Error::Read(error) | driver::Error::Write(error) => Self::Io(error),
+            error => Self::Timeout(error),
+        }
+    }
 }

@@ -1,7 +1,6 @@
 //! The `WireFormatInfo` handshake.
 
 use corriere_net::detect_protocol;
-use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 
 use super::{CommandReader, CommandWriter, LinkError};
@@ -12,22 +11,18 @@ use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};
 ///
 /// # Errors
 /// Fails on an I/O error, a timeout or an incompatible peer. The writer then stays in the initial format.
-pub(crate) async fn handshake<R, W>(
-    reader: &mut CommandReader<R>,
-    writer: &mut CommandWriter<W>,
+pub(crate) async fn handshake(
+    reader: &mut CommandReader,
+    writer: &mut CommandWriter,
     ours: &WireFormatOptions,
-) -> Result<NegotiatedFormat, LinkError>
-where
-    R: AsyncRead + Unpin,
-    W: AsyncWrite + Unpin,
-{
+) -> Result<NegotiatedFormat, LinkError> {
     writer.put(&ours.info()?.into())?;
     writer.flush().await?;
     let limit = ours.initial_delay;
     let first = timeout(limit, reader.next()).await.map_err(|_| LinkError::HandshakeTimeout { limit })?;
     let first = match first {
         Err(LinkError::Frame(error)) => {
-            let protocol = detect_protocol(reader.buffered());
+            let protocol = detect_protocol(reader.socket.buffer());
             return Err(protocol.map_or(error.into(), |protocol| LinkError::OtherProtocol { protocol }));
         }
         first => first?,

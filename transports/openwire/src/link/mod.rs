@@ -1,5 +1,5 @@
-//! Socket I/O shared by the acceptor and the client: the handshake, reading and writing commands, keep-alives
-//! and inactivity timeouts.
+//! Adapts the connection driver to OpenWire, for both the acceptor and the client: the handshake, and reading and
+//! writing commands.
 
 mod error;
 mod handshake;
@@ -11,7 +11,7 @@ pub(crate) use error::LinkError;
 pub(crate) use handshake::handshake;
 pub(crate) use outbox::Outbox;
 pub(crate) use reader::CommandReader;
-pub(crate) use writer::{CommandWriter, drain_outbox};
+pub(crate) use writer::{CommandWriter, OutboxItem, drain_outbox};
 
 #[cfg(test)]
 mod tests;

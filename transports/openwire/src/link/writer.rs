@@ -1,10 +1,10 @@
-//! Writes commands to a socket.
+//! Encodes commands into a socket's write buffer.
 
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use tokio::io::{AsyncWrite, AsyncWriteExt};
-use tokio::time::timeout;
+use corriere_net::WriteHalf;
+use corriere_net::driver::{WriteEvent, Writer};
 
 use super::{LinkError, Outbox};
 use crate::codec::structures::KeepAliveInfo;
@@ -15,17 +15,27 @@ const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 
 /// The write half of a connection.
 #[derive(Debug)]
-pub(crate) struct CommandWriter<W> {
-    stream: W,
-    format: WireFormat,
+pub(crate) struct CommandWriter {
+    pub(crate) socket: Writer,
     /// Encoded frames waiting to be flushed.
-    bytes: Vec<u8>,
+    pub(crate) output: Vec<u8>,
+    format: WireFormat,
 }
 
-impl<W: AsyncWrite + Unpin> CommandWriter<W> {
+/// An item that [`drain_outbox`] can write.
+pub(crate) trait OutboxItem {
+    /// Returns the size of the message for which the writer must reserve memory before it encodes the item.
+    fn message_bytes(&self) -> usize {
+        0
+    }
+}
+
+impl OutboxItem for Structure {}
+
+impl CommandWriter {
     /// Creates a writer that uses the initial wire format, which applies until negotiation completes.
-    pub(crate) fn new(stream: W) -> Self {
-        Self { stream, format: WireFormat::default(), bytes: Vec::new() }
+    pub(crate) fn new(stream: WriteHalf) -> Self {
+        Self { socket: Writer::new(stream), output: Vec::new(), format: WireFormat::default() }
     }
 
     pub(crate) fn set_format(&mut self, format: WireFormat) {
@@ -37,50 +47,55 @@ impl<W: AsyncWrite + Unpin> CommandWriter<W> {
     /// # Errors
     /// Fails if the structure cannot be encoded or is too large. The writer remains usable.
     pub(crate) fn put(&mut self, structure: &Structure) -> Result<(), EncodeError> {
-        self.format.encode(structure, &mut self.bytes)
+        self.format.encode(structure, &mut self.output)
     }
 
-    /// Writes the buffer to the socket. Not cancel safe: a partial write corrupts the stream.
+    /// Writes the buffer to the socket.
     pub(crate) async fn flush(&mut self) -> Result<(), LinkError> {
-        self.stream.write_all(&self.bytes).await?;
-        self.bytes.clear();
-        // A full batch exceeds the threshold, so a tighter limit would reallocate for every batch.
-        self.bytes.shrink_to(4 * FLUSH_THRESHOLD_BYTES);
-        self.stream.flush().await?;
-        Ok(())
+        Ok(self.socket.flush(&mut self.output).await?)
     }
 
-    /// Shuts down the write half of the socket.
+    /// Writes the buffer and shuts down the write half of the socket.
     pub(crate) async fn shutdown(&mut self) -> Result<(), LinkError> {
-        Ok(self.stream.shutdown().await?)
+        Ok(self.socket.shutdown(&mut self.output).await?)
+    }
+
+    /// Waits for the next event of the socket, and encodes a keep-alive if one is due. This method is cancel safe.
+    async fn advance(&mut self) -> Result<(), LinkError> {
+        if self.socket.next(&mut self.output).await? == WriteEvent::HeartbeatDue {
+            self.put(&KeepAliveInfo::default().into())?;
+        }
+        Ok(())
     }
 }
 
 /// Writes the items in `outbox` to the socket until the outbox is closed and empty. The `put` callback
-/// encodes each item. Sends a keep-alive whenever no item has been queued for the `keep_alive` interval.
+/// encodes each item. Sends a keep-alive whenever nothing has been written for the `keep_alive` interval.
 ///
 /// # Errors
 /// Returns the first error from `put` or the socket.
-pub(crate) async fn drain_outbox<T, W: AsyncWrite + Unpin>(
+pub(crate) async fn drain_outbox<T: OutboxItem>(
     outbox: &Outbox<T>,
-    writer: &mut CommandWriter<W>,
+    writer: &mut CommandWriter,
     keep_alive: Option<Duration>,
-    mut put: impl FnMut(T, &mut CommandWriter<W>) -> Result<(), LinkError>,
+    mut put: impl FnMut(T, &mut CommandWriter) -> Result<(), LinkError>,
 ) -> Result<(), LinkError> {
+    writer.socket.set_heartbeat_interval(keep_alive);
     let mut batch = VecDeque::new();
     loop {
-        let has_items = match keep_alive {
-            Some(interval) => timeout(interval, outbox.take(&mut batch)).await.ok(),
-            None => Some(outbox.take(&mut batch).await),
-        };
-        match has_items {
-            Some(true) => {}
-            Some(false) => return Ok(()),
-            None => writer.put(&KeepAliveInfo::default().into())?,
+        tokio::select! {
+            biased;
+            has_items = outbox.take(&mut batch) => if !has_items {
+                return Ok(());
+            },
+            result = writer.advance() => result?,
         }
         while let Some(item) = batch.pop_front() {
+            while !writer.socket.try_reserve(item.message_bytes()) {
+                writer.advance().await?;
+            }
             put(item, writer)?;
-            if writer.bytes.len() >= FLUSH_THRESHOLD_BYTES {
+            if writer.output.len() >= FLUSH_THRESHOLD_BYTES {
                 writer.flush().await?;
             }
         }

@@ -17,8 +17,6 @@ const MAX_COMMAND_BYTES: usize = 11;
 /// where the previous call stopped, so decoding takes linear time even if a frame arrives byte by byte.
 #[derive(Debug)]
 pub(crate) struct FrameDecoder {
-    /// The input that has not been returned as a frame yet. The caller appends to it.
-    pub(crate) buffer: BytesMut,
     pub(crate) max_frame_bytes: usize,
     progress: Progress,
 }
@@ -33,17 +31,18 @@ struct Progress {
 
 impl FrameDecoder {
     pub(crate) fn new(max_frame_bytes: usize) -> Self {
-        Self { buffer: BytesMut::new(), max_frame_bytes, progress: Progress::default() }
+        Self { max_frame_bytes, progress: Progress::default() }
     }
 
-    /// Removes the next frame from the buffer, skipping heartbeats. Returns `None` if more input is needed.
-    pub(crate) fn next_frame(&mut self) -> Result<Option<RawFrame>> {
-        let Some(body_offset) = self.scan_headers()? else { return Ok(None) };
+    /// Removes the next frame from `buffer`, skipping heartbeats. Returns `None` if more input is needed. The
+    /// caller may only append to `buffer` between two calls.
+    pub(crate) fn next_frame(&mut self, buffer: &mut BytesMut) -> Result<Option<RawFrame>> {
+        let Some(body_offset) = self.scan_headers(buffer)? else { return Ok(None) };
         let Progress { scanned, content_length, .. } = &mut self.progress;
         let end = if let Some(length) = content_length {
             body_offset.saturating_add(*length)
         } else {
-            *scanned = memchr(0, &self.buffer[*scanned..]).map_or(self.buffer.len(), |at| *scanned + at);
+            *scanned = memchr(0, &buffer[*scanned..]).map_or(buffer.len(), |at| *scanned + at);
             *scanned
         };
         if end >= self.max_frame_bytes {
@@ -52,42 +51,42 @@ impl FrameDecoder {
                 "frame exceeds the limit of {limit} bytes (wireFormat.maxFrameSize)"
             )));
         }
-        match self.buffer.get(end) {
+        match buffer.get(end) {
             None => return Ok(None),
             Some(0) => {}
             Some(_) => return Err(Error::new("frame does not end with NUL after `content-length` bytes")),
         }
-        let bytes = self.buffer.split_to(end).freeze();
-        self.buffer.advance(1);
+        let bytes = buffer.split_to(end).freeze();
+        buffer.advance(1);
         if end > SMALL_FRAME_BYTES {
             // Otherwise the connection would keep the large allocation for as long as it is open.
-            self.buffer = BytesMut::from(&self.buffer[..]);
+            *buffer = BytesMut::from(&buffer[..]);
         }
         self.progress = Progress::default();
         Ok(Some(RawFrame { bytes, body_offset }))
     }
 
     /// Returns the offset of the body as soon as all headers have arrived.
-    fn scan_headers(&mut self) -> Result<Option<usize>> {
+    fn scan_headers(&mut self, buffer: &mut BytesMut) -> Result<Option<usize>> {
         let Progress { scanned, line_offset, body_offset, content_length } = &mut self.progress;
         if *line_offset == 0 {
-            let heartbeats = self.buffer.iter().take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
-            self.buffer.advance(heartbeats);
-            check_command(&self.buffer)?;
+            let heartbeats = buffer.iter().take_while(|byte| matches!(byte, b'\n' | b'\r')).count();
+            buffer.advance(heartbeats);
+            check_command(buffer)?;
         }
         while body_offset.is_none() {
-            let found = memchr2(b'\n', 0, &self.buffer[*scanned..]).map(|at| *scanned + at);
-            *scanned = found.map_or(self.buffer.len(), |end| end + 1);
+            let found = memchr2(b'\n', 0, &buffer[*scanned..]).map(|at| *scanned + at);
+            *scanned = found.map_or(buffer.len(), |end| end + 1);
             if *scanned >= MAX_HEADER_BYTES {
                 return Err(Error::new(format!(
                     "frame headers exceed the limit of {MAX_HEADER_BYTES} bytes"
                 )));
             }
             let Some(end) = found else { break };
-            if self.buffer[end] == 0 {
+            if buffer[end] == 0 {
                 return Err(Error::new("frame ends before the blank line that follows the headers"));
             }
-            let line = &self.buffer[std::mem::replace(line_offset, *scanned)..end];
+            let line = &buffer[std::mem::replace(line_offset, *scanned)..end];
             if matches!(line, b"" | b"\r") {
                 *body_offset = Some(*scanned);
             } else if let Some(value) = line.strip_prefix(b"content-length:")

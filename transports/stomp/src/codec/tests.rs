@@ -1,9 +1,7 @@
 use super::{Encoder, FrameDecoder, Framing, RawFrame, Version};
 
 fn decode(input: &[u8]) -> RawFrame {
-    let mut decoder = FrameDecoder::new(1_024);
-    decoder.buffer.extend_from_slice(input);
-    decoder.next_frame().unwrap().unwrap()
+    FrameDecoder::new(1_024).next_frame(&mut input.into()).unwrap().unwrap()
 }
 
 #[test]

@@ -28,8 +28,6 @@ pub(super) fn insert_header(buffer: &mut Vec<u8>, start: usize, opcode: OpCode) 
 /// Extracts the payload from a client's WebSocket frames. Message boundaries have no meaning for STOMP.
 #[derive(Debug, Default)]
 pub(crate) struct PayloadDecoder {
-    /// The input that has not been decoded yet. The caller appends to it.
-    pub(crate) buffer: BytesMut,
     /// The payload of the latest ping that has not been answered.
     pub(crate) ping: Option<Vec<u8>>,
     pub(crate) is_closed: bool,
@@ -41,22 +39,22 @@ pub(crate) struct PayloadDecoder {
 }
 
 impl PayloadDecoder {
-    /// Appends all available payload to `output`.
-    pub(crate) fn decode(&mut self, output: &mut BytesMut) -> Result {
-        while !self.buffer.is_empty() && !self.is_closed {
+    /// Moves all available payload from `input` to `output`.
+    pub(crate) fn decode(&mut self, input: &mut BytesMut, output: &mut BytesMut) -> Result {
+        while !input.is_empty() && !self.is_closed {
             if self.remaining > 0 {
-                let payload = self.take_payload();
+                let payload = self.take_payload(input);
                 output.extend_from_slice(&payload);
-            } else if !self.start_frame()? {
+            } else if !self.start_frame(input)? {
                 break;
             }
         }
         Ok(())
     }
 
-    fn take_payload(&mut self) -> BytesMut {
-        let count = self.buffer.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
-        let mut payload = self.buffer.split_to(count);
+    fn take_payload(&mut self, input: &mut BytesMut) -> BytesMut {
+        let count = input.len().min(usize::try_from(self.remaining).unwrap_or(usize::MAX));
+        let mut payload = input.split_to(count);
         payload.iter_mut().enumerate().for_each(|(index, byte)| *byte ^= self.mask[index % 4]);
         self.mask.rotate_left(count % 4);
         self.remaining -= count as u64;
@@ -64,9 +62,9 @@ impl PayloadDecoder {
     }
 
     /// Consumes the header of a data frame, or a whole control frame. Returns `false` if more input is needed.
-    fn start_frame(&mut self) -> Result<bool> {
+    fn start_frame(&mut self, input: &mut BytesMut) -> Result<bool> {
         let invalid = |reason: &str| Error::new(format!("invalid WebSocket frame: {reason}"));
-        let mut cursor = Cursor::new(&self.buffer[..]);
+        let mut cursor = Cursor::new(&input[..]);
         let parsed = FrameHeader::parse(&mut cursor).map_err(|error| invalid(&error.to_string()))?;
         let Some((header, length)) = parsed else { return Ok(false) };
         let available = cursor.remaining();
@@ -83,10 +81,10 @@ impl PayloadDecoder {
             }
             OpCode::Data(_) => self.is_fragmented = !header.is_final,
         }
-        self.buffer.advance(self.buffer.len() - available);
+        input.advance(input.len() - available);
         self.remaining = length;
         if let OpCode::Control(control) = header.opcode {
-            let payload = self.take_payload();
+            let payload = self.take_payload(input);
             self.is_closed = control == Control::Close;
             if control == Control::Ping {
                 self.ping = Some(payload.to_vec());

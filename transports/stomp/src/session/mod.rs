@@ -10,6 +10,7 @@ use std::collections::HashMap;
 
 use corriere_core::provider::{AckKind, Cause, Command, Receipt, SendMessage};
 use corriere_core::{SubscriptionId, TransactionId};
+use corriere_net::driver::{Cost, Writer};
 use corriere_net::mapping::excerpt;
 use corriere_net::{Inbound, Upstream};
 
@@ -61,11 +62,10 @@ impl Session {
         }
     }
 
-    /// Submits the commands for a frame. Returns the receipt that confirms the frame, or `None` if there is
+    /// Submits the commands for a frame other than `SEND`. Returns the receipt that confirms the frame, or `None` if there is
     /// no outcome to wait for.
     pub(crate) async fn handle(&mut self, frame: &Frame<'_>) -> Result<Option<Receipt>> {
         match frame.command {
-            "SEND" => self.send(frame).await.map(Some),
             "ACK" => self.acknowledge(frame, None),
             "NACK" => {
                 let cause = Cause::failure("the STOMP client sent NACK");
@@ -95,7 +95,8 @@ impl Session {
         }
     }
 
-    async fn send(&mut self, frame: &Frame<'_>) -> Result<Receipt> {
+    /// Submits the message of a `SEND` frame.
+    pub(crate) async fn send(&mut self, frame: &Frame<'_>) -> Result<(Receipt, Cost)> {
         let transaction = find_transaction(&mut self.transactions, frame)?.map(|it| it.id.clone());
         let mut message = message::decode(frame)?;
         let headers = message.headers_mut();
@@ -107,7 +108,9 @@ impl Session {
         // A timeout would lose the message, unless the client waits for a receipt or a commit.
         let timeout =
             (frame.get("receipt").is_none() && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
-        Ok(self.upstream.send(message, transaction, timeout))
+        let is_async_send = frame.get("receipt").is_none();
+        let cost = Cost { bytes: message.size(), is_async_send, has_no_timeout: timeout.is_some() };
+        Ok((self.upstream.send(message, transaction, timeout), cost))
     }
 
     fn acknowledge(&mut self, frame: &Frame<'_>, nack: Option<AckKind>) -> Result<Option<Receipt>> {
@@ -183,8 +186,8 @@ impl Session {
     }
 
     /// Encodes a batch of deliveries. The caller must call `report_written` after writing the batch.
-    pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder) {
-        self.subscriptions.encode(encoder, &self.destinations, &self.upstream);
+    pub(crate) fn encode_deliveries(&mut self, encoder: &mut Encoder, writer: &mut Writer) {
+        self.subscriptions.encode(encoder, writer, &self.destinations, &self.upstream);
     }
 
     pub(crate) fn report_written(&mut self) {

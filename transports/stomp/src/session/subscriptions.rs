@@ -5,6 +5,7 @@ use std::fmt;
 
 use corriere_core::provider::{AckKind, Command, Dispatch, Event, Receipt};
 use corriere_core::{Destination, SubscriptionId};
+use corriere_net::driver::Writer;
 use corriere_net::mapping::excerpt;
 use corriere_net::{Inbound, Upstream};
 
@@ -146,10 +147,18 @@ impl Subscriptions {
     }
 
     /// Encodes the next batch of waiting deliveries.
-    pub(super) fn encode(&mut self, encoder: &mut Encoder, names: &Destinations, upstream: &Upstream) {
+    pub(super) fn encode(
+        &mut self,
+        encoder: &mut Encoder,
+        writer: &mut Writer,
+        names: &Destinations,
+        upstream: &Upstream,
+    ) {
         let (limit, has_ack_header) = (encoder.buffer.len() + BATCH_BYTES, encoder.version == Version::V1_2);
         while encoder.buffer.len() < limit
-            && let Some((id, dispatch)) = self.waiting.pop_front()
+            && let Some((id, dispatch)) = self.waiting.pop_front_if(|(_, next)| {
+                writer.try_reserve(next.as_ref().map_or(0, |next| next.message.size()))
+            })
         {
             // Without an `ack` header, the client acknowledges by message id, and may omit the subscription.
             let is_ambiguous = !has_ack_header && dispatch.as_ref().is_some_and(|it| self.is_id_in_use(it));

@@ -1,12 +1,13 @@
 //! Declares, commits and rolls back transactions (AMQP 1.0, part 4).
 
 use corriere_core::provider::{Cause, Command};
+use corriere_net::driver::Cost;
 use fe2o3_amqp_types::messaging::Outcome;
 use fe2o3_amqp_types::transaction::Declared;
 
 use crate::codec::{Descriptor, Encoded, Value};
+use crate::connection::operation::Operation;
 use crate::connection::producer::IncomingDelivery;
-use crate::connection::receipts::Operation;
 use crate::connection::session::Delivery;
 use crate::connection::state::Connection;
 use crate::connection::transactions::{Transaction, TransactionNumber};
@@ -98,7 +99,7 @@ impl Connection {
         self.acks.flush(&self.upstream);
         let receipt = self.upstream.submit(Command::Commit { transaction: number.id(), one_phase: true });
         // The event loop completes the commit, because a failure may have to close the connection.
-        self.receipts.push(Operation::Commit(request, transaction), receipt);
+        self.driver.track(Operation::Commit(request, transaction), receipt, Cost::default());
         Ok(())
     }
 

@@ -5,9 +5,10 @@ use std::mem::take;
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{Command, Event};
 use corriere_net::Inbound;
+use corriere_net::driver::Writer;
 use fe2o3_amqp_types::performatives::Flow;
 
-use crate::connection::receipts::Operation;
+use crate::connection::operation::Operation;
 use crate::connection::session::{LinkKey, LinkRole};
 use crate::connection::state::Connection;
 use crate::error::{Condition, Result};
@@ -93,27 +94,34 @@ impl Connection {
 
     /// Writes messages for each consumer in the `scheduled` queue in turn, until the queue is empty or the
     /// output buffer is full.
-    pub(in crate::connection) fn write_deliveries(&mut self) -> Result<()> {
+    pub(in crate::connection) fn write_deliveries(&mut self, writer: &mut Writer) -> Result<()> {
         self.receive_inbound()?;
         while self.output.backlog() < MAX_DELIVERY_BACKLOG_BYTES
-            && let Some(id) = self.next_consumer()
+            && let Some(id) = self.next_consumer(writer)
         {
-            self.write_messages(id)?;
+            self.write_messages(id, writer)?;
             self.request_messages(id)?;
         }
         Ok(())
     }
 
-    fn next_consumer(&mut self) -> Option<SubscriptionId> {
-        let has_memory = || self.sessions.partly_written_bytes() <= MAX_PARTLY_WRITTEN_BYTES;
+    fn next_consumer(&mut self, writer: &Writer) -> Option<SubscriptionId> {
+        let has_memory = || {
+            !writer.is_waiting_for_memory()
+                && self.sessions.partly_written_bytes() <= MAX_PARTLY_WRITTEN_BYTES
+        };
         self.waiting_for_memory.pop_front_if(|_| has_memory()).or_else(|| self.scheduled.pop_front())
     }
 
-    fn write_messages(&mut self, id: SubscriptionId) -> Result<()> {
+    fn write_messages(&mut self, id: SubscriptionId, writer: &mut Writer) -> Result<()> {
         let Some(consumer) = self.consumers.get_mut(&id) else { return Ok(()) };
         let (link, now, mut last_written) = (consumer.link, self.upstream.now(), None);
         let mut may_start_large = consumer.is_next_large() && !self.sessions.get(link.channel)?.is_writing();
-        if may_start_large && self.sessions.partly_written_bytes() > MAX_PARTLY_WRITTEN_BYTES {
+        if may_start_large
+            && (self.sessions.partly_written_bytes() > MAX_PARTLY_WRITTEN_BYTES
+                || writer.is_waiting_for_memory()
+                || !writer.try_reserve(consumer.next_size()))
+        {
             self.waiting_for_memory.push_back(id);
             return Ok(());
         }

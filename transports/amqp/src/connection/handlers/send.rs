@@ -4,13 +4,14 @@ use std::sync::Arc;
 
 use corriere_core::provider::{Command, SendMessage};
 use corriere_core::{DiscardReason, Message, ProducerId};
+use corriere_net::driver::Cost;
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{Accepted, DeliveryState, Outcome, Rejected};
 use fe2o3_amqp_types::performatives::{Disposition, Transfer};
 use fe2o3_amqp_types::transaction::TransactionalState;
 
+use crate::connection::operation::Operation;
 use crate::connection::producer::{IncomingDelivery, Target};
-use crate::connection::receipts::Operation;
 use crate::connection::session::{LinkKey, LinkRole};
 use crate::connection::state::Connection;
 use crate::connection::transactions::TransactionNumber;
@@ -88,12 +89,14 @@ impl Connection {
         if let Some(Err(error)) = delivery.transaction.map(|number| self.transactions.get(number)) {
             return self.finish_incoming(delivery, Err(error));
         }
-        let (size, transaction) = (message.size(), delivery.transaction.map(TransactionNumber::id));
+        let transaction = delivery.transaction.map(TransactionNumber::id);
         // A timeout would lose the message, unless the outcome or the commit reports it to the client.
         let timeout = (delivery.is_settled && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        // Link credit slows the client, so even a pre-settled send does not count as asynchronous.
+        let cost = Cost { bytes: message.size(), is_async_send: false, has_no_timeout: timeout.is_some() };
         let send =
             SendMessage { producer: delivery.producer, message: Arc::new(message), transaction, timeout };
-        self.track(Operation::Send(delivery, size), self.upstream.submit(Command::Send(send)))
+        self.track_with_cost(Operation::Send(delivery), self.upstream.submit(Command::Send(send)), cost)
     }
 
     /// Reports the result of a send as an `accepted` or `rejected` outcome. A pre-settled send cannot receive

@@ -8,7 +8,7 @@ use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{DeliveryState, Modified, Outcome, Rejected};
 use fe2o3_amqp_types::performatives::Disposition;
 
-use crate::connection::receipts::Operation;
+use crate::connection::operation::Operation;
 use crate::connection::session::Delivery;
 use crate::connection::state::Connection;
 use crate::connection::terminus::check_outcome;

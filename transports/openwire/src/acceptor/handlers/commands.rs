@@ -7,6 +7,7 @@ use corriere_core::provider::{AcknowledgeMode, Command, ConnectOptions};
 
 use super::{PendingAction, Rejection, Responder};
 use crate::acceptor::connection::{Connection, Upstream};
+use crate::acceptor::deliveries::Outgoing;
 use crate::acceptor::shutdown::CloseReason;
 use crate::codec::Structure;
 use crate::codec::structures::{self as wire, ConnectionInfo, JavaException, KeepAliveInfo};
@@ -47,7 +48,7 @@ impl Connection {
             Structure::ProducerInfo(info) => self.open_producer(&info, responder),
             Structure::ConsumerInfo(info) => self.open_consumer(*info, responder),
             Structure::RemoveInfo(info) => self.remove(&info, responder),
-            Structure::Message(message) => self.send(&message, responder),
+            Structure::Message(message) => self.send(message, responder),
             Structure::MessageAck(ack) => self.acknowledge(&ack, responder),
             Structure::MessagePull(pull) => self.pull(&pull, responder),
             Structure::TransactionInfo(info) => self.handle_transaction(&info, responder),
@@ -89,7 +90,7 @@ impl Connection {
     }
 
     /// Logs a rejected command. Warns only once per command type, because some clients retry indefinitely.
-    fn log_rejected_command(&mut self, command: &'static str, rejection: &Rejection) {
+    pub(super) fn log_rejected_command(&mut self, command: &'static str, rejection: &Rejection) {
         let is_first = self.logged_rejections.insert(command);
         let (peer, client_id) = (self.peer, self.client_id());
         if is_first {
@@ -125,6 +126,9 @@ impl Connection {
                 Ok((provider, registration)) => {
                     let id = Arc::clone(id);
                     self.upstream = Some(Upstream::new(provider, id, registration));
+                    let budget = self.client.budget();
+                    self.driver.charge_to(&budget);
+                    self.deliveries.outbox.push(Outgoing::LoggedIn(budget));
                     self.is_closed = false;
                     self.client_id = client_id;
                     self.is_failover_reconnect = info.failover_reconnect;

@@ -11,6 +11,8 @@ mod sessions;
 mod temporary;
 mod transactions;
 
+pub(super) use send::InflatingSend;
+
 use super::confirmations::{PendingAction, Responder};
 use super::connection::Connection;
 use super::exceptions::Rejection;

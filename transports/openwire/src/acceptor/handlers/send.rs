@@ -2,23 +2,100 @@
 
 use std::sync::Arc;
 
+use bytes::Bytes;
 use corriere_core::DiscardReason;
 use corriere_core::provider::{Command, SendMessage};
+use corriere_net::driver::{Cost, SMALL_FRAME_BYTES};
 
 use super::{Connection, PendingAction, Rejection, Responder};
-use crate::acceptor::limits::MemoryUsage;
 use crate::acceptor::lost_sends::SendInfo;
-use crate::codec::conversion::ConversionLimits;
-use crate::codec::structures as wire;
+use crate::codec::conversion::{ConversionError, ConversionLimits, Inflater};
+use crate::codec::structures::{self as wire, JavaException};
 
 /// The per-message overhead that ActiveMQ clients add when they calculate a message's size for flow control.
 const MESSAGE_OVERHEAD_BYTES: usize = 1_024;
 
+/// The most that a body is inflated at a time. Other connections run between two steps.
+const MAX_INFLATE_STEP_BYTES: usize = 1024 * 1024;
+
+/// A send whose compressed body is too large to inflate without reserving memory. The connection handles no
+/// further command until it has been submitted.
+#[derive(Debug)]
+pub(crate) struct InflatingSend {
+    pub(crate) message: Box<wire::Message>,
+    pub(crate) responder: Responder,
+    frame_bytes: usize,
+    inflater: Inflater,
+}
+
+impl InflatingSend {
+    /// Returns the memory that the send holds after the next step.
+    pub(crate) fn needed_bytes(&self) -> usize {
+        self.frame_bytes + self.inflater.inflated_bytes() + self.step_bytes()
+    }
+
+    fn step_bytes(&self) -> usize {
+        self.inflater.inflated_bytes().min(MAX_INFLATE_STEP_BYTES)
+    }
+}
+
 impl Connection {
-    /// Submits a message to the provider. If a transacted send fails, the transaction is marked
-    /// rollback-only.
-    pub(crate) fn send(&mut self, message: &wire::Message, responder: Responder) -> Result<(), Rejection> {
-        let result = self.try_send(message, responder);
+    /// Submits a message to the provider, or stores it in `inflating` if its body needs more memory.
+    pub(crate) fn send(
+        &mut self,
+        message: Box<wire::Message>,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
+        // A client that has not logged in has no memory budget, and `try_send` rejects it.
+        if !message.compressed || self.provider().is_err() {
+            return self.finish_send(&message, Ok(None), responder);
+        }
+        let inflated = match Inflater::new(&message, self.conversion_limits()) {
+            Ok(Some(mut inflater)) => match inflater.step(SMALL_FRAME_BYTES) {
+                Ok(None) => {
+                    let frame_bytes = self.frame_bytes;
+                    self.inflating =
+                        Some(Box::new(InflatingSend { message, responder, frame_bytes, inflater }));
+                    return Ok(());
+                }
+                inflated => inflated,
+            },
+            Ok(None) => Ok(None),
+            Err(error) => Err(error),
+        };
+        self.finish_send(&message, inflated, responder)
+    }
+
+    /// Inflates the next part of a body, for which the driver has reserved memory. Submits the message after the
+    /// last part.
+    pub(crate) fn continue_inflating(&mut self, mut send: Box<InflatingSend>) {
+        let step_bytes = send.step_bytes();
+        let inflated = send.inflater.step(step_bytes);
+        if matches!(inflated, Ok(None)) {
+            self.inflating = Some(send);
+            return;
+        }
+        self.frame_bytes = send.frame_bytes;
+        if let Err(rejection) = self.finish_send(&send.message, inflated, send.responder) {
+            self.log_rejected_command("Message", &rejection);
+            self.respond_error(send.responder, rejection);
+        }
+        self.frame_bytes = 0;
+    }
+
+    fn conversion_limits(&self) -> ConversionLimits {
+        ConversionLimits { memory: self.maximum_frame_size }
+    }
+
+    /// Submits a message, with the `inflated` body if there is one. If a transacted send fails, the transaction is
+    /// marked rollback-only.
+    fn finish_send(
+        &mut self,
+        message: &wire::Message,
+        inflated: Result<Option<Bytes>, ConversionError>,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
+        let result = self.try_send(message, inflated, responder);
         if let Err(rejection) = &result {
             self.mark_rollback_only(message.transaction_id.as_ref(), rejection);
             if let Some(producer_ack) = self.producer_ack(message, responder) {
@@ -33,7 +110,12 @@ impl Connection {
         result
     }
 
-    fn try_send(&mut self, message: &wire::Message, responder: Responder) -> Result<(), Rejection> {
+    fn try_send(
+        &mut self,
+        message: &wire::Message,
+        inflated: Result<Option<Bytes>, ConversionError>,
+        responder: Responder,
+    ) -> Result<(), Rejection> {
         let provider = self.provider()?;
         let Some(id) = &message.producer_id else {
             return Err(Rejection::illegal_state("message has no producer id"));
@@ -45,15 +127,7 @@ impl Connection {
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
         self.transactions.record_work(transaction.as_ref());
         let producer_ack = self.producer_ack(message, responder).map(Box::new);
-        let size = size(message);
-        let limits = ConversionLimits { memory: self.maximum_frame_size };
-        let message = Arc::new(message.to_core(limits)?);
-        // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
-        let usage = if responder.is_required || self.is_corriere {
-            MemoryUsage::Request(size)
-        } else {
-            MemoryUsage::AsyncSend(size)
-        };
+        let message = Arc::new(self.decode(message, inflated?)?);
         let headers = message.headers();
         let send_info = SendInfo {
             id: headers.message_id.clone(),
@@ -62,14 +136,42 @@ impl Connection {
         };
         // A timeout would lose the message, unless the response or the commit reports it to the sender.
         let timeout = (!responder.is_required && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        let cost = Cost {
+            bytes: message.size(),
+            // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
+            is_async_send: !responder.is_required && !self.is_corriere,
+            has_no_timeout: timeout.is_some(),
+        };
         let send = SendMessage { producer, message, transaction, timeout };
         let receipt = provider.submit(Command::Send(send));
-        self.track_receipt_with_usage(
+        self.track_receipt_with_cost(
             receipt,
             PendingAction::Sent { responder, producer_ack, send_info },
-            usage,
+            cost,
         );
         Ok(())
+    }
+
+    fn decode(
+        &self,
+        message: &wire::Message,
+        inflated: Option<Bytes>,
+    ) -> Result<corriere_core::Message, Rejection> {
+        let source_bytes = self.frame_bytes.max(inflated.as_ref().map_or(0, Bytes::len));
+        let decoded = match inflated {
+            None => message.to_core(self.conversion_limits())?,
+            content => wire::Message { content, compressed: false, ..message.clone() }
+                .to_core(self.conversion_limits())?,
+        };
+        // A large byte array is a slice that keeps its whole source alive, but only the slice is charged.
+        let size = decoded.size();
+        if source_bytes > 2 * size + SMALL_FRAME_BYTES {
+            return Err(Rejection::new(
+                JavaException::MessageFormat,
+                format_args!("message of {size} bytes is padded to {source_bytes} bytes with unused data"),
+            ));
+        }
+        Ok(decoded)
     }
 
     /// Records an asynchronous send that was rejected while the connection was closing.
@@ -97,6 +199,6 @@ impl Connection {
 
 /// Returns the number of bytes that `message` occupies in the producer's flow control window.
 fn size(message: &wire::Message) -> usize {
-    let length = |bytes: &Option<bytes::Bytes>| bytes.as_ref().map_or(0, bytes::Bytes::len);
+    let length = |bytes: &Option<Bytes>| bytes.as_ref().map_or(0, Bytes::len);
     MESSAGE_OVERHEAD_BYTES + length(&message.content) + length(&message.marshalled_properties)
 }

@@ -6,7 +6,7 @@ use bytes::Bytes;
 use corriere_core::Body;
 use corriere_core::message::{BytesBody, MapBody, ObjectBody, StreamBody};
 
-use super::inflate::{inflate, inflate_with_length};
+use super::inflate::Inflater;
 use super::{ConversionError, ConversionLimits, copy_if_small, value};
 use crate::codec::error::{DecodeError, EncodeError};
 use crate::codec::format::WireFormat;
@@ -56,15 +56,11 @@ pub(super) fn write(body: &Body) -> Result<(MessageKind, Option<Bytes>), EncodeE
     })
 }
 
-/// Returns the message's body bytes, decompressing them if the `compressed` flag is set. Like the Java
-/// client, this function ignores the flag if the body is empty.
+/// Returns the message's body bytes, decompressing them if necessary.
 fn content(message: &Message, limits: ConversionLimits) -> Result<Option<Bytes>, ConversionError> {
-    match &message.content {
-        Some(content) if message.compressed && !content.is_empty() => {
-            let inflate = if message.kind == MessageKind::Bytes { inflate_with_length } else { inflate };
-            inflate(content, limits.memory).map(Some)
-        }
-        content => Ok(content.clone()),
+    match Inflater::new(message, limits)? {
+        Some(mut inflater) => inflater.step(usize::MAX),
+        None => Ok(message.content.clone()),
     }
 }
 

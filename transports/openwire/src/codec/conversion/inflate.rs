@@ -1,51 +1,72 @@
-//! Decompresses message bodies, with a size limit that guards against decompression bombs.
+//! Decompresses message bodies in steps, with a size limit that guards against decompression bombs.
 
 use std::io::Read;
 
-use bytes::Bytes;
-use flate2::read::ZlibDecoder;
+use bytes::buf::Reader;
+use bytes::{Buf, Bytes};
+use flate2::bufread::ZlibDecoder;
 
-use super::ConversionError;
+use super::{ConversionError, ConversionLimits};
+use crate::codec::structures::{Message, MessageKind};
 
-/// Decompresses a zlib stream. Fails if the output exceeds `maximum` bytes. Like the Java client, ignores any
-/// input after the end of the stream.
-pub(super) fn inflate(compressed: &[u8], maximum: usize) -> Result<Bytes, ConversionError> {
-    // Read one extra byte to detect an oversized body.
-    let inflated = inflate_prefix(compressed, maximum.saturating_add(1))?;
-    if inflated.len() > maximum {
-        return Err(ConversionError::TooLarge { maximum });
-    }
-    Ok(inflated.into())
+/// A body that is being decompressed. Like the Java client, it ignores any input after the end of the zlib
+/// stream.
+#[derive(Debug)]
+pub(crate) struct Inflater {
+    decoder: ZlibDecoder<Reader<Bytes>>,
+    inflated: Vec<u8>,
+    /// The length with which the body of a `BytesMessage` is prefixed. Output beyond it is ignored, because the
+    /// Java client compresses its whole buffer, including unused capacity.
+    declared: Option<i32>,
+    /// The length at which decompression stops.
+    end: usize,
+    maximum: usize,
 }
 
-/// Inflates a zlib stream that is prefixed with its uncompressed length, as in a `BytesMessage`.
-///
-/// Output beyond the declared length is ignored, because the Java client compresses its whole buffer,
-/// including unused capacity.
-pub(super) fn inflate_with_length(compressed: &[u8], maximum: usize) -> Result<Bytes, ConversionError> {
-    let Some((length, compressed)) = compressed.split_first_chunk() else {
-        return Err(ConversionError::Compressed);
-    };
-    let declared = i32::from_be_bytes(*length);
-    let Ok(length) = usize::try_from(declared) else {
-        return Err(ConversionError::CompressedLength { declared, found: 0 });
-    };
-    if length > maximum {
-        return Err(ConversionError::TooLarge { maximum });
+impl Inflater {
+    /// Returns `None` if the body is not compressed. Like the Java client, this function ignores the `compressed`
+    /// flag if the body is empty.
+    pub(crate) fn new(message: &Message, limits: ConversionLimits) -> Result<Option<Self>, ConversionError> {
+        let mut content = match &message.content {
+            Some(content) if message.compressed && !content.is_empty() => content.clone(),
+            _ => return Ok(None),
+        };
+        let maximum = limits.memory;
+        // One extra byte reveals an oversized body.
+        let (mut declared, mut end) = (None, maximum.saturating_add(1));
+        if message.kind == MessageKind::Bytes {
+            let length = content.try_get_i32().map_err(|_| ConversionError::Compressed)?;
+            end = usize::try_from(length)
+                .map_err(|_| ConversionError::CompressedLength { declared: length, found: 0 })?;
+            if end > maximum {
+                return Err(ConversionError::TooLarge { maximum });
+            }
+            declared = Some(length);
+        }
+        let decoder = ZlibDecoder::new(content.reader());
+        Ok(Some(Self { decoder, inflated: Vec::new(), declared, end, maximum }))
     }
-    let inflated = inflate_prefix(compressed, length)?;
-    if inflated.len() < length {
-        return Err(ConversionError::CompressedLength { declared, found: inflated.len() });
-    }
-    Ok(inflated.into())
-}
 
-/// Decompresses the first `length` bytes of a zlib stream. The output buffer is not preallocated, because
-/// `length` may come from untrusted input.
-fn inflate_prefix(compressed: &[u8], length: usize) -> Result<Vec<u8>, ConversionError> {
-    let mut inflated = Vec::new();
-    let length = u64::try_from(length).unwrap_or(u64::MAX);
-    let read = ZlibDecoder::new(compressed).take(length).read_to_end(&mut inflated);
-    read.map_err(|_| ConversionError::Compressed)?;
-    Ok(inflated)
+    /// Returns the size of the output so far.
+    pub(crate) fn inflated_bytes(&self) -> usize {
+        self.inflated.len()
+    }
+
+    /// Decompresses at most `max_bytes` more bytes, and returns the body if it is complete. The output is not
+    /// preallocated, because the declared length is untrusted.
+    pub(crate) fn step(&mut self, max_bytes: usize) -> Result<Option<Bytes>, ConversionError> {
+        let wanted = max_bytes.min(self.end - self.inflated.len());
+        let read = self.decoder.by_ref().take(wanted as u64).read_to_end(&mut self.inflated);
+        let count = read.map_err(|_| ConversionError::Compressed)?;
+        let found = self.inflated.len();
+        if count == wanted && found < self.end {
+            return Ok(None);
+        }
+        match self.declared {
+            Some(declared) if found < self.end => Err(ConversionError::CompressedLength { declared, found }),
+            _ if found > self.maximum => Err(ConversionError::TooLarge { maximum: self.maximum }),
+            // The broker charges the body's length, so the body must not keep spare capacity.
+            _ => Ok(Some(std::mem::take(&mut self.inflated).into_boxed_slice().into())),
+        }
+    }
 }

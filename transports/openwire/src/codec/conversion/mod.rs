@@ -44,6 +44,7 @@ mod outgoing;
 mod value;
 
 pub use error::ConversionError;
+pub(crate) use inflate::Inflater;
 pub use value::nested_value;
 
 use bytes::Bytes;

@@ -1,0 +1,303 @@
+//! Divides one memory limit between connections without deadlock.
+
+use std::collections::BTreeMap;
+use std::future::poll_fn;
+use std::task::{Context, Poll, Waker};
+
+use corriere_core::quota::Charge;
+use parking_lot::Mutex;
+
+use super::budget::{Budget, Direction};
+
+/// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to memory.
+pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
+
+/// The minimum rate for the frame in the overflow slot, for which other large frames wait. At this rate, a
+/// 100 MiB frame arrives within about four minutes.
+const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
+
+/// The memory that one connection holds in a [`Budget`]. Dropping the meter frees it.
+///
+/// Memory is held in two ways:
+/// - *Reserved* bytes belong to a message that is still growing. The holder asks before each step, and may have
+///   to wait. A peer therefore gains nothing by declaring a large frame.
+/// - *Buffered* bytes belong to complete messages. They already exist, so they are charged without asking.
+///
+/// Growing messages could use up the limit so that none of them completes. One of them at a time therefore gets
+/// the *overflow slot*, in order of arrival, and may grow without limit.
+///
+/// While the buffered bytes exceed the limit, the budget is *full*, and nothing but the message in the overflow
+/// slot proceeds. For a connection with unacknowledged messages it is full only at twice the limit, because that
+/// connection may have to send a reply before it acknowledges and thereby unblocks the other sends.
+#[derive(Debug)]
+pub struct Meter {
+    budget: Budget,
+    direction: Direction,
+    buffered: usize,
+    reserved: usize,
+    has_overflow_slot: bool,
+    /// The position in the queue of waiters.
+    ticket: Option<u64>,
+}
+
+impl Meter {
+    pub(super) fn new(budget: Budget, direction: Direction) -> Self {
+        Self { budget, direction, buffered: 0, reserved: 0, has_overflow_slot: false, ticket: None }
+    }
+
+    /// Waits until `bytes` are reserved in total and the budget is not full. Returns whether it had to wait.
+    ///
+    /// This method is cancel safe. A cancelled call keeps its place in the queue until [`Meter::release`].
+    pub async fn reserve(&mut self, bytes: usize) -> bool {
+        let mut has_waited = false;
+        poll_fn(|cx| {
+            let poll = self.poll_reserve(cx, bytes, false);
+            has_waited |= poll.is_pending();
+            poll
+        })
+        .await;
+        has_waited
+    }
+
+    /// Frees the reserved bytes and the overflow slot. Charge the complete message with [`Meter::set_buffered`]
+    /// first, so that the next message is not admitted in between.
+    pub fn release(&mut self) {
+        self.stop_waiting();
+        self.shrink_to(0);
+    }
+
+    /// Sets the size of the complete messages that the connection holds.
+    pub fn set_buffered(&mut self, bytes: usize) {
+        if bytes != self.buffered {
+            self.update(bytes, self.reserved);
+        }
+    }
+
+    /// Returns whether the budget's buffered bytes leave no room for a message of `bytes` bytes.
+    #[must_use]
+    pub fn is_full(&self, bytes: usize, is_consumer: bool) -> bool {
+        let request = Request { total: self.buffered + self.reserved.max(bytes), growth: 0, is_consumer };
+        self.pool().0.lock().decide(request, 0) == Decision::Wait
+    }
+
+    /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
+    #[must_use]
+    pub fn min_rate(&self) -> usize {
+        if self.has_overflow_slot { MIN_OVERFLOW_BYTES_PER_SEC } else { MIN_BYTES_PER_SEC }
+    }
+
+    pub(super) fn budget(&self) -> &Budget {
+        &self.budget
+    }
+
+    pub(super) fn buffered(&self) -> usize {
+        self.buffered
+    }
+
+    pub(super) fn reserved(&self) -> usize {
+        self.reserved
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.pool().0.lock().limit
+    }
+
+    /// Returns whether another connection is waiting for memory.
+    pub(super) fn is_contended(&self) -> bool {
+        self.pool().0.lock().waiters.len() > usize::from(self.ticket.is_some())
+    }
+
+    pub(super) fn poll_reserve(&mut self, cx: &Context<'_>, bytes: usize, is_consumer: bool) -> Poll<()> {
+        let growth = bytes.saturating_sub(self.reserved);
+        let held = self.buffered + self.reserved;
+        let request = Request { total: held + growth, growth, is_consumer };
+        let mut state = self.budget.pool(self.direction).0.lock();
+        let mut decision = if self.has_overflow_slot { Decision::Grant } else { state.decide(request, 0) };
+        if decision != Decision::Grant {
+            let ticket = *self.ticket.get_or_insert_with(|| state.next_ticket());
+            state.waiters.insert(ticket, (request, cx.waker().clone()));
+            match state.next_for_overflow_slot() {
+                Some((first, _)) if first == ticket => {}
+                Some((_, waker)) => {
+                    waker.wake_by_ref();
+                    decision = Decision::Wait;
+                }
+                None => {}
+            }
+        }
+        match decision {
+            Decision::Wait => return Poll::Pending,
+            Decision::Overflow => (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true),
+            Decision::Grant => {}
+        }
+        state.holders += usize::from(held == 0 && growth > 0);
+        state.reserved += growth;
+        state.report_usage();
+        self.reserved += growth;
+        if let Some(ticket) = self.ticket.take() {
+            state.waiters.remove(&ticket);
+            state.wake_waiters();
+        }
+        Poll::Ready(())
+    }
+
+    /// Lowers the reservation to at most `bytes`. Zero also frees the overflow slot.
+    pub(super) fn shrink_to(&mut self, bytes: usize) {
+        if bytes < self.reserved {
+            self.update(self.buffered, bytes);
+        }
+    }
+
+    /// Leaves the queue of waiters. A meter that is no longer polled must do so, or the overflow slot would wait
+    /// for it.
+    pub(super) fn stop_waiting(&mut self) {
+        if let Some(ticket) = self.ticket.take() {
+            let mut state = self.pool().0.lock();
+            state.waiters.remove(&ticket);
+            state.wake_waiters();
+        }
+    }
+
+    fn update(&mut self, buffered: usize, reserved: usize) {
+        let mut state = self.budget.pool(self.direction).0.lock();
+        let is_freeing = buffered < self.buffered || reserved < self.reserved;
+        state.holders += usize::from(buffered + reserved > 0);
+        state.holders -= usize::from(self.buffered + self.reserved > 0);
+        state.buffered = state.buffered - self.buffered + buffered;
+        state.reserved = state.reserved - self.reserved + reserved;
+        state.report_usage();
+        (self.buffered, self.reserved) = (buffered, reserved);
+        if self.has_overflow_slot && reserved == 0 {
+            (state.is_overflow_slot_taken, self.has_overflow_slot) = (false, false);
+        }
+        if is_freeing {
+            state.wake_waiters();
+        }
+    }
+
+    fn pool(&self) -> &Pool {
+        self.budget.pool(self.direction)
+    }
+}
+
+impl Drop for Meter {
+    fn drop(&mut self) {
+        self.release();
+        self.set_buffered(0);
+    }
+}
+
+/// The totals of a budget's meters in one direction.
+#[derive(Debug)]
+pub(super) struct Pool(Mutex<State>);
+
+impl Pool {
+    pub(super) fn for_user(limit: usize, charge: Charge) -> Self {
+        Self(Mutex::new(State { limit, charge: Some(charge), ..State::default() }))
+    }
+
+    pub(super) fn with_shares(limit: usize) -> Self {
+        Self(Mutex::new(State { limit, has_shares: true, ..State::default() }))
+    }
+
+    pub(super) fn set_limit(&self, limit: usize) {
+        let mut state = self.0.lock();
+        if state.limit != limit {
+            state.limit = limit;
+            state.wake_waiters();
+        }
+    }
+
+    pub(super) fn used_bytes(&self) -> usize {
+        let state = self.0.lock();
+        state.buffered + state.reserved
+    }
+}
+
+#[derive(Debug, Default)]
+struct State {
+    limit: usize,
+    /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
+    /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
+    has_shares: bool,
+    buffered: usize,
+    reserved: usize,
+    /// Mirrors the totals in the user's quota account, from which the metrics are read.
+    charge: Option<Charge>,
+    /// The number of meters that hold memory.
+    holders: usize,
+    is_overflow_slot_taken: bool,
+    waiters: BTreeMap<u64, (Request, Waker)>,
+    last_ticket: u64,
+}
+
+#[derive(Clone, Copy, Debug)]
+struct Request {
+    /// The bytes that the meter holds if the request is granted.
+    total: usize,
+    growth: usize,
+    is_consumer: bool,
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum Decision {
+    Grant,
+    Overflow,
+    Wait,
+}
+
+impl State {
+    /// Decides on a request, assuming that `promised` bytes go to earlier waiters.
+    fn decide(&self, request: Request, promised: usize) -> Decision {
+        if self.has_shares && request.total < self.limit / (self.holders + 1) {
+            return Decision::Grant;
+        }
+        let max_buffered = if request.is_consumer { self.limit.saturating_mul(2) } else { self.limit };
+        if self.buffered > max_buffered {
+            Decision::Wait
+        } else if request.growth == 0
+            || self.buffered + self.reserved + promised + request.growth <= self.limit
+        {
+            Decision::Grant
+        } else if self.is_overflow_slot_taken {
+            Decision::Wait
+        } else {
+            Decision::Overflow
+        }
+    }
+
+    fn report_usage(&mut self) {
+        if let Some(charge) = &mut self.charge {
+            charge.set((self.buffered + self.reserved) as u64);
+        }
+    }
+
+    fn next_ticket(&mut self) -> u64 {
+        self.last_ticket += 1;
+        self.last_ticket
+    }
+
+    /// Returns the earliest waiter that needs the overflow slot and may take it now.
+    fn next_for_overflow_slot(&self) -> Option<(u64, &Waker)> {
+        if self.is_overflow_slot_taken {
+            return None;
+        }
+        let mut waiters = self.waiters.iter();
+        let (ticket, (_, waker)) =
+            waiters.find(|(_, (request, _))| self.decide(*request, 0) == Decision::Overflow)?;
+        Some((*ticket, waker))
+    }
+
+    /// Wakes only as many waiters as can proceed. Each of them calls this again when it leaves the queue.
+    fn wake_waiters(&self) {
+        let (mut promised, mut is_slot_promised) = (0, false);
+        for (request, waker) in self.waiters.values() {
+            match self.decide(*request, promised) {
+                Decision::Grant => promised += request.growth,
+                Decision::Overflow if !is_slot_promised => is_slot_promised = true,
+                Decision::Overflow | Decision::Wait => continue,
+            }
+            waker.wake_by_ref();
+        }
+    }
+}
