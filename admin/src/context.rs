@@ -107,6 +107,15 @@ impl Caller {
         &self.context.broker
     }
 
+    /// Creates `destination` at the expense of the user's quota, unless it exists. Members of `admins` do not pay.
+    pub(crate) async fn pay_for(&self, destination: &Destination) -> ApiResult<()> {
+        if !self.principal.is_admin() {
+            let account = self.context.network.account_of(&self.principal);
+            self.broker().create_charged(destination, account).await?;
+        }
+        Ok(())
+    }
+
     pub(crate) fn require_admin(&self) -> ApiResult<()> {
         if self.principal.is_admin() {
             return Ok(());

@@ -295,6 +295,19 @@ impl Broker {
         self.0.run_admin_request(AdminRequest::CreateDestination(destination.clone())).await.map(drop)
     }
 
+    /// Creates the missing queues and topics that `destination` names, on behalf of a user of the admin API.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::QuotaExceeded`] if `account` cannot pay for all of them.
+    #[doc(hidden)]
+    pub async fn create_charged(
+        &self,
+        destination: &Destination,
+        account: corriere_core::quota::Account,
+    ) -> Result<(), ProviderError> {
+        self.0.run_admin_request(AdminRequest::CreateCharged(destination.clone(), account)).await.map(drop)
+    }
+
     /// Deletes a queue or topic, including its messages, statistics and durable subscriptions. Does nothing
     /// if the destination does not exist.
     ///

@@ -145,7 +145,11 @@ fn get(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<Json<Des
 }
 
 async fn create(caller: &Caller, kind: DestinationKind, name: &str) -> ApiResult<StatusCode> {
-    caller.broker().create_destination(&caller.destination(kind, name, &[Permission::Admin])?).await?;
+    let destination = caller.destination(kind, name, &[Permission::Admin])?;
+    if destination.is_physical() {
+        caller.pay_for(&destination).await?;
+    }
+    caller.broker().create_destination(&destination).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

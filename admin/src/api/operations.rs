@@ -76,6 +76,7 @@ pub(super) async fn move_messages(
     let target: Destination = request.to.parse()?;
     caller.require(Permission::Write, &target)?;
     let matches = compile_filter(request.filter)?;
+    caller.pay_for(&target).await?;
     let counts = if request.copy {
         queue.copy_to(&target, matches).await
     } else {

@@ -258,6 +258,8 @@ pub enum AdminRequest {
     Import(Recipient, Vec<Arc<Message>>),
     /// Creates a queue or topic if it does not exist.
     CreateDestination(Destination),
+    /// Creates the missing queues and topics that a destination names, and charges them to the account.
+    CreateCharged(Destination, corriere_core::quota::Account),
     /// Completes or forgets an in-doubt XA branch.
     ResolveBranch(corriere_core::Xid, crate::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.

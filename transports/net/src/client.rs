@@ -89,8 +89,7 @@ impl Client {
     /// Switches to the account of `principal`, and returns it. All anonymous clients share one account.
     #[cfg(feature = "security")]
     fn log_in(&self, principal: &crate::security::Principal) -> Account {
-        let is_member = |group: &str| principal.is_in(&[group.to_owned()]);
-        let account = self.network.ledger().log_in(&principal.to_string(), is_member);
+        let account = self.network.account_of(principal);
         *self.account.lock() = account.clone();
         account
     }

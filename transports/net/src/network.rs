@@ -124,6 +124,13 @@ impl Network {
         &self.0.ledger
     }
 
+    /// Returns the quota account of `principal`, with the limits of its groups.
+    #[cfg(feature = "security")]
+    #[must_use]
+    pub fn account_of(&self, principal: &crate::security::Principal) -> corriere_core::quota::Account {
+        self.ledger().log_in(&principal.to_string(), |group| principal.is_in(&[group.to_owned()]))
+    }
+
     /// Returns whether the broker verifies credentials.
     #[must_use]
     pub fn has_users(&self) -> bool {

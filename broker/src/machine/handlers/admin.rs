@@ -55,6 +55,12 @@ impl Machine {
             AdminRequest::CreateDestination(destination) => {
                 internal::check(&destination).and_then(|()| self.create_destination(&destination)).map(drop)
             }
+            AdminRequest::CreateCharged(destination, account) => {
+                let result = internal::check(&destination)
+                    .and_then(|()| self.create_for_account(&account, destination.members()));
+                self.bind_new_queues();
+                result
+            }
             AdminRequest::DeleteSubscription(name) => self.unsubscribe(&name),
             AdminRequest::RenameSubscription(from, to) => self.rename_subscription(from, to),
             AdminRequest::ResolveBranch(xid, resolution) => self.resolve_branch(&xid, resolution),

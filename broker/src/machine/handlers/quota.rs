@@ -38,7 +38,15 @@ impl Machine {
         connection: ConnectionKey,
         destinations: impl Iterator<Item = Destination>,
     ) -> Result<(), ProviderError> {
-        let Some(account) = self.clients.account(connection) else { return Ok(()) };
+        let Some(account) = self.clients.account(connection).cloned() else { return Ok(()) };
+        self.create_for_account(&account, destinations)
+    }
+
+    pub(super) fn create_for_account(
+        &mut self,
+        account: &Account,
+        destinations: impl Iterator<Item = Destination>,
+    ) -> Result<(), ProviderError> {
         let missing: Vec<_> = destinations
             .filter(|it| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none())
             .collect();

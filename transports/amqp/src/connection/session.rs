@@ -5,6 +5,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_core::provider::Command;
+use corriere_core::quota::{Account, Charge, Resource};
 use corriere_core::{ProducerId, SubscriptionId};
 use fe2o3_amqp_types::definitions::Handle;
 use fe2o3_amqp_types::performatives::{Begin, Flow};
@@ -15,6 +16,9 @@ use crate::error::{Condition, Error, Result};
 pub(crate) const MAX_CHANNEL: u16 = 4_095;
 /// Maximum number of links on one connection.
 const MAX_LINKS: usize = 16_384;
+/// The number of links that a connection can have before each further one counts as a session. The provider does
+/// not know of a refused link, which the client can keep attached.
+const FREE_LINKS: usize = 32;
 /// The session window that the broker advertises, in frames. It is effectively unlimited, because an
 /// exhausted window would block every link in the session. The broker throttles producers with link credit
 /// instead.
@@ -31,6 +35,15 @@ pub(super) struct Link {
     pub(super) role: LinkRole,
     /// The command that deletes the link's dynamic node or durable subscription when the client closes the link.
     pub(super) on_close: Option<Command>,
+    _charge: Option<Charge>,
+}
+
+impl Link {
+    /// Returns the link as it was. The handle stays charged until the client detaches too.
+    pub(super) fn detach(&mut self) -> Self {
+        let role = std::mem::replace(&mut self.role, LinkRole::Detached);
+        Self { role, on_close: self.on_close.take(), _charge: None }
+    }
 }
 
 #[derive(Clone, Copy)]
@@ -47,9 +60,16 @@ pub(super) enum LinkRole {
 pub(super) struct Sessions {
     by_channel: BTreeMap<u16, Session>,
     links: BTreeMap<(u16, u32), Link>,
+    /// The quota account that pays for the sessions and links.
+    pub(super) account: Option<Account>,
 }
 
 impl Sessions {
+    fn charge(&self) -> Result<Option<Charge>> {
+        let charge = self.account.as_ref().map(|account| account.charge(Resource::Sessions, 1));
+        charge.transpose().map_err(Error::from)
+    }
+
     /// Begins a session on `channel`. Returns the `begin` frame to send in response.
     pub(super) fn begin(&mut self, channel: u16, begin: &Begin) -> Result<Begin> {
         if channel > MAX_CHANNEL || self.by_channel.contains_key(&channel) {
@@ -60,6 +80,7 @@ impl Sessions {
         let session = Session {
             next_incoming_id: begin.next_outgoing_id,
             client_window: begin.incoming_window,
+            _charge: self.charge()?,
             ..Session::default()
         };
         self.by_channel.insert(channel, session);
@@ -99,7 +120,11 @@ impl Sessions {
             return Err(Condition::RESOURCE_LIMIT_EXCEEDED
                 .error(format_args!("a connection can have at most {MAX_LINKS} links")));
         }
-        match self.links.insert((channel, handle), Link { role: LinkRole::Detached, on_close: None }) {
+        let charge = if self.links.len() < FREE_LINKS { None } else { self.charge()? };
+        match self
+            .links
+            .insert((channel, handle), Link { role: LinkRole::Detached, on_close: None, _charge: charge })
+        {
             Some(_) => Err(Condition::HANDLE_IN_USE.error(format_args!("handle {handle} is in use"))),
             None => Ok(()),
         }
@@ -156,6 +181,7 @@ pub(super) struct Session {
     payload: Vec<u8>,
     /// The consumers that cannot send until the client's incoming session window has space again.
     pub(super) blocked: BTreeSet<SubscriptionId>,
+    _charge: Option<Charge>,
 }
 
 impl Session {

@@ -28,6 +28,7 @@ impl Connection {
     /// Serves the client until either side closes the connection.
     pub(crate) async fn serve(mut self, mut socket: Socket, client: &Client) {
         let peer = client.address();
+        self.sessions.account = Some(client.account());
         let (budget, limits) = (client.budget(), *self.driver.limits());
         self.driver.charge_to(&budget);
         socket.writer.charge_to(budget, &limits);

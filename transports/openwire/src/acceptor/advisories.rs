@@ -7,10 +7,11 @@
 //! opens are ordinary subscriptions.
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Weak};
 
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::{Destination, DestinationKind, Message};
+use parking_lot::Mutex;
 
 use crate::codec::Structure;
 use crate::codec::conversion::advisory::destination_info;
@@ -66,6 +67,23 @@ pub(super) struct Advisory {
     exists: bool,
 }
 
+type Names = Mutex<BTreeSet<Destination>>;
+
+/// The existing temporary destinations, shared by an acceptor's connections so that memory does not grow with
+/// connections times destinations. Every watching connection applies every change. The set is dropped with the last
+/// of them, because nobody would keep it up to date.
+#[derive(Clone, Debug, Default)]
+pub(super) struct SharedTemporaries(Arc<Mutex<Weak<Names>>>);
+
+impl SharedTemporaries {
+    fn join(&self) -> Arc<Names> {
+        let mut current = self.0.lock();
+        let names = current.upgrade().unwrap_or_default();
+        *current = Arc::downgrade(&names);
+        names
+    }
+}
+
 /// Tracks a connection's advisory consumers and the existing temporary destinations.
 ///
 /// A new consumer learns of the existing destinations in batches, as it acknowledges them. Otherwise the responses
@@ -73,7 +91,10 @@ pub(super) struct Advisory {
 #[derive(Debug, Default)]
 pub(super) struct AdvisoryConsumers {
     consumers: Vec<AdvisoryConsumer>,
-    known: BTreeSet<Destination>,
+    shared: SharedTemporaries,
+    /// `None` until the provider has reported a destination to this connection.
+    known: Option<Arc<Names>>,
+    is_stopped: bool,
 }
 
 #[derive(Debug)]
@@ -91,13 +112,34 @@ impl AdvisoryConsumer {
 }
 
 impl AdvisoryConsumers {
+    pub(super) fn new(shared: SharedTemporaries) -> Self {
+        Self { shared, ..Self::default() }
+    }
+
+    /// Returns whether the provider is known to report changes to this connection already.
+    pub(super) fn is_watching(&self) -> bool {
+        self.known.is_some()
+    }
+
+    /// Removes the consumers and ignores further changes. Call it before the provider connection closes.
+    pub(super) fn stop(&mut self) {
+        self.consumers.clear();
+        self.known = None;
+        self.is_stopped = true;
+    }
+
+    /// Prepares for a new provider connection on the same socket.
+    pub(super) fn reset(&mut self) {
+        *self = Self::new(self.shared.clone());
+    }
+
     pub(super) fn is_full(&self) -> bool {
         self.consumers.len() >= MAX_CONSUMERS
     }
 
     /// Adds a consumer. Returns the first advisories for the existing temporary destinations.
     pub(super) fn add(&mut self, consumer: &wire::ConsumerId, interest: AdvisoryInterest) -> Vec<Advisory> {
-        let next_existing = self.known.first().cloned();
+        let next_existing = self.known.as_ref().and_then(|known| known.lock().first().cloned());
         self.consumers.push(AdvisoryConsumer { id: consumer.clone(), interest, next_existing });
         self.announce_existing(consumer, ANNOUNCEMENT_WINDOW)
     }
@@ -109,7 +151,9 @@ impl AdvisoryConsumers {
         };
         let Some(first) = consumer.next_existing.take() else { return Vec::new() };
         let interest = consumer.interest;
-        let mut remaining = self.known.range(first..).filter(|it| interest.matches(it));
+        let Some(known) = &self.known else { return Vec::new() };
+        let known = known.lock();
+        let mut remaining = known.range(first..).filter(|it| interest.matches(it));
         let batch = remaining.by_ref().take(count.min(ANNOUNCEMENT_WINDOW));
         let advisories = batch.map(|destination| consumer.advisory(destination, true)).collect();
         consumer.next_existing = remaining.next().cloned();
@@ -122,7 +166,7 @@ impl AdvisoryConsumers {
         let is_unaware = |consumer: &&AdvisoryConsumer| {
             consumer.next_existing.as_ref().is_some_and(|next| next <= reply_to)
                 && consumer.interest.matches(reply_to)
-                && self.known.contains(reply_to)
+                && self.known.as_ref().is_some_and(|known| known.lock().contains(reply_to))
         };
         self.consumers.iter().filter(is_unaware).map(|consumer| consumer.advisory(reply_to, true)).collect()
     }
@@ -136,11 +180,18 @@ impl AdvisoryConsumers {
     }
 
     /// Records that a temporary destination was created or deleted, and returns an advisory for each
-    /// interested consumer. Returns an empty list if the change was already recorded.
+    /// interested consumer.
     pub(super) fn change(&mut self, destination: &Destination, exists: bool) -> Vec<Advisory> {
-        let is_new =
-            if exists { self.known.insert(destination.clone()) } else { self.known.remove(destination) };
-        let recipients = self.consumers.iter().filter(|it| is_new && it.interest.matches(destination));
+        if self.is_stopped {
+            return Vec::new();
+        }
+        let known = self.known.get_or_insert_with(|| self.shared.join());
+        if exists {
+            known.lock().insert(destination.clone());
+        } else {
+            known.lock().remove(destination);
+        }
+        let recipients = self.consumers.iter().filter(|it| it.interest.matches(destination));
         recipients.map(|consumer| consumer.advisory(destination, exists)).collect()
     }
 }
@@ -254,11 +305,28 @@ mod tests {
         let consumer = wire::ConsumerId::default();
         let replayed = watchers.add(&consumer, AdvisoryInterest { queues: true, topics: false });
         assert_eq!(replayed.len(), 1);
-        assert!(watchers.change(&queue, true).is_empty(), "duplicate event should be ignored");
+        assert!(watchers.is_watching(), "a further consumer must not make the provider repeat its events");
         assert_eq!(watchers.change(&queue, false).len(), 1);
         assert!(watchers.change(&topic, false).is_empty(), "consumer does not watch topics");
         watchers.retain(|_| false);
         assert!(watchers.change(&queue, true).is_empty());
+    }
+
+    #[test]
+    fn connections_share_the_existing_destinations_until_the_last_one_stops() {
+        let shared = SharedTemporaries::default();
+        let mut connections = [(); 2].map(|()| AdvisoryConsumers::new(shared.clone()));
+        let queue = Destination::temporary(DestinationKind::Queue, "ID:a:1").unwrap();
+        for connection in &mut connections {
+            connection.change(&queue, true);
+        }
+        assert_eq!(shared.0.lock().strong_count(), 2);
+        for connection in &mut connections {
+            assert_eq!(shared.join().lock().len(), 1);
+            connection.stop();
+            connection.change(&queue, true);
+        }
+        assert!(shared.join().lock().is_empty());
     }
 
     #[test]

@@ -124,7 +124,8 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     tracing::debug!(%peer, version = %negotiated.format.version, "OpenWire format negotiated");
     let (sender, events) = unbounded_channel();
     reader.set_max_frame_size(SMALL_FRAME_BYTES);
-    let deliveries = Arc::new(Deliveries::new(sender, shared.options.max_pulled_messages));
+    let deliveries =
+        Arc::new(Deliveries::new(sender, shared.options.max_pulled_messages, shared.temporaries.clone()));
     let is_corriere = extensions::is_supported_by(&negotiated.properties);
     deliveries.send_notification(shared.broker_info());
     let write_loop = WriteLoop {
@@ -448,7 +449,7 @@ impl Connection {
                 self.sessions.clear();
                 self.producers.clear();
                 self.transactions = Transactions::default();
-                self.deliveries.lock().advisory_consumers = Default::default();
+                self.deliveries.lock().advisory_consumers.reset();
             }
         }
     }

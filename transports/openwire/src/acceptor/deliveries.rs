@@ -11,7 +11,7 @@ use corriere_net::driver::Budget;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::mpsc::UnboundedSender;
 
-use super::advisories::{Advisory, AdvisoryConsumers};
+use super::advisories::{Advisory, AdvisoryConsumers, SharedTemporaries};
 use super::consumer_info::{durable_name, prefetch};
 use super::pulls::{CreditAction, Grants, Pulls};
 use super::unacked::UnackedDeliveries;
@@ -193,15 +193,22 @@ impl State {
 }
 
 impl Deliveries {
-    pub(super) fn new(events: UnboundedSender<ConnectionEvent>, max_pulled_messages: usize) -> Self {
+    pub(super) fn new(
+        events: UnboundedSender<ConnectionEvent>,
+        max_pulled_messages: usize,
+        temporaries: SharedTemporaries,
+    ) -> Self {
+        let state = State { advisory_consumers: AdvisoryConsumers::new(temporaries), ..State::default() };
         let (outbox, write_backlog) = (Outbox::default(), WriteBacklog::default());
-        Self { outbox, write_backlog, state: Mutex::default(), events, max_pulled_messages }
+        Self { outbox, write_backlog, state: Mutex::new(state), events, max_pulled_messages }
     }
 
     /// Stops sending `MessageDispatch` commands to the client. The sink drops any further deliveries. The
     /// provider later requeues those messages without incrementing their delivery count.
     pub(super) fn stop_dispatch(&self) {
-        self.lock().is_closed = true;
+        let mut state = self.lock();
+        state.is_closed = true;
+        state.advisory_consumers.stop();
     }
 
     /// Stops dispatch and closes the outbox. Items already queued are still written.
@@ -344,7 +351,10 @@ impl DeliverySink for Deliveries {
 
     fn notify(&self, event: Event) {
         match event {
-            Event::ConnectionLost { error } => self.emit(ConnectionEvent::ProviderLost(error)),
+            Event::ConnectionLost { error } => {
+                self.lock().advisory_consumers.stop();
+                self.emit(ConnectionEvent::ProviderLost(error));
+            }
             Event::SubscriptionEnded { subscription, error } => {
                 let Some(consumer) = self.lock().consumers.remove(&subscription) else { return };
                 tracing::warn!(consumer = %consumer.id, %error, "consumer closed by broker");

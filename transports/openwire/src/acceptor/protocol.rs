@@ -8,7 +8,7 @@ use corriere_core::provider::Provider;
 use corriere_core::url_option::{UrlOption, flag, milliseconds};
 use corriere_net::{Client, ListenOptions, Protocol, Stream, parse_max_frame_size};
 
-use super::advisories::AdvisoryPublisher;
+use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 use super::connection::serve;
 use super::shared::{AcceptorOptions, Shared};
 use super::shutdown::reject_connection;
@@ -31,7 +31,13 @@ impl OpenWire {
         extensions::announce(&mut wire_options.extra_properties);
         let name = Arc::clone(&options.broker_name);
         let advisory_publisher = AdvisoryPublisher::new(ConnectionId::unique().as_str(), name, url);
-        Self(Arc::new(Shared { provider, options, wire_options, advisory_publisher }))
+        Self(Arc::new(Shared {
+            provider,
+            options,
+            wire_options,
+            advisory_publisher,
+            temporaries: SharedTemporaries::default(),
+        }))
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::provider::Provider;
 use corriere_net::Network;
 
-use super::advisories::AdvisoryPublisher;
+use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 use crate::codec::negotiation::WireFormatOptions;
 
 /// Acceptor settings that are not part of the listen URL.
@@ -42,4 +42,5 @@ pub(super) struct Shared {
     pub(super) options: AcceptorOptions,
     pub(super) wire_options: WireFormatOptions,
     pub(super) advisory_publisher: AdvisoryPublisher,
+    pub(super) temporaries: SharedTemporaries,
 }

@@ -74,8 +74,7 @@ impl Connection {
     /// Detaches a link and reports `error` to the client. A durable subscription is retained.
     pub(super) fn fail_link(&mut self, key: LinkKey, error: Error) -> Result<()> {
         tracing::debug!(connection = %self.upstream.id(), "detaching AMQP link: {error}");
-        let link =
-            std::mem::replace(self.sessions.link(key)?, Link { role: LinkRole::Detached, on_close: None });
+        let link = self.sessions.link(key)?.detach();
         self.close_link(link, Ending::Error);
         self.output.performative(
             key.channel,

@@ -83,6 +83,12 @@ impl Connection {
             && let Some(interest) = AdvisoryInterest::from_destination(destination)
         {
             let consumer = info.consumer_id;
+            // Another `WatchEvents` would repeat the existing destinations to the other advisory consumers.
+            let is_watching = self.deliveries.lock().advisory_consumers.is_watching();
+            if is_watching {
+                self.on_watch_started(&consumer, interest, responder, Ok(()));
+                return Ok(());
+            }
             return self
                 .submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder });
         }

@@ -134,7 +134,7 @@ impl Connection {
     pub(crate) fn close_all(&mut self, last: i64) -> Result<(), Rejection> {
         let consumers: Vec<_> = self.consumers.drain().map(|(_, subscription)| subscription).collect();
         self.returned += self.close_consumers(&consumers, last)?;
-        self.deliveries.lock().advisory_consumers.retain(|_| false);
+        self.deliveries.lock().advisory_consumers.stop();
         let provider = self.provider()?;
         // If no sends are blocked, the provider connection closes immediately, which also ends its
         // transactions and sessions.
