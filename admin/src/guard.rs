@@ -8,7 +8,7 @@ use axum::extract::{ConnectInfo, Request, State};
 use axum::http::{HeaderMap, HeaderValue, StatusCode};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use corriere_net::security::AuthenticationError;
+use corriere_net::security::{AuthenticationError, ClientCertificate};
 use corriere_net::web;
 
 use crate::audit::AuditRecord;
@@ -49,11 +49,18 @@ pub(crate) async fn authenticate(
     if !request.method().is_safe() && is_cross_origin(request.headers()) {
         return Err(ApiError::forbidden("the admin API does not accept cross-origin requests"));
     }
-    let (user, password) = basic_credentials(request.headers())?.unzip();
-    let result = context.network.authenticate(user.as_deref(), password.as_deref(), peer.ip()).await;
+    let (user, password) = credentials(request.headers())?.unzip();
+    let certificate = request.extensions().get::<ClientCertificate>().cloned();
+    let result = match (&user, &certificate) {
+        (None, Some(certificate)) => context.network.authenticate_certificate(certificate, peer.ip()).await,
+        _ => context.network.authenticate(user.as_deref(), password.as_deref(), peer.ip()).await,
+    };
     let principal = result.map_err(|error| match error {
         AuthenticationError::Throttled => ApiError::new(StatusCode::TOO_MANY_REQUESTS, error),
-        AuthenticationError::Invalid => ApiError::new(StatusCode::UNAUTHORIZED, error),
+        AuthenticationError::Unavailable(_) => ApiError::new(StatusCode::SERVICE_UNAVAILABLE, error),
+        AuthenticationError::Invalid | AuthenticationError::Rejected(_) => {
+            ApiError::new(StatusCode::UNAUTHORIZED, error)
+        }
     })?;
     // A browser sends no credentials to an attacker's host name, so only anonymous requests can be rebound.
     if principal.user().is_none() {
@@ -107,10 +114,9 @@ fn is_cross_origin(headers: &HeaderMap) -> bool {
     }
 }
 
-fn basic_credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {
-    let invalid =
-        || ApiError::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected HTTP Basic");
-    header(headers, "authorization")
-        .map(|value| web::basic_credentials(value).ok_or_else(invalid))
-        .transpose()
+fn credentials(headers: &HeaderMap) -> ApiResult<Option<(String, String)>> {
+    let invalid = || {
+        ApiError::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected Basic or Bearer")
+    };
+    header(headers, "authorization").map(|value| web::credentials(value).ok_or_else(invalid)).transpose()
 }

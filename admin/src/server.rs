@@ -133,7 +133,7 @@ async fn run(
             accepted = listener.accept(), if connections.len() <= MAX_CONNECTIONS => match accepted {
                 Ok((socket, peer)) => {
                     let slot = slots.add(peer.ip());
-                    let served = serve(socket, peer, tls.clone(), router.clone(), Arc::clone(&slot));
+                    let served = serve(socket, peer, tls.clone(), context.network.clone(), router.clone(), Arc::clone(&slot));
                     connections.spawn(async move {
                         let result = tokio::select! {
                             biased;
@@ -159,6 +159,7 @@ async fn serve(
     socket: TcpStream,
     peer: SocketAddr,
     tls: Option<ServerTls>,
+    network: Network,
     router: Router,
     slot: Arc<Slot>,
 ) -> Result<(), axum::BoxError> {
@@ -167,10 +168,14 @@ async fn serve(
         Some(tls) => tls.accept(socket, false).await?,
         None => Stream::from(socket),
     };
+    let certificate = network.client_certificate(&stream);
     let router = TowerToHyperService::new(router);
     let service = service_fn(move |mut request: hyper::Request<Incoming>| {
         request.extensions_mut().insert(ConnectInfo(peer));
         request.extensions_mut().insert(Arc::clone(&slot));
+        if let Some(certificate) = &certificate {
+            request.extensions_mut().insert(certificate.clone());
+        }
         router.call(request)
     });
     let mut builder = http1::Builder::new();

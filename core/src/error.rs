@@ -105,6 +105,12 @@ pub enum UrlError {
         /// The URL, without its options and with the credentials replaced by `***`.
         url: String,
     },
+    /// The URL has both a password and a password file.
+    #[error("`{url}`: set only one of `jms.password` and `jms.passwordFile`")]
+    TwoPasswords {
+        /// The URL, without its options.
+        url: String,
+    },
     /// The `jms.password` option is preceded by the wrong separator. The error omits the URL to keep the
     /// password out of logs.
     #[error(

@@ -1,7 +1,7 @@
 //! A blocking client for the broker's admin API.
 
 use std::io::{self, IsTerminal};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
@@ -11,7 +11,7 @@ use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use ureq::http::{Method, Request};
-use ureq::tls::{PemItem, RootCerts, TlsConfig, parse_pem};
+use ureq::tls::{Certificate, ClientCert, PemItem, PrivateKey, RootCerts, TlsConfig, parse_pem};
 use ureq::{Agent, AsSendBody, Body};
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -21,7 +21,8 @@ const QUERY_TIMEOUT: Duration = Duration::from_secs(60);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Login {
-    /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal.
+    /// User name. The password is read from the `CORRIERE_PASSWORD` variable, or from the terminal. Without
+    /// a user name, an access token is read from the `CORRIERE_TOKEN` variable.
     #[arg(long, short, global = true, env = "CORRIERE_USER", help_heading = "Connection")]
     user: Option<String>,
 }
@@ -36,6 +37,12 @@ impl Login {
             Ok(rpassword::prompt_password(format!("Password for {user}: "))?)
         })?;
         Ok(Some((user.clone(), password)))
+    }
+
+    /// Returns the OIDC access token with which to log in if there is no user name.
+    pub(crate) fn token() -> Option<String> {
+        let token = std::env::var("CORRIERE_TOKEN").ok()?;
+        Some(token.trim().to_owned()).filter(|token| !token.is_empty())
     }
 }
 
@@ -54,6 +61,15 @@ pub(crate) struct Endpoint {
     /// PEM file with the CA certificates to trust for HTTPS. Default: the standard public root CAs.
     #[arg(long, global = true, env = "CORRIERE_CA", value_name = "FILE", help_heading = "Connection")]
     ca: Option<PathBuf>,
+    /// PEM file with a client certificate and its private key, with which to log in over HTTPS.
+    #[arg(
+        long,
+        global = true,
+        env = "CORRIERE_CERTIFICATE",
+        value_name = "FILE",
+        help_heading = "Connection"
+    )]
+    certificate: Option<PathBuf>,
     #[command(flatten)]
     login: Login,
 }
@@ -69,11 +85,14 @@ impl Endpoint {
         let provider = rustls::crypto::ring::default_provider();
         let mut tls = TlsConfig::builder().unversioned_rustls_crypto_provider(provider.into());
         if let Some(path) = &self.ca {
-            let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
-            let certificate = |item| if let Ok(PemItem::Certificate(it)) = item { Some(it) } else { None };
-            let roots: Vec<_> = parse_pem(&pem).filter_map(certificate).collect();
-            ensure!(!roots.is_empty(), "{} contains no PEM certificate", path.display());
-            tls = tls.root_certs(RootCerts::new_with_certs(&roots));
+            tls = tls.root_certs(RootCerts::new_with_certs(&read_pem(path)?.0));
+        }
+        if let Some(path) = &self.certificate {
+            ensure!(scheme == "https", "--certificate requires an `https://` URL in --admin");
+            let (chain, key) = read_pem(path)?;
+            let key =
+                key.with_context(|| format!("{} contains no unencrypted private key", path.display()))?;
+            tls = tls.client_cert(Some(ClientCert::new_with_certs(&chain, key)));
         }
         let config = Agent::config_builder()
             .http_status_as_error(false)
@@ -82,12 +101,28 @@ impl Endpoint {
             .tls_config(tls.build());
         let basic =
             |(user, password)| format!("Basic {}", BASE64_STANDARD.encode(format!("{user}:{password}")));
+        let bearer = || Login::token().map(|token| format!("Bearer {token}"));
         Ok(Api {
             agent: config.build().into(),
             url: format!("{scheme}://{}", address.trim_end_matches('/')),
-            authorization: self.login.credentials()?.map(basic),
+            authorization: self.login.credentials()?.map(basic).or_else(bearer),
         })
     }
+}
+
+/// Returns the certificates in a PEM file, of which there must be at least one, and its private key.
+fn read_pem(path: &Path) -> Result<(Vec<Certificate<'static>>, Option<PrivateKey<'static>>)> {
+    let pem = std::fs::read(path).with_context(|| format!("cannot read {}", path.display()))?;
+    let (mut certificates, mut key) = (Vec::new(), None);
+    for item in parse_pem(&pem) {
+        match item {
+            Ok(PemItem::Certificate(certificate)) => certificates.push(certificate),
+            Ok(PemItem::PrivateKey(found)) => key = Some(found),
+            _ => {}
+        }
+    }
+    ensure!(!certificates.is_empty(), "{} contains no PEM certificate", path.display());
+    Ok((certificates, key))
 }
 
 pub(crate) struct Api {
@@ -123,7 +158,10 @@ impl Api {
         if status.is_success() {
             return Ok(response.into_body());
         }
-        ensure!(status != 401 || self.authorization.is_some(), "the broker requires a login: pass --user");
+        ensure!(
+            status != 401 || self.authorization.is_some(),
+            "the broker requires a login: pass --user or --certificate, or set CORRIERE_TOKEN"
+        );
         match parse(response.into_body()) {
             Ok(ErrorResponse { error }) => bail!(error),
             Err(_) => bail!("{} responded with HTTP {status}", self.url),

@@ -16,6 +16,7 @@ mod external;
 mod failover;
 mod jackson;
 mod java;
+mod login;
 mod matrix;
 mod programs;
 mod security;

@@ -11,7 +11,8 @@ use tempfile::TempDir;
 ///
 /// The file `ca` contains the trusted CA certificate. The files `valid`, `expired`, `other-host` and
 /// `untrusted` each contain a certificate and its private key. Both clients and brokers on 127.0.0.1 can use
-/// these files.
+/// these files. The client certificate `shop` has the subject `CN=shop, OU=ops`, and `workload` has only the
+/// alternative name `billing.example`.
 #[derive(Debug)]
 pub struct Certificates(TempDir);
 
@@ -32,9 +33,17 @@ impl Certificates {
             ("expired", "127.0.0.1", 2001, &trusted),
             ("other-host", "other.example", 2999, &trusted),
             ("untrusted", "127.0.0.1", 2999, &untrusted),
+            ("shop", "shop.example", 2999, &trusted),
+            ("workload", "billing.example", 2999, &trusted),
         ] {
             let mut params = CertificateParams::new([host.to_owned()]).unwrap();
             params.not_after = date_time_ymd(last_year, 1, 1);
+            if name == "shop" {
+                params.distinguished_name.push(DnType::CommonName, "shop");
+                params.distinguished_name.push(DnType::OrganizationalUnitName, "ops");
+            } else if name == "workload" {
+                params.distinguished_name.remove(DnType::CommonName);
+            }
             let key = KeyPair::generate().unwrap();
             let certificate = params.signed_by(&key, issuer).unwrap();
             fs::write(files.path(name), certificate.pem() + &key.serialize_pem()).unwrap();

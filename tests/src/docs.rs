@@ -81,6 +81,9 @@ mod high_availability {}
 #[doc = include_str!("../../docs/guide/security.md")]
 mod security {}
 
+#[doc = include_str!("../../docs/guide/login.md")]
+mod login {}
+
 #[doc = include_str!("../../docs/guide/admin.md")]
 mod admin {}
 

@@ -88,7 +88,13 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
                     "clippy --workspace --all-targets --features corriere-examples/protocols -- -D warnings",
                 )
                 .run()?;
-            for features in ["", "--features embedded", "--features openwire"] {
+            for features in [
+                "",
+                "--features embedded",
+                "--features openwire",
+                "--features embedded,oidc",
+                "--features embedded,ldap",
+            ] {
                 let args = format!("clippy -p corriere --no-default-features {features} -- -D warnings");
                 workspace.cargo(&args).run()?;
             }

@@ -37,6 +37,8 @@ const PACKAGES: &[(&str, &str)] = &[
     ("python3-pika", "/usr/bin/python3 -c 'import pika'"),
     ("prometheus", "command -v prometheus && command -v promtool"),
     ("python3-aiosmtpd", "/usr/bin/python3 -c 'import aiosmtpd' || python3 -c 'import aiosmtpd'"),
+    ("slapd", "test -x /usr/sbin/slapd"),
+    ("ldap-utils", "command -v ldapmodify"),
     ("npm", "npm --version"),
     // The clients in `examples/clients` and in the protocol matrix.
     ("g++", "command -v cc && command -v c++"),
@@ -110,7 +112,11 @@ fn install(shell: &Shell, packages: &[&str]) -> Result<()> {
         is_root || succeeds(&cmd!(shell, "sudo --version")),
         "automatic installation requires root or sudo"
     );
-    let apt = || if is_root { cmd!(shell, "apt-get") } else { cmd!(shell, "sudo apt-get") };
+    // The package `slapd` would otherwise ask for an administrator's password.
+    let apt = || {
+        let env = if is_root { cmd!(shell, "env") } else { cmd!(shell, "sudo env") };
+        env.args(["DEBIAN_FRONTEND=noninteractive", "apt-get"])
+    };
     let install = apt().args(["install", "--yes", "--no-install-recommends"]).args(packages);
     if install.run().is_err() {
         // The package lists may be missing or out of date.

@@ -106,8 +106,11 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
 /// Extends the OpenAPI document with the authentication scheme and the error response that all operations
 /// share.
 fn with_common_parts(mut document: Value) -> Value {
-    document["components"]["securitySchemes"] = json!({ "basic": { "type": "http", "scheme": "basic" } });
-    document["security"] = json!([{ "basic": [] }, {}]);
+    document["components"]["securitySchemes"] = json!({
+        "basic": { "type": "http", "scheme": "basic" },
+        "bearer": { "type": "http", "scheme": "bearer" },
+    });
+    document["security"] = json!([{ "basic": [] }, { "bearer": [] }, {}]);
     let paths = document["paths"].as_object_mut().into_iter().flat_map(|paths| paths.values_mut());
     for operation in paths.filter_map(Value::as_object_mut).flat_map(|path| path.values_mut()) {
         operation["responses"]["default"] = json!({

@@ -37,9 +37,9 @@ pub(crate) use source::environment::parse_list;
 pub(crate) use tables::transacted_conflict;
 pub use tables::{
     ApplicationConfig, BeanConfig, BeanSettings, BridgeConfig, Configuration, ConnectionFactoryConfig,
-    DataSourceConfig, DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, ListenerConfig,
-    ListenerContainerConfig, ManagementConfig, MessageConverterConfig, Named, NetworkConfig,
-    PermissionConfig, PolicyConfig, Preset, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
+    DataSourceConfig, DeadLetterConfig, EmbeddedBrokerConfig, FullPolicyConfig, LdapConfig, ListenerConfig,
+    ListenerContainerConfig, LoginConfig, ManagementConfig, MessageConverterConfig, Named, NetworkConfig,
+    OidcConfig, PermissionConfig, PolicyConfig, Preset, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
 };
 pub(crate) use value::boolean;
 

@@ -10,7 +10,7 @@ use crate::destination::Destination;
 use crate::error::Error;
 use crate::failover::FailoverProvider;
 use crate::id::ConnectionId;
-use crate::provider::{ConnectOptions, Password, Provider, ProviderError, provider_for};
+use crate::provider::{ConnectOptions, Password, PasswordSource, Provider, ProviderError, provider_for};
 use crate::redelivery::RedeliveryOverrides;
 use crate::text::sanitize;
 use crate::time::Clock;
@@ -110,6 +110,33 @@ impl ConnectionFactory {
         let mut url = FactoryUrl::clone(&self.url);
         url.options.user = Some(user.into());
         url.options.password = Some(Password(password.into()));
+        url.options.password_source = None;
+        Self { url: Arc::new(url), ..self }
+    }
+
+    /// Returns a factory that calls `source` for the password of every connection attempt, including the
+    /// reconnections of a `failover:` URL and of listeners. Use it for access tokens, which expire.
+    ///
+    /// If `source` fails or takes more than 30 s, the attempt fails with [`ProviderError::LoginUnavailable`].
+    /// [`is_same`](Self::is_same) treats the new factory as different from the original.
+    ///
+    /// ```
+    /// async fn fetch_token() -> std::io::Result<String> {
+    ///     std::fs::read_to_string("/var/run/secrets/token")
+    /// }
+    ///
+    /// let factory = corriere_core::ConnectionFactory::from_url("failover:(ssl://mq.example.com:61617)")?
+    ///     .with_password_source(fetch_token);
+    /// # Ok::<(), corriere_core::Error>(())
+    /// ```
+    #[must_use]
+    pub fn with_password_source<F, E>(self, source: impl Fn() -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = Result<String, E>> + Send + 'static,
+        E: std::fmt::Display,
+    {
+        let mut url = FactoryUrl::clone(&self.url);
+        url.options.password_source = Some(PasswordSource::new(source));
         Self { url: Arc::new(url), ..self }
     }
 
@@ -249,6 +276,7 @@ impl ConnectionFactory {
             client_id: self.client_id().map(Into::into),
             user: self.url.options.user.clone(),
             password: self.url.options.password.clone(),
+            password_source: self.url.options.password_source.clone(),
             tls: self.url.options.tls.clone(),
             close_timeout: self.url.options.close_timeout,
             peer: None,

@@ -6,7 +6,7 @@ use std::time::Duration;
 use crate::destination::MAXIMUM_PREFETCH;
 use crate::error::UrlError;
 use crate::failover::{self, FailoverUrl};
-use crate::provider::{Password, TlsFiles};
+use crate::provider::{Password, PasswordSource, TlsFiles};
 use crate::redelivery::RedeliveryOverrides;
 use crate::url_option::{UrlOption, flag, milliseconds, read_options};
 use crate::user_info::redact_user_info;
@@ -31,6 +31,7 @@ pub(super) struct Options {
     pub(super) client_id: Option<Arc<str>>,
     pub(super) user: Option<Arc<str>>,
     pub(super) password: Option<Password>,
+    pub(super) password_source: Option<PasswordSource>,
     pub(super) tls: TlsFiles,
     pub(super) queue_prefetch: Option<u32>,
     pub(super) topic_prefetch: Option<u32>,
@@ -67,6 +68,12 @@ const OPTIONS: &[UrlOption<Options>] = &[
     UrlOption {
         name: PASSWORD,
         set: |options, value| non_empty(value).map(|text| options.password = Some(Password(text))),
+    },
+    UrlOption {
+        name: "jms.passwordFile",
+        set: |options, value| {
+            non_empty(value).map(|_| options.password_source = Some(PasswordSource::file(value.into())))
+        },
     },
     UrlOption {
         name: "tls.ca",
@@ -276,6 +283,9 @@ impl FactoryUrl {
         let (failover, rest) = is_failover.then(|| FailoverUrl::parse(address, query)).transpose()?.unzip();
         let mut options = Options::default();
         read_options(address, rest.as_deref().unwrap_or(query), OPTIONS, &[PASSWORD], &mut options)?;
+        if options.password.is_some() && options.password_source.is_some() {
+            return Err(UrlError::TwoPasswords { url: address.to_owned() });
+        }
         let tls_error = |reason| UrlError::Tls { url: address.to_owned(), reason };
         let uses_tls = match &failover {
             Some(failover) => failover.brokers.iter().all(|broker| broker.contains("ssl://")),

@@ -71,12 +71,14 @@ impl Connector {
 
     async fn retry(&self, limit: Option<u32>, failed: Option<&str>) -> Result<(Link, Inbox), ProviderError> {
         let mut attempts = 0_u32;
+        // A token that has just expired may be renewed a moment later. A fixed password stays wrong.
+        let may_be_renewed = failed.is_some() && self.options.password_source.is_some();
         loop {
             let mut errors = Vec::new();
             for broker in self.candidates(failed) {
                 match Link::open(broker, self.options.clone()).await {
                     Ok(opened) => return Ok(opened),
-                    Err(error @ ProviderError::Security { .. }) => return Err(error),
+                    Err(error @ ProviderError::Security { .. }) if !may_be_renewed => return Err(error),
                     // During a reconnect, the holder of the client id is usually the failed link.
                     Err(error @ ProviderError::ClientIdInUse { .. }) if failed.is_none() => {
                         return Err(error);

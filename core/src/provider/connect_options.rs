@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
+use super::{PasswordSource, ProviderError};
 use crate::id::ConnectionId;
 use crate::quota::Account;
 
@@ -19,8 +20,10 @@ pub struct ConnectOptions {
     /// The unverified user name that the client supplied. For the authenticated name, see
     /// [`RemotePeer::verified_user`].
     pub user: Option<Arc<str>>,
-    /// The password.
+    /// The fixed password. A provider that logs in to a broker calls [`Self::current_password`] instead.
     pub password: Option<Password>,
+    /// The source of a password that changes. It takes precedence over `password`.
+    pub password_source: Option<PasswordSource>,
     /// The PEM files to use if the connection uses TLS.
     pub tls: TlsFiles,
     /// How long to wait for a remote broker's response when closing the connection. `None` selects the
@@ -40,9 +43,21 @@ impl ConnectOptions {
             client_id: None,
             user: None,
             password: None,
+            password_source: None,
             tls: TlsFiles::default(),
             close_timeout: None,
             peer: None,
+        }
+    }
+
+    /// Returns the password for one connection attempt. This method is cancel safe.
+    ///
+    /// # Errors
+    /// Returns [`ProviderError::LoginUnavailable`] if the password source fails.
+    pub async fn current_password(&self) -> Result<Option<Password>, ProviderError> {
+        match &self.password_source {
+            Some(source) => source.get().await.map(Some),
+            None => Ok(self.password.clone()),
         }
     }
 }
@@ -56,7 +71,7 @@ pub struct RemotePeer {
     pub protocol: &'static str,
     /// Whether the connection uses TLS.
     pub is_tls: bool,
-    /// The user whose password the acceptor has verified, or `None` for an anonymous client.
+    /// The user whose credentials the acceptor has verified, or `None` for an anonymous client.
     pub verified_user: Option<Arc<str>>,
     /// The account to which the broker charges what the client creates. If `None`, no quota applies.
     pub account: Option<Account>,

@@ -79,6 +79,13 @@ pub enum ProviderError {
         /// The broker's explanation.
         reason: String,
     },
+    /// The client could not get its password, or the broker could not reach the service that verifies it. Unlike
+    /// after [`Security`](Self::Security), a later attempt may succeed.
+    #[error("cannot log in: {reason}")]
+    LoginUnavailable {
+        /// The cause of the failure.
+        reason: String,
+    },
     /// The command refers to an unknown session, producer, subscription or transaction.
     #[error("{resource} not found on this connection")]
     NotFound {

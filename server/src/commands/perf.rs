@@ -56,6 +56,8 @@ impl Options {
             builder = builder
                 .set("connection_factories.default.user", user)
                 .set("connection_factories.default.password", password);
+        } else if let Some(token) = Login::token() {
+            builder = builder.set("connection_factories.default.password", token);
         }
         let app = builder.start().await?;
         let measured = self.measure(&app.template()?, &queue, received).await;

@@ -82,6 +82,7 @@ fn user_added_with_the_user_command_can_log_in() {
     std::fs::write(directory.path().join("broker.toml"), "[broker]\nusers_file = 'users.toml'").unwrap();
     let server = Server::start(directory.path(), "--in-memory --config broker.toml");
     assert!(server.run("queues", 2).contains("pass --user"));
+    assert!(finish(server.command("queues").env("CORRIERE_TOKEN", "x"), "", 2).contains("is invalid"));
     for command in ["send orders hello", &format!("perf -n 100 --url {}", server.url)] {
         for (password, code) in [("new secret", 0), ("old secret", 2)] {
             finish(

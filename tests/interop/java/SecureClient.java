@@ -49,7 +49,7 @@ public final class SecureClient {
         }
     }
 
-    private static String roundTrip(Connection connection, String queueName) throws JMSException {
+    static String roundTrip(Connection connection, String queueName) throws JMSException {
         connection.start();
         Session session = connection.createSession(false, Session.AUTO_ACKNOWLEDGE);
         Queue queue = session.createQueue(queueName);
@@ -61,7 +61,7 @@ public final class SecureClient {
         return "sent by " + sender;
     }
 
-    private static ActiveMQSslConnectionFactory factory(String url, String ca, String identity) throws Exception {
+    static ActiveMQSslConnectionFactory factory(String url, String ca, String identity) throws Exception {
         KeyStore store = KeyStore.getInstance("JKS");
         store.load(null, null);
         store.setCertificateEntry("ca", certificate(ca));

@@ -5,6 +5,7 @@
 mod clients;
 mod fuzzing;
 mod listening;
+mod login;
 mod memory;
 mod rest;
 mod server;

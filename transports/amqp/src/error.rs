@@ -82,7 +82,7 @@ impl From<ProviderError> for Error {
                     .error("a durable subscription requires a container id that no other connection uses");
             }
             ProviderError::RolledBack { .. } => Condition::TRANSACTION_ROLLBACK,
-            ProviderError::Store { .. } => Condition::INTERNAL_ERROR,
+            ProviderError::Store { .. } | ProviderError::LoginUnavailable { .. } => Condition::INTERNAL_ERROR,
             _ if error.is_resource_exhausted() => Condition::RESOURCE_LIMIT_EXCEEDED,
             _ if error.ends_connection() => Condition::CONNECTION_FORCED,
             _ => Condition::NOT_ALLOWED,

@@ -40,7 +40,13 @@ impl Handshake {
         if requested == Some(FrameKind::Sasl) {
             self.output.protocol_header(FrameKind::Sasl);
             let result = self.authenticate(client, &mut options).await;
-            let code = if result.is_ok() { SaslCode::Ok } else { SaslCode::Auth };
+            let code = match &result {
+                Ok(()) => SaslCode::Ok,
+                Err(Disconnect::Amqp(error)) if error.condition == Condition::INTERNAL_ERROR => {
+                    SaslCode::SysTemp
+                }
+                Err(_) => SaslCode::Auth,
+            };
             self.output.sasl(&SaslOutcome { code, additional_data: None })?;
             result?;
             self.socket.flush(&mut self.output).await?;
@@ -67,10 +73,19 @@ impl Handshake {
         client: Option<&Client>,
         options: &mut ConnectOptions,
     ) -> Result<(), Disconnect> {
-        self.output.sasl(&SaslMechanisms { sasl_server_mechanisms: symbols(&["PLAIN", "ANONYMOUS"]) })?;
+        let has_certificate = client.is_some_and(Client::has_certificate);
+        let mechanisms: &[&str] =
+            if has_certificate { &["PLAIN", "EXTERNAL", "ANONYMOUS"] } else { &["PLAIN", "ANONYMOUS"] };
+        self.output.sasl(&SaslMechanisms { sasl_server_mechanisms: symbols(mechanisms) })?;
         let init: SaslInit = self.exchange().await?;
         match (init.mechanism.as_str(), init.initial_response) {
             ("ANONYMOUS", _) => {}
+            ("EXTERNAL", identity) if has_certificate => {
+                if identity.is_some_and(|identity| !identity.is_empty()) {
+                    let reason = "SASL EXTERNAL must not name a user; the certificate selects it";
+                    return Err(Condition::UNAUTHORIZED_ACCESS.error(reason).into());
+                }
+            }
             ("PLAIN", Some(response)) if !response.is_empty() => read_plain(&response, options)?,
             ("PLAIN", _) => {
                 self.output.sasl(&SaslChallenge { challenge: Binary::new() })?;

@@ -31,7 +31,7 @@ const DEFAULT_READ_TIMEOUT: Duration = Duration::from_secs(20);
 type OptionalName = Option<Path<String>>;
 
 #[derive(OpenApi)]
-#[openapi(info(title = "Corriere messaging API"), paths(send, receive), security(("basic" = []), ()))]
+#[openapi(info(title = "Corriere messaging API"), paths(send, receive), security(("basic" = []), ("bearer" = []), ()))]
 struct Document;
 
 pub(crate) fn router() -> Router<Arc<Context>> {
@@ -46,7 +46,10 @@ pub(crate) fn router() -> Router<Arc<Context>> {
         .routes(routes!(extend))
         .split_for_parts();
     let mut document = json!(document);
-    document["components"]["securitySchemes"] = json!({ "basic": { "type": "http", "scheme": "basic" } });
+    document["components"]["securitySchemes"] = json!({
+        "basic": { "type": "http", "scheme": "basic" },
+        "bearer": { "type": "http", "scheme": "bearer" },
+    });
     router
         .route(OPENAPI_PATH, get(move || std::future::ready(Json(document))))
         .fallback(|| async { Error::new(StatusCode::NOT_FOUND, "unknown path; see /api/openapi.json") })
@@ -174,7 +177,7 @@ async fn receive(
     parameters.finish()?;
 
     let registry = &caller.context.registry;
-    let permit = registry.reserve(&caller.user)?;
+    let permit = registry.reserve(caller.user.user())?;
     let open = Box::pin(caller.subscribe(destination, selector.clone()));
     let consumer = match &key {
         Some(key) => registry.subscriber(key, open).await?,
@@ -186,7 +189,11 @@ async fn receive(
             "the subscription has another selector; unsubscribe first",
         ));
     }
-    let received = consumer.receive(wait).await;
+    let received = tokio::select! {
+        received = consumer.receive(wait) => received,
+        // The subscription stays, so that the client can continue with a new token.
+        reason = caller.user.lapsed() => return Err(Error::new(StatusCode::UNAUTHORIZED, reason)),
+    };
     if let Some(key) = key.filter(|_| is_one_shot || received.is_err()) {
         registry.unsubscribe(&key);
     }

@@ -6,11 +6,10 @@ use std::time::Duration;
 use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{StatusCode, header};
-use corriere_core::provider::{ConnectOptions, Password};
+use corriere_core::provider::{ConnectOptions, Password, ProviderError};
 use corriere_core::{ConnectionId, Destination, Message, MessageId, Selector};
 use corriere_net::driver::{BUFFERED_BYTES_SETTING, Meter};
-use corriere_net::web::basic_credentials;
-use corriere_net::{BrokerContext, Client, Upstream, inbound_channel};
+use corriere_net::{BrokerContext, Client, Upstream, inbound_channel, web};
 use futures_util::FutureExt;
 use parking_lot::Mutex;
 
@@ -67,15 +66,21 @@ impl FromRequestParts<Arc<Context>> for Caller {
             request.extensions.remove::<Arc<Peer>>().expect("the server adds the peer to every request");
         let mut credentials = ConnectOptions::new(ConnectionId::unique());
         if let Some(value) = request.headers.get(header::AUTHORIZATION) {
-            let (user, password) = value.to_str().ok().and_then(basic_credentials).ok_or_else(|| {
-                Error::new(StatusCode::UNAUTHORIZED, "invalid `Authorization` header: expected HTTP Basic")
+            let (user, password) = value.to_str().ok().and_then(web::credentials).ok_or_else(|| {
+                Error::new(
+                    StatusCode::UNAUTHORIZED,
+                    "invalid `Authorization` header: expected Basic or Bearer",
+                )
             })?;
             (credentials.user, credentials.password) = (Some(user.into()), Some(Password(password.into())));
         }
         let user = peer.client.authenticate(&credentials).await;
-        let user = user.map_err(|error| Error::new(StatusCode::UNAUTHORIZED, error))?;
+        let user = user.map_err(|error| match error {
+            ProviderError::Security { .. } => Error::new(StatusCode::UNAUTHORIZED, error),
+            _ => error.into(),
+        })?;
         // A broker without users relies on being unreachable from other machines, which rebinding defeats.
-        if user.is_none() && peer.client.address().ip().to_canonical().is_loopback() {
+        if user.user().is_none() && peer.client.address().ip().to_canonical().is_loopback() {
             browser::check_host(&context.options.allowed_origins, &request.headers)?;
         }
         Ok(Self { context: Arc::clone(context), user, peer, credentials })

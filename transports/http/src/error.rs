@@ -42,6 +42,7 @@ impl From<ProviderError> for Error {
         let status = match &error {
             ProviderError::Security { .. } => StatusCode::FORBIDDEN,
             ProviderError::Store { .. } => StatusCode::INTERNAL_SERVER_ERROR,
+            ProviderError::LoginUnavailable { .. } => StatusCode::SERVICE_UNAVAILABLE,
             ProviderError::InDoubt { .. } => StatusCode::CONFLICT,
             ProviderError::QuotaExceeded { .. } => StatusCode::TOO_MANY_REQUESTS,
             _ if error.is_resource_exhausted() => StatusCode::SERVICE_UNAVAILABLE,

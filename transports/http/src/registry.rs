@@ -18,8 +18,8 @@ const EXPIRY_INTERVAL: Duration = Duration::from_millis(250);
 /// How long a topic subscription may have no requests and no leased messages before it is closed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(300);
 
-/// A verified user name, or `None` for an anonymous client.
-pub(crate) type User = Option<Arc<str>>;
+/// The owner of a lease or a subscription.
+pub(crate) type User = corriere_net::Identity;
 /// The user, the `clientId` parameter and the topic of a subscription.
 pub(crate) type SubscriberKey = (User, String, Destination);
 
@@ -81,8 +81,8 @@ impl Registry {
     /// one receive request and any lease that the request creates.
     ///
     /// A verified user can take at most half of what the other users leave, and so cannot lock them out.
-    pub(crate) fn reserve(&self, user: &User) -> Result<Permit> {
-        let _share = user.clone().map(|user| Arc::clone(self.shares.lock().entry(user).or_default()));
+    pub(crate) fn reserve(&self, user: Option<&Arc<str>>) -> Result<Permit> {
+        let _share = user.map(|user| Arc::clone(self.shares.lock().entry(Arc::clone(user)).or_default()));
         // The map and `_share` have one reference each.
         let held = _share.as_ref().map_or(0, |share| Arc::strong_count(share) - 2);
         if held < self.capacity.available_permits()
@@ -125,8 +125,11 @@ impl Registry {
             subscriber.last_used = self.clock.now();
             return Ok(Arc::clone(&subscriber.consumer));
         }
-        let subscriber =
-            Subscriber { _permit: self.reserve(&key.0)?, consumer: open.await?, last_used: self.clock.now() };
+        let subscriber = Subscriber {
+            _permit: self.reserve(key.0.user())?,
+            consumer: open.await?,
+            last_used: self.clock.now(),
+        };
         // A concurrent request may have created the subscription in the meantime.
         Ok(Arc::clone(&self.subscribers.lock().entry(key.clone()).or_insert(subscriber).consumer))
     }
@@ -168,8 +171,8 @@ mod tests {
     async fn user_takes_at_most_half_of_the_remaining_permits() {
         let registry = Registry::start(Clock::system(), 8);
         let take_all = |user: &str| {
-            let user = Some(user.into());
-            std::iter::from_fn(|| registry.reserve(&user).ok()).collect::<Vec<_>>()
+            let user: Arc<str> = user.into();
+            std::iter::from_fn(|| registry.reserve(Some(&user)).ok()).collect::<Vec<_>>()
         };
         let (eve, ada) = (take_all("eve"), take_all("ada"));
         assert_eq!((eve.len(), ada.len()), (4, 2));

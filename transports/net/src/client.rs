@@ -12,12 +12,20 @@ use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 
 use crate::driver::Budget;
+use crate::identity::Identity;
 use crate::network::Network;
 use crate::registry::Registration;
+#[cfg(feature = "security")]
+use crate::security::{ClientCertificate, Login, Principal, Validity};
 use crate::user_id::UserIdConnection;
 
 /// The maximum length of a connection id and of a client id, which the broker copies for each consumer.
 const MAX_ID_BYTES: usize = 2_048;
+
+/// How long a connection whose login has lapsed keeps its permissions while it closes. Without this delay, the
+/// sends and acknowledgements that are under way when a token expires would be denied.
+#[cfg(feature = "security")]
+const LAPSE_GRACE: std::time::Duration = std::time::Duration::from_secs(5);
 
 /// A remote client whose TCP connection the broker has accepted.
 #[derive(Debug)]
@@ -32,7 +40,13 @@ pub struct Client {
     account: Mutex<Account>,
     /// The identity that a server with its own accept loop has already verified.
     #[cfg(feature = "security")]
-    verified: Option<Box<crate::security::Principal>>,
+    verified: Option<Box<Principal>>,
+    /// The reason that the client's external login has lapsed.
+    lapse: Arc<OnceLock<&'static str>>,
+    #[cfg(feature = "security")]
+    certificate: Option<ClientCertificate>,
+    #[cfg(feature = "security")]
+    is_fork: bool,
 }
 
 impl Client {
@@ -45,6 +59,11 @@ impl Client {
             stopping,
             eviction: Arc::default(),
             is_authenticated: AtomicBool::new(false),
+            lapse: Arc::default(),
+            #[cfg(feature = "security")]
+            certificate: None,
+            #[cfg(feature = "security")]
+            is_fork: false,
             #[cfg(feature = "security")]
             verified: None,
         }
@@ -54,8 +73,30 @@ impl Client {
     /// [`Client::connect`] then ignores the credentials in its options.
     #[cfg(feature = "security")]
     #[must_use]
-    pub fn authenticated(network: Network, peer: RemotePeer, principal: crate::security::Principal) -> Self {
+    pub fn authenticated(network: Network, peer: RemotePeer, principal: Principal) -> Self {
         Self { verified: Some(Box::new(principal)), ..Self::new(network, peer, watch::channel(false).1) }
+    }
+
+    #[cfg(feature = "security")]
+    pub(crate) fn with_certificate(self, certificate: Option<ClientCertificate>) -> Self {
+        Self { certificate, ..self }
+    }
+
+    /// Returns whether the client has a TLS certificate with which it logs in if it gives no credentials.
+    #[must_use]
+    pub fn has_certificate(&self) -> bool {
+        #[cfg(feature = "security")]
+        if self.certificate.is_some() {
+            return true;
+        }
+        false
+    }
+
+    /// Returns the error for the client if it was evicted because its token or certificate has expired, or its
+    /// directory entry has changed.
+    #[must_use]
+    pub fn lapse(&self) -> Option<&'static str> {
+        self.lapse.get().copied()
     }
 
     /// Returns the client's socket address.
@@ -73,7 +114,7 @@ impl Client {
     /// Returns the eviction signal. When it fires, the protocol implementation must close this connection.
     ///
     /// The signal fires when the client reconnects on another socket. It also fires when the client's user is
-    /// removed or the user's group membership changes.
+    /// removed or the user's group membership changes, and when its login [lapses](Self::lapse).
     #[must_use]
     pub fn eviction(&self) -> Arc<Notify> {
         Arc::clone(&self.eviction)
@@ -88,7 +129,7 @@ impl Client {
 
     /// Switches to the account of `principal`, and returns it. All anonymous clients share one account.
     #[cfg(feature = "security")]
-    fn log_in(&self, principal: &crate::security::Principal) -> Account {
+    fn log_in(&self, principal: &Principal) -> Account {
         let account = self.network.account_of(principal);
         *self.account.lock() = account.clone();
         account
@@ -114,40 +155,67 @@ impl Client {
     }
 
     /// Returns a copy of this client with a separate eviction signal. Use it for a provider connection whose
-    /// lifetime is independent of the socket.
+    /// lifetime is independent of the socket. That connection also outlives the token that opened it, so the
+    /// caller must let only requests with an equal [`Identity`] use it.
     #[must_use]
     pub fn fork(&self) -> Self {
-        Self::new(self.network.clone(), self.peer(), self.stopping())
+        Self {
+            #[cfg(feature = "security")]
+            certificate: self.certificate.clone(),
+            #[cfg(feature = "security")]
+            is_fork: true,
+            ..Self::new(self.network.clone(), self.peer(), self.stopping())
+        }
     }
 
     /// Verifies the credentials in `options` without connecting, for protocols that send credentials with
-    /// every request. Returns the verified user, or `None` for an anonymous client. If this call is
-    /// cancelled, login throttling treats the attempt as failed.
+    /// every request. If this call is cancelled, login throttling treats the attempt as failed.
     ///
     /// # Errors
-    /// Returns [`ProviderError::Security`] if the credentials are invalid.
+    /// Returns [`ProviderError::Security`] if the credentials are invalid, and
+    /// [`ProviderError::LoginUnavailable`] if they cannot be verified now.
     #[cfg_attr(
         not(feature = "security"),
         allow(unused_variables, clippy::unused_async, reason = "no users exist")
     )]
-    pub async fn authenticate(&self, options: &ConnectOptions) -> Result<Option<Arc<str>>, ProviderError> {
+    pub async fn authenticate(&self, options: &ConnectOptions) -> Result<Identity, ProviderError> {
         #[cfg(feature = "security")]
         if self.network.has_users() {
-            let principal = self.principal(options).await?;
-            self.log_in(&principal);
+            let login = self.verify(options).await?;
+            self.log_in(&login.principal);
             self.is_authenticated.store(true, Ordering::Relaxed);
-            return Ok(principal.user().cloned());
+            return Ok(Identity::new(login));
         }
-        Ok(None)
+        Ok(Identity::default())
     }
 
     #[cfg(feature = "security")]
-    async fn principal(&self, options: &ConnectOptions) -> Result<crate::security::Principal, ProviderError> {
+    async fn verify(&self, options: &ConnectOptions) -> Result<Login, ProviderError> {
         if let Some(principal) = &self.verified {
-            return Ok(principal.as_ref().clone());
+            return Ok(principal.as_ref().clone().into());
         }
-        let password = options.password.as_ref().map(|password| &*password.0);
-        Ok(self.network.authenticate(options.user.as_deref(), password, self.address().ip()).await?)
+        let (user, password) =
+            (options.user.as_deref(), options.password.as_ref().map(|password| &*password.0));
+        Ok(self.network.log_in(user, password, self.certificate.as_ref(), self.address().ip()).await?)
+    }
+
+    /// Starts a task that evicts the client when its login lapses. The task ends with `registration`.
+    #[cfg(feature = "security")]
+    fn evict_on_lapse(&self, validity: Validity, principal: Principal, registration: &Registration) {
+        let (eviction, lapse, peer) = (self.eviction(), Arc::clone(&self.lapse), self.address());
+        let mut closed = registration.closed();
+        tokio::spawn(async move {
+            let reason = tokio::select! {
+                _ = closed.changed() => return,
+                reason = validity.lapsed() => reason,
+            };
+            tracing::info!(target: "corriere::audit", user = %principal, %peer, reason, "login has lapsed");
+            lapse.get_or_init(|| reason);
+            eviction.notify_one();
+            if tokio::time::timeout(LAPSE_GRACE, closed.changed()).await.is_err() {
+                principal.revoke();
+            }
+        });
     }
 
     /// Authenticates the client and connects it to `provider`. If the client's previous connection is still
@@ -169,12 +237,18 @@ impl Client {
     ) -> Result<(Arc<dyn ProviderConnection>, Registration), ProviderError> {
         #[cfg(feature = "security")]
         if let Some(security) = self.network.security() {
-            let principal = self.principal(&options).await?;
+            let Login { principal, validity, .. } = self.verify(&options).await?;
             let client_id = options.client_id.map(|id| crate::security::scoped_name(&principal, &id));
-            let options = ConnectOptions { client_id, password: None, ..options };
+            let options =
+                ConnectOptions { client_id, user: principal.user().cloned(), password: None, ..options };
             let (connection, registration) = self
                 .open(provider, options, principal.user().cloned(), self.log_in(&principal), sink)
                 .await?;
+            if let Some(validity) = validity
+                && !self.is_fork
+            {
+                self.evict_on_lapse(validity, principal.clone(), &registration);
+            }
             return Ok((
                 security.authorize(connection, principal, self.address(), self.eviction()),
                 registration,

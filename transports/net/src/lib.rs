@@ -7,8 +7,8 @@
 //! therefore only translates between its frames and the provider SPI. [`Protocols`] selects the protocol for
 //! a listen URL, and implements `auto://`. The [`driver`] performs the socket I/O of a connection.
 //!
-//! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `web` feature adds
-//! the code that STOMP, WebSocket and HTTP share.
+//! The `security` feature adds users and permissions, and the `tls` feature adds TLS. The `oidc` and `ldap`
+//! features add those login methods. The `web` feature adds the code that STOMP, WebSocket and HTTP share.
 
 mod auto;
 mod bind_error;
@@ -16,6 +16,7 @@ mod client;
 mod descriptors;
 mod detect;
 pub mod driver;
+mod identity;
 mod listen_url;
 mod listener;
 #[cfg(feature = "web")]
@@ -39,6 +40,7 @@ pub use client::{Client, shutdown_requested};
 pub use descriptors::raise_descriptor_limit;
 pub use detect::detect_protocol;
 pub use driver::{SMALL_FRAME_BYTES, parse_max_frame_size};
+pub use identity::Identity;
 pub use listen_url::ListenUrl;
 pub use listener::Listener;
 pub use network::{Network, NetworkOptions};

@@ -151,7 +151,10 @@ impl<P: Protocol> AcceptLoop<P> {
         let Some(stream) = self.encrypt(socket, address).await else { return };
         let is_tls = !matches!(self.encryption, Encryption::None);
         let peer = RemotePeer { address, protocol: P::NAME, is_tls, verified_user: None, account: None };
-        let client = Arc::new(Client::new(self.network.clone(), peer, self.stopping.clone()));
+        let client = Client::new(self.network.clone(), peer, self.stopping.clone());
+        #[cfg(feature = "security")]
+        let client = client.with_certificate(self.network.client_certificate(&stream));
+        let client = Arc::new(client);
         let mut connection = Arc::clone(&self.protocol).serve(stream, Arc::clone(&client));
         if let Some(limit) = self.network.authentication_timeout() {
             if timeout(limit, &mut connection).await.is_ok() {

@@ -16,7 +16,10 @@ use crate::descriptors;
 use crate::driver::{Budgets, Limits};
 use crate::registry::Registry;
 #[cfg(feature = "security")]
-use crate::security::{ANONYMOUS, AuthenticationError, Permission, Principal, Rule, Security, UsersError};
+use crate::security::{
+    ANONYMOUS, AuthenticationError, ClientCertificate, Login, Permission, Principal, Rule, Security,
+    UsersError,
+};
 #[cfg(feature = "tls")]
 use crate::tls::ServerTls;
 
@@ -99,6 +102,11 @@ impl Network {
     /// Creates the shared state. This does not open any socket.
     #[must_use]
     pub fn new(options: NetworkOptions) -> Self {
+        #[cfg(all(feature = "security", feature = "tls"))]
+        let options = {
+            let asks = options.security.as_ref().is_some_and(Security::accepts_certificates);
+            NetworkOptions { tls: options.tls.map(|tls| tls.asking_for_certificates(asks)), ..options }
+        };
         let semaphore = |permits: usize| Arc::new(Semaphore::new(permits.min(Semaphore::MAX_PERMITS)));
         let max_connections = options.max_connections.min(descriptors::available_for_connections());
         Self(Arc::new(State {
@@ -127,7 +135,7 @@ impl Network {
     /// Returns the quota account of `principal`, with the limits of its groups.
     #[cfg(feature = "security")]
     #[must_use]
-    pub fn account_of(&self, principal: &crate::security::Principal) -> corriere_core::quota::Account {
+    pub fn account_of(&self, principal: &Principal) -> corriere_core::quota::Account {
         self.ledger().log_in(&principal.to_string(), |group| principal.is_in(&[group.to_owned()]))
     }
 
@@ -242,20 +250,52 @@ impl Network {
     /// If the future is dropped during verification, login throttling treats the attempt as failed.
     ///
     /// # Errors
-    /// Fails if the credentials are invalid, or if this user has had too many failed logins from `address`.
+    /// Fails if the credentials are invalid or cannot be verified now, or if this user has had too many failed
+    /// logins from `address`.
     pub async fn authenticate(
         &self,
         user: Option<&str>,
         password: Option<&str>,
         address: std::net::IpAddr,
     ) -> Result<Principal, AuthenticationError> {
-        match (self.security(), user) {
-            (None, _) => Ok(Principal::unrestricted()),
-            (Some(security), None) if self.0.options.allow_anonymous => Ok(security.anonymous()),
-            (Some(_), None) => Err(AuthenticationError::Invalid),
-            (Some(security), Some(user)) => {
-                security.authenticate(user, password.unwrap_or_default(), address).await
-            }
+        Ok(self.log_in(user, password, None, address).await?.principal)
+    }
+
+    /// Returns the certificate that the client of `stream` has presented, if clients may log in with one.
+    #[must_use]
+    #[cfg_attr(not(feature = "tls"), expect(unused_variables, reason = "only TLS has certificates"))]
+    pub fn client_certificate(&self, stream: &crate::Stream) -> Option<ClientCertificate> {
+        #[cfg(feature = "tls")]
+        if self.security().is_some_and(Security::accepts_certificates) {
+            return stream.peer_certificate().map(ClientCertificate::new);
+        }
+        None
+    }
+
+    /// Returns the principal of a client that has presented `certificate` and no other credentials.
+    ///
+    /// # Errors
+    /// Fails if the certificate has expired or names no user.
+    pub async fn authenticate_certificate(
+        &self,
+        certificate: &ClientCertificate,
+        address: std::net::IpAddr,
+    ) -> Result<Principal, AuthenticationError> {
+        Ok(self.log_in(None, None, Some(certificate), address).await?.principal)
+    }
+
+    pub(crate) async fn log_in(
+        &self,
+        user: Option<&str>,
+        password: Option<&str>,
+        certificate: Option<&ClientCertificate>,
+        address: std::net::IpAddr,
+    ) -> Result<Login, AuthenticationError> {
+        let Some(security) = self.security() else { return Ok(Principal::unrestricted().into()) };
+        match security.log_in(user, password.unwrap_or_default(), certificate, address).await? {
+            Some(login) => Ok(login),
+            None if self.0.options.allow_anonymous => Ok(security.anonymous().into()),
+            None => Err(AuthenticationError::Invalid),
         }
     }
 

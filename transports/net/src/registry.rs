@@ -74,6 +74,14 @@ impl Registry {
     }
 }
 
+#[cfg(feature = "security")]
+impl Registration {
+    /// Returns a receiver that changes when this guard is dropped.
+    pub(crate) fn closed(&self) -> watch::Receiver<()> {
+        self.closed.subscribe()
+    }
+}
+
 impl Drop for Registration {
     fn drop(&mut self) {
         // Remove the entry first, so that woken tasks find the id free.

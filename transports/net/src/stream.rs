@@ -43,6 +43,13 @@ impl Stream {
         Self { transport: Transport::Tls(Box::new(stream.into())), unread: Vec::new() }
     }
 
+    /// Returns the DER encoding of the peer's certificate, which the handshake has verified.
+    #[cfg(all(feature = "tls", feature = "security"))]
+    pub(crate) fn peer_certificate(&self) -> Option<&[u8]> {
+        let Transport::Tls(stream) = &self.transport else { return None };
+        Some(stream.get_ref().1.peer_certificates()?.first()?.as_ref())
+    }
+
     pub(crate) fn unread(&mut self, bytes: Vec<u8>) {
         self.unread = bytes;
     }

@@ -40,11 +40,17 @@ impl FromStr for AllowedOrigins {
     }
 }
 
-/// Extracts the user name and the password from the value of an `Authorization` header. Returns `None` if the
-/// value is not valid for HTTP Basic authentication.
+/// Extracts the user name and the password from the value of an `Authorization` header. A `Bearer` token is
+/// the password of the empty user name. Returns `None` if the value is valid for neither `Basic` nor `Bearer`.
 #[must_use]
-pub fn basic_credentials(value: &str) -> Option<(String, String)> {
-    let (_, encoded) = value.split_once(' ').filter(|(scheme, _)| scheme.eq_ignore_ascii_case("basic"))?;
+pub fn credentials(value: &str) -> Option<(String, String)> {
+    let (scheme, encoded) = value.split_once(' ')?;
+    if scheme.eq_ignore_ascii_case("bearer") {
+        return Some((String::new(), encoded.trim().to_owned()));
+    }
+    if !scheme.eq_ignore_ascii_case("basic") {
+        return None;
+    }
     let decoded = String::from_utf8(BASE64_STANDARD.decode(encoded.trim()).ok()?).ok()?;
     decoded.split_once(':').map(|(user, password)| (user.to_owned(), password.to_owned()))
 }

@@ -47,7 +47,8 @@ impl Endpoint {
         options: &ConnectOptions,
         role: &str,
     ) -> Result<Connection, ProviderError> {
-        match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(options, role))).await {
+        let options = ConnectOptions { password: options.current_password().await?, ..options.clone() };
+        match tokio::time::timeout(CONNECT_TIMEOUT, Box::pin(self.handshake(&options, role))).await {
             Ok(Ok(connection)) => Ok(connection),
             Ok(Err(error)) => match error::convert(&error) {
                 denied @ ProviderError::Security { .. } => Err(denied),

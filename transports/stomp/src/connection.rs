@@ -204,6 +204,6 @@ async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     tokio::select! {
         () = shutdown_requested(&mut stopping) => Error::silent("the broker is stopping"),
-        () = eviction.notified() => Error::new("the user was modified or removed"),
+        () = eviction.notified() => Error::new(client.lapse().unwrap_or("the user was modified or removed")),
     }
 }

@@ -1,7 +1,11 @@
 //! Builds the broker's connection limits, users and certificates from the configuration.
 
 #[cfg(feature = "security")]
-use corriere_net::security::{Rule, Security, SecurityOptions, User, Users};
+use corriere_net::security::{ExternalLogin, Rule, Security, SecurityOptions, User, Users};
+#[cfg(feature = "ldap")]
+use corriere_net::security::{Ldap, LdapOptions};
+#[cfg(feature = "oidc")]
+use corriere_net::security::{Oidc, OidcOptions};
 #[cfg(feature = "tls")]
 use corriere_net::tls::ServerTls;
 use corriere_net::{Network, NetworkOptions};
@@ -32,7 +36,9 @@ fn invalid(location: &crate::config::Location, reason: impl std::fmt::Display) -
 #[cfg(feature = "security")]
 fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
     let file = config.users_file.as_ref();
-    let Some(location) = file.map(|file| &file.location).or(config.users.first().map(|user| &user.location))
+    let external = external_login(config)?;
+    let local = file.map(|file| &file.location).or(config.users.first().map(|user| &user.location));
+    let Some(location) = local.or(config.certificate_login_location()).or(config.login.provider_location())
     else {
         let reason = "permissions require users; set `broker.users_file` or add `[broker.users.NAME]`";
         return config.restriction_location().map_or(Ok(None), |location| Err(invalid(location, reason)));
@@ -51,6 +57,7 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
         rules: rules(config),
         temporary_destination_groups: config.temporary_destination_groups.clone().map(|groups| groups.value),
         xa_groups: config.xa_groups.clone().map(|groups| groups.value).unwrap_or_default(),
+        external,
     };
     Security::new(options).map(Some).map_err(|error| invalid(location, error))
 }
@@ -65,6 +72,69 @@ pub(super) fn rules(config: &NetworkConfig) -> Vec<Rule> {
         admin: rule.admin,
     });
     rules.collect()
+}
+
+#[cfg(feature = "security")]
+fn external_login(config: &NetworkConfig) -> Result<ExternalLogin, ConfigError> {
+    let login = &config.login;
+    if let Some(tls) = &config.tls
+        && tls.value.certificate_login
+        && tls.value.client_ca.is_none()
+    {
+        return Err(invalid(&tls.location, "`certificate_login` requires `client_ca`"));
+    }
+    let [admin_groups, monitor_groups] = [&login.admin_groups, &login.monitor_groups]
+        .map(|groups| groups.as_ref().map(|groups| groups.value.clone()).unwrap_or_default());
+    let external = ExternalLogin {
+        certificates: config.certificate_login_location().is_some(),
+        #[cfg(feature = "oidc")]
+        oidc: login.oidc.as_ref().map(oidc).transpose()?,
+        #[cfg(feature = "ldap")]
+        ldap: login.ldap.as_ref().map(ldap).transpose()?,
+        admin_groups,
+        monitor_groups,
+    };
+    for groups in login.admin_groups.iter().chain(&login.monitor_groups) {
+        for group in &groups.value {
+            external.check_group(group).map_err(|error| invalid(&groups.location, error))?;
+        }
+    }
+    Ok(external)
+}
+
+#[cfg(feature = "oidc")]
+fn oidc(table: &crate::config::Setting<crate::config::OidcConfig>) -> Result<Oidc, ConfigError> {
+    let missing = |key| invalid(&table.location, format_args!("`{key}` is missing"));
+    let config = table.value.clone();
+    let options = OidcOptions {
+        issuer: config.issuer.ok_or_else(|| missing("issuer"))?,
+        audience: config.audience.ok_or_else(|| missing("audience"))?,
+        user_claim: config.user_claim,
+        groups_claim: config.groups_claim,
+        ca: config.ca,
+    };
+    Oidc::new(options).map_err(|error| invalid(&table.location, error))
+}
+
+#[cfg(feature = "ldap")]
+fn ldap(table: &crate::config::Setting<crate::config::LdapConfig>) -> Result<Ldap, ConfigError> {
+    let missing = |key| invalid(&table.location, format_args!("`{key}` is missing"));
+    let config = table.value.clone();
+    let options = LdapOptions {
+        url: config.url.ok_or_else(|| missing("url"))?,
+        bind: match (config.bind_dn, config.bind_password) {
+            (Some(dn), Some(password)) => Some((dn, password)),
+            (Some(_), None) => return Err(missing("bind_password")),
+            (None, Some(_)) => return Err(missing("bind_dn")),
+            (None, None) => None,
+        },
+        user_base: config.user_base.ok_or_else(|| missing("user_base"))?,
+        user_filter: config.user_filter,
+        group_base: config.group_base,
+        refresh_interval: config.refresh_interval,
+        ca: config.ca,
+    };
+    Ldap::new(options).map_err(|error| invalid(&table.location, error))
 }
 
 #[cfg(feature = "tls")]

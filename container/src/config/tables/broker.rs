@@ -6,6 +6,7 @@ use corriere_core::RedeliveryPolicy;
 use linkme::distributed_slice;
 
 use super::bridges::{self, BridgeConfig};
+use super::login;
 use super::network::{self, NetworkConfig};
 use super::policies::{self, PolicyConfig};
 use super::preset::{self, Preset};
@@ -54,6 +55,10 @@ static SCHEMA: TableSchema = TableSchema {
         network::XA_GROUPS,
         super::quotas::QUOTAS,
         network::TLS,
+        login::OIDC,
+        login::LDAP,
+        login::ADMIN_GROUPS,
+        login::MONITOR_GROUPS,
         KeySchema::new(
             "preset",
             Kind::OneOf(&["activemq"]),

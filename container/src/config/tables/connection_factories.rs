@@ -41,6 +41,12 @@ static SCHEMA: TableSchema = TableSchema {
         KeySchema::new("password", NOT_EMPTY, "The password for authentication.")
             .equivalent("`spring.activemq.password`, `jms.password`"),
         KeySchema::new(
+            "password_file",
+            network::FILE,
+            "A file with the password or an access token, instead of `password`. It is read again for each \
+             connection attempt.",
+        ),
+        KeySchema::new(
             "tls",
             Kind::Table(&[
                 KeySchema::new(
@@ -138,6 +144,8 @@ pub struct ConnectionFactoryConfig {
     pub user: Option<Setting<String>>,
     /// The password for authentication.
     pub password: Option<Setting<String>>,
+    /// The file from which each connection attempt reads the password.
+    pub password_file: Option<PathBuf>,
     /// The certificates for an `ssl://` URL.
     pub tls: TlsFiles,
     /// The JMS client id.
@@ -183,6 +191,7 @@ impl ConnectionFactoryConfig {
             url: url?,
             user,
             password,
+            password_file: table.value("password_file", network::file),
             tls: TlsFiles {
                 ca: file("ca"),
                 certificate: file("certificate"),
@@ -226,6 +235,7 @@ impl ConnectionFactoryConfig {
         [
             ("user", "jms.userName", text(&self.user)),
             ("password", "jms.password", text(&self.password)),
+            ("password_file", "jms.passwordFile", file(&self.password_file)),
             ("tls.ca", "tls.ca", file(&self.tls.ca)),
             ("tls.certificate", "tls.certificate", file(&self.tls.certificate)),
             ("tls.private_key", "tls.privateKey", file(&self.tls.private_key)),

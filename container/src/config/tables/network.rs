@@ -6,6 +6,7 @@ use config::Value;
 use corriere_core::DestinationPattern;
 use corriere_core::quota::Quotas;
 
+use super::login::LoginConfig;
 use super::queue_or_topic::pattern;
 use crate::config::reader::TableReader;
 use crate::config::schema::{KeySchema, Kind};
@@ -114,6 +115,14 @@ pub(super) const TLS: KeySchema = KeySchema::new(
              certificate unless the listen URL has `needClientAuth=false`.",
         )
         .equivalent("`trustStore`"),
+        KeySchema::new(
+            "certificate_login",
+            Kind::Boolean,
+            "Whether a client without credentials logs in with its certificate. The user is `cert:` and the \
+             common name, and the groups are `cert:` and each organizational unit. Requires `client_ca`.",
+        )
+        .default("false")
+        .equivalent("`jaasDualAuthenticationPlugin`"),
     ]),
     "The certificates for `ssl://` addresses. The broker reloads them when they change.",
 )
@@ -141,6 +150,8 @@ pub struct NetworkConfig {
     pub quotas: Option<Setting<Quotas>>,
     /// The `[broker.tls]` table.
     pub tls: Option<Setting<TlsConfig>>,
+    /// The settings for users who are not defined locally.
+    pub login: LoginConfig,
 }
 
 /// `[broker.users.NAME]`: a user of the broker.
@@ -182,6 +193,8 @@ pub struct TlsConfig {
     pub private_key: Option<PathBuf>,
     /// The path of the CA certificates that are used to verify client certificates.
     pub client_ca: Option<PathBuf>,
+    /// Whether a client certificate selects a user.
+    pub certificate_login: bool,
 }
 
 impl NetworkConfig {
@@ -212,9 +225,11 @@ impl NetworkConfig {
                     certificate: table.value("certificate", file),
                     private_key: table.value("private_key", file),
                     client_ca: table.value("client_ca", file),
+                    certificate_login: table.value("certificate_login", value::boolean).unwrap_or(false),
                 },
                 location: table.table_location(),
             }),
+            login: LoginConfig::read(broker),
         }
     }
 
@@ -229,15 +244,24 @@ impl NetworkConfig {
         rule.or(groups.map(|groups| &groups.location)).or(quotas.map(|quotas| &quotas.location))
     }
 
+    /// Returns the location of `[broker.tls]` if it enables login by certificate.
+    #[cfg(feature = "embedded")]
+    pub(crate) fn certificate_login_location(&self) -> Option<&crate::config::Location> {
+        self.tls.as_ref().filter(|tls| tls.value.certificate_login).map(|tls| &tls.location)
+    }
+
     /// Adds an error to `problems` for each configured key that requires a disabled Cargo feature.
     #[cfg(feature = "embedded")]
     pub(crate) fn check_features(&self, problems: &mut crate::config::ConfigErrors) {
         let users_file = self.users_file.as_ref().map(|file| &file.location);
         let security =
             users_file.or(self.users.first().map(|user| &user.location)).or(self.restriction_location());
+        let security = security.or(self.certificate_login_location()).or(self.login.mapping_location());
         for (feature, is_enabled, location) in [
             ("security", cfg!(feature = "security"), security),
             ("tls", cfg!(feature = "tls"), self.tls.as_ref().map(|tls| &tls.location)),
+            ("oidc", cfg!(feature = "oidc"), self.login.oidc.as_ref().map(|oidc| &oidc.location)),
+            ("ldap", cfg!(feature = "ldap"), self.login.ldap.as_ref().map(|ldap| &ldap.location)),
         ] {
             if !is_enabled && let Some(location) = location {
                 let reason = format!("requires the `{feature}` feature, which is not enabled in this build");

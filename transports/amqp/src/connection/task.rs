@@ -178,6 +178,6 @@ async fn interruption(client: &Client) -> Error {
     let (mut stopping, eviction) = (client.stopping(), client.eviction());
     Condition::CONNECTION_FORCED.error(tokio::select! {
         () = shutdown_requested(&mut stopping) => "the broker is shutting down",
-        () = eviction.notified() => "the user was removed or the user's groups have changed",
+        () = eviction.notified() => client.lapse().unwrap_or("the user was removed or the user's groups have changed"),
     })
 }

@@ -14,6 +14,7 @@ use thiserror::Error;
 use tokio::sync::{Notify, Semaphore};
 
 use super::authorized::AuthorizedConnection;
+use super::login::{ClientCertificate, ExternalLogin, ExternalUser, Login};
 use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
 use super::principal::{ANONYMOUS, Permission, Principal, Rule};
@@ -35,11 +36,21 @@ pub enum AuthenticationError {
     /// from the same IP address.
     #[error("too many failed authentication attempts; check the user name and password, and retry later")]
     Throttled,
+    /// A token or a certificate was rejected for the given reason.
+    #[error("{0}")]
+    Rejected(&'static str),
+    /// The credentials could not be verified, because the directory or the OIDC provider is unreachable.
+    #[error("{0}")]
+    Unavailable(&'static str),
 }
 
 impl From<AuthenticationError> for ProviderError {
     fn from(error: AuthenticationError) -> Self {
-        Self::Security { reason: error.to_string() }
+        match error {
+            // Clients give up after a security error, but an outage is temporary.
+            AuthenticationError::Unavailable(reason) => Self::LoginUnavailable { reason: reason.to_owned() },
+            _ => Self::Security { reason: error.to_string() },
+        }
     }
 }
 
@@ -57,6 +68,8 @@ pub struct SecurityOptions {
     pub temporary_destination_groups: Option<Vec<String>>,
     /// The groups that may use XA transactions, in addition to `admins`. Default: none.
     pub xa_groups: Vec<String>,
+    /// The login methods for users who are not in `users` or `users_file`.
+    pub external: ExternalLogin,
 }
 
 /// A broker's users and permission rules. Pass it to [`Network::new`](crate::Network::new).
@@ -67,6 +80,7 @@ pub struct Security {
     rules: Arc<Rules>,
     temporary_destination_groups: Option<Vec<String>>,
     xa_groups: Vec<String>,
+    external: ExternalLogin,
     accounts: Mutex<HashMap<String, Arc<Account>>>,
     ownership: Arc<Mutex<Ownership>>,
     /// Throttles failed logins per IP address and user name. The address is part of the key so that an
@@ -102,6 +116,7 @@ impl Security {
             rules: Rules::new(options.rules),
             temporary_destination_groups: options.temporary_destination_groups,
             xa_groups: options.xa_groups,
+            external: options.external,
             accounts: Mutex::default(),
             ownership: Arc::default(),
             attempts: Throttle::new(),
@@ -176,9 +191,9 @@ impl Security {
         has_changed
     }
 
-    /// Returns whether a user with this name can log in.
+    /// Returns whether a user with this name can log in. Any name of an enabled external method might.
     pub(crate) fn knows(&self, user: &str) -> bool {
-        self.accounts.lock().contains_key(user)
+        self.external.supplies(user) || self.accounts.lock().contains_key(user)
     }
 
     /// Returns whether a user who need not be logged in may send to `destination`.
@@ -186,7 +201,8 @@ impl Security {
         let account = self.accounts.lock().get(user).cloned();
         match account {
             Some(account) => account.principal.may(Permission::Write, destination),
-            None => false,
+            // The groups of an external user are known only while the user is logged in.
+            None => self.external.supplies(user),
         }
     }
 
@@ -194,7 +210,80 @@ impl Security {
         Principal::new(None, &[ANONYMOUS.to_owned()], &self.rules)
     }
 
-    pub(crate) async fn authenticate(
+    #[cfg(feature = "tls")]
+    pub(crate) fn accepts_certificates(&self) -> bool {
+        self.external.certificates
+    }
+
+    /// Verifies a client's credentials. The first method that applies decides: a token, a local user, the
+    /// directory, the certificate. Returns `None` if the client presents no credentials.
+    pub(crate) async fn log_in(
+        &self,
+        user: Option<&str>,
+        password: &str,
+        certificate: Option<&ClientCertificate>,
+        peer: IpAddr,
+    ) -> Result<Option<Login>, AuthenticationError> {
+        // The boxes keep the state of these logins out of the task of every connection.
+        #[cfg(feature = "oidc")]
+        if let Some(oidc) = &self.external.oidc
+            && super::login::is_token(user, password)
+        {
+            return self.admit(Box::pin(oidc.verify(password)).await, None, peer).map(Some);
+        }
+        let Some(user) = user else {
+            return certificate.map(|certificate| self.admit(certificate.user(), None, peer)).transpose();
+        };
+        #[cfg(feature = "ldap")]
+        if let Some(ldap) = &self.external.ldap
+            && !self.accounts.lock().contains_key(user)
+        {
+            return Box::pin(self.authenticate_in(ldap, user, password, peer)).await.map(Some);
+        }
+        Ok(Some(self.authenticate(user, password, peer).await?.into()))
+    }
+
+    #[cfg(feature = "ldap")]
+    async fn authenticate_in(
+        &self,
+        ldap: &super::Ldap,
+        user: &str,
+        password: &str,
+        peer: IpAddr,
+    ) -> Result<Login, AuthenticationError> {
+        // Directories ignore case, spaces and Unicode variants. Each such spelling of a name would otherwise have
+        // its own subscriptions and its own allowance of guesses.
+        let user = user.to_ascii_lowercase();
+        if !is_valid_name(&user) || password.len() > MAX_PASSWORD_BYTES {
+            return Err(AuthenticationError::Invalid);
+        }
+        let mut failures = self.attempts.lock((source(peer), format!("ldap:{user}"))).await;
+        if !failures.charge(Instant::now()) {
+            return Err(AuthenticationError::Throttled);
+        }
+        let verified = ldap.verify(&user, password, peer).await;
+        if matches!(verified, Ok(_) | Err(AuthenticationError::Unavailable(_))) {
+            failures.refund();
+        }
+        self.admit(verified, Some(&user), peer)
+    }
+
+    /// Turns the verdict of an external method into a login, or logs the failure.
+    fn admit(
+        &self,
+        verified: Result<ExternalUser, AuthenticationError>,
+        user: Option<&str>,
+        peer: IpAddr,
+    ) -> Result<Login, AuthenticationError> {
+        let verified = verified.inspect_err(|reason| {
+            tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
+        })?;
+        let groups = self.external.groups_of(&verified);
+        let principal = Principal::new(Some(&verified.name), &groups, &self.rules);
+        Ok(Login { principal, external_groups: groups, validity: Some(verified.validity) })
+    }
+
+    async fn authenticate(
         &self,
         user: &str,
         password: &str,

@@ -14,6 +14,7 @@
 
 mod accounts;
 mod authorized;
+mod login;
 mod ownership;
 mod password;
 mod principal;
@@ -22,6 +23,12 @@ mod throttle;
 mod users;
 
 pub use accounts::{AuthenticationError, Security, SecurityOptions};
+pub use login::{ClientCertificate, ExternalLogin, LoginSettingError};
+#[cfg(feature = "ldap")]
+pub use login::{Ldap, LdapOptions};
+pub(crate) use login::{Login, Validity};
+#[cfg(feature = "oidc")]
+pub use login::{Oidc, OidcOptions};
 pub(crate) use principal::ANONYMOUS;
 pub use principal::{AccessDenied, Permission, Principal, Rule, scoped_name};
 pub use users::{User, Users, UsersError};

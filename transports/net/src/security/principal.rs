@@ -15,9 +15,9 @@ use super::rules::Rules;
 /// belong.
 pub(crate) const ANONYMOUS: &str = "anonymous";
 /// The group whose members have every permission.
-const ADMINS: &str = "admins";
+pub(super) const ADMINS: &str = "admins";
 /// The group whose members may see the statistics of every destination.
-const MONITORS: &str = "monitors";
+pub(super) const MONITORS: &str = "monitors";
 /// The group that contains every authenticated user.
 const ALL_USERS: &str = "*";
 const REVOKED: &str = "the user was modified or removed";
@@ -223,7 +223,7 @@ impl Principal {
     /// Withdraws all permissions from this principal and its clones, and ends their connections and requests.
     ///
     /// This calls the broker, whose schedule guard looks up users. The caller must not hold the lock of the accounts.
-    pub(super) fn revoke(&self) {
+    pub(crate) fn revoke(&self) {
         self.is_revoked.store(true, Ordering::Relaxed);
         self.rules.reauthorize(self.id()..=self.id());
     }

@@ -44,7 +44,7 @@ pub async fn client_config(files: TlsFiles) -> io::Result<ClientConfig> {
     tokio::task::spawn_blocking(move || load(&files)).await?.map_err(io::Error::other)
 }
 
-fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
+pub(crate) fn load(files: &TlsFiles) -> Result<ClientConfig, TlsError> {
     let roots = files.ca.as_deref().map_or_else(|| Ok(system_roots()), pem::roots)?;
     let builder = ClientConfig::builder_with_provider(crypto::provider())
         .with_safe_default_protocol_versions()?
@@ -58,4 +58,12 @@ fn system_roots() -> RootCertStore {
     let mut roots = RootCertStore::empty();
     roots.add_parsable_certificates(rustls_native_certs::load_native_certs().certs);
     roots
+}
+
+/// Returns the certificates in the file `ca`, or else those of the system's trust store.
+#[cfg(feature = "oidc")]
+pub(crate) fn trusted_certificates(
+    ca: Option<&std::path::Path>,
+) -> Result<Vec<rustls::pki_types::CertificateDer<'static>>, TlsError> {
+    ca.map_or_else(|| Ok(rustls_native_certs::load_native_certs().certs), pem::certificates)
 }

@@ -5,6 +5,12 @@ mod crypto;
 mod pem;
 mod server;
 
+#[cfg(feature = "ldap")]
+pub(crate) use client::load;
+#[cfg(feature = "oidc")]
+pub(crate) use client::trusted_certificates;
 pub use client::{client_config, connect};
+#[cfg(feature = "oidc")]
+pub(crate) use crypto::provider;
 pub use pem::TlsError;
 pub use server::ServerTls;

@@ -27,6 +27,8 @@ const ALERT_LINGER: Duration = Duration::from_secs(1);
 pub struct ServerTls {
     files: Arc<Files>,
     acceptors: Arc<Mutex<Acceptors>>,
+    /// Whether a handshake that does not require a client certificate still asks for one.
+    asks_for_certificates: bool,
 }
 
 #[derive(Debug)]
@@ -42,6 +44,7 @@ struct Acceptors {
     contents: [Option<Vec<u8>>; 2],
     server_only: TlsAcceptor,
     mutual: Option<TlsAcceptor>,
+    optionally_mutual: Option<TlsAcceptor>,
 }
 
 impl ServerTls {
@@ -55,7 +58,12 @@ impl ServerTls {
         client_ca: Option<PathBuf>,
     ) -> Result<Self, TlsError> {
         let files = Arc::new(Files { certificate, private_key, client_ca });
-        Ok(Self { acceptors: Arc::new(Mutex::new(files.load()?)), files })
+        Ok(Self { acceptors: Arc::new(Mutex::new(files.load()?)), files, asks_for_certificates: false })
+    }
+
+    #[cfg(feature = "security")]
+    pub(crate) fn asking_for_certificates(self, asks_for_certificates: bool) -> Self {
+        Self { asks_for_certificates, ..self }
     }
 
     /// Reloads the certificates and the private key if a certificate file has changed. Established
@@ -91,7 +99,11 @@ impl ServerTls {
                 .clone()
                 .ok_or_else(|| io::Error::other("no client CA is configured"))?
         } else {
-            self.acceptors.lock().server_only.clone()
+            let acceptors = self.acceptors.lock();
+            match &acceptors.optionally_mutual {
+                Some(acceptor) if self.asks_for_certificates => acceptor.clone(),
+                _ => acceptors.server_only.clone(),
+            }
         };
         match timeout(HANDSHAKE_TIMEOUT, acceptor.accept(socket).into_fallible()).await? {
             Ok(stream) => Ok(Stream::from_tls(stream)),
@@ -111,20 +123,26 @@ impl Files {
     }
 
     fn load(&self) -> Result<Acceptors, TlsError> {
+        let verifying =
+            |is_required| self.client_ca.as_deref().map(|ca| self.acceptor(Some(ca), is_required));
         Ok(Acceptors {
             contents: self.contents(),
-            server_only: self.acceptor(None)?,
-            mutual: self.client_ca.as_deref().map(|ca| self.acceptor(Some(ca))).transpose()?,
+            server_only: self.acceptor(None, false)?,
+            mutual: verifying(true).transpose()?,
+            optionally_mutual: verifying(false).transpose()?,
         })
     }
 
-    fn acceptor(&self, client_ca: Option<&Path>) -> Result<TlsAcceptor, TlsError> {
+    fn acceptor(&self, client_ca: Option<&Path>, is_required: bool) -> Result<TlsAcceptor, TlsError> {
         let provider = crypto::provider();
         let verifier = match client_ca {
             Some(path) => {
-                WebPkiClientVerifier::builder_with_provider(pem::roots(path)?.into(), Arc::clone(&provider))
-                    .build()
-                    .map_err(|error| pem::file_error(path, error))?
+                let builder = WebPkiClientVerifier::builder_with_provider(
+                    pem::roots(path)?.into(),
+                    Arc::clone(&provider),
+                );
+                let builder = if is_required { builder } else { builder.allow_unauthenticated() };
+                builder.build().map_err(|error| pem::file_error(path, error))?
             }
             None => WebPkiClientVerifier::no_client_auth(),
         };

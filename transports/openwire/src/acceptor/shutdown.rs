@@ -130,7 +130,14 @@ impl Connection {
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
             CloseReason::Evicted => {
-                tracing::info!(%peer, "closing connection: the client has reconnected, or its user account was modified or removed");
+                match self.client.lapse() {
+                    Some(reason) => {
+                        self.send_connection_error(&Rejection::new(JavaException::Security, reason));
+                    }
+                    None => {
+                        tracing::info!(%peer, "closing connection: the client has reconnected, or its user account was modified or removed");
+                    }
+                }
                 self.process_remaining_input(&mut reader, Instant::now()).await;
             }
             CloseReason::Stopping => {

@@ -36,9 +36,10 @@ pub(super) struct Link {
 /// Connects to the broker. Dropping the future closes the socket.
 pub(super) async fn connect(
     address: &Address,
-    options: ConnectOptions,
+    mut options: ConnectOptions,
     sink: Arc<dyn DeliverySink>,
 ) -> Result<TcpConnection, ProviderError> {
+    options.password = options.current_password().await?;
     let open = async {
         let socket = TcpStream::connect((address.host.as_str(), address.port)).await?;
         #[cfg(feature = "tls")]
