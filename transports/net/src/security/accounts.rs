@@ -202,7 +202,10 @@ impl Security {
         match account {
             Some(account) => account.principal.may(Permission::Write, destination),
             // The groups of an external user are known only while the user is logged in.
-            None => self.external.supplies(user),
+            None => {
+                let principal = self.external.most_privileged(user, &self.rules);
+                principal.is_some_and(|principal| principal.may(Permission::Write, destination))
+            }
         }
     }
 

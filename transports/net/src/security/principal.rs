@@ -81,6 +81,8 @@ impl From<AccessDenied> for ProviderError {
 pub struct Principal {
     user: Option<Arc<str>>,
     groups: Arc<[String]>,
+    /// The principal also belongs to every group whose name starts with this prefix.
+    group_prefix: Option<&'static str>,
     rules: Arc<Rules>,
     is_revoked: Arc<AtomicBool>,
 }
@@ -90,9 +92,15 @@ impl Principal {
         Self {
             user: user.map(Into::into),
             groups: groups.into(),
+            group_prefix: None,
             rules: Arc::clone(rules),
             is_revoked: Arc::default(),
         }
+    }
+
+    /// Adds the principal to every group whose name starts with `prefix`.
+    pub(super) fn in_all_groups(self, prefix: &'static str) -> Self {
+        Self { group_prefix: Some(prefix), ..self }
     }
 
     /// Returns an anonymous principal with all permissions. It is used for every client when no users are
@@ -185,7 +193,11 @@ impl Principal {
     }
 
     pub(crate) fn is_in(&self, groups: &[String]) -> bool {
-        groups.iter().any(|group| self.groups.contains(group) || (group == ALL_USERS && self.user.is_some()))
+        groups.iter().any(|group| {
+            self.groups.contains(group)
+                || (group == ALL_USERS && self.user.is_some())
+                || self.group_prefix.is_some_and(|prefix| group.starts_with(prefix))
+        })
     }
 
     /// Checks that the login is still valid.

@@ -16,6 +16,7 @@ mod oidc;
 mod signature;
 
 use std::fmt::Write;
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use thiserror::Error;
@@ -29,6 +30,7 @@ pub(super) use self::oidc::is_token;
 pub use self::oidc::{Oidc, OidcOptions};
 use super::AuthenticationError;
 use super::principal::{ADMINS, MONITORS, Principal};
+use super::rules::Rules;
 
 const CERTIFICATE_PREFIX: &str = "cert:";
 const OIDC_PREFIX: &str = "oidc:";
@@ -82,6 +84,19 @@ impl ExternalLogin {
     /// Returns whether the name of a user or a group belongs to an enabled method.
     pub(super) fn supplies(&self, name: &str) -> bool {
         self.prefixes().iter().any(|prefix| name.starts_with(prefix))
+    }
+
+    /// Returns the principal that `user` would have as a member of every group of its method, or `None` if that
+    /// method is not enabled.
+    pub(super) fn most_privileged(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
+        let prefix = self.prefixes().into_iter().find(|prefix| user.starts_with(*prefix))?;
+        let mut groups = Vec::new();
+        for (built_in, members) in [(ADMINS, &self.admin_groups), (MONITORS, &self.monitor_groups)] {
+            if members.iter().any(|group| group.starts_with(prefix)) {
+                groups.push(built_in.to_owned());
+            }
+        }
+        Some(Principal::new(Some(user), &groups, rules).in_all_groups(prefix))
     }
 
     /// Checks that an enabled method can supply `group`.
@@ -175,7 +190,7 @@ pub(crate) enum Validity {
     Until { time: SystemTime, reason: &'static str },
     /// While the user's directory entry and groups stay the same.
     #[cfg(feature = "ldap")]
-    Listed(std::sync::Arc<ldap::Listing>),
+    Listed(Arc<ldap::Listing>),
 }
 
 impl Validity {
@@ -204,7 +219,10 @@ fn is_loopback(host: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use corriere_core::{Destination, DestinationPattern};
+
     use super::*;
+    use crate::security::principal::{Permission, Rule};
 
     fn user(name: &str, groups: &[&str]) -> Result<ExternalUser, AuthenticationError> {
         ExternalUser::new(OIDC_PREFIX, name, groups, Validity::Until { time: SystemTime::now(), reason: "" })
@@ -223,6 +241,27 @@ mod tests {
         }
         user("", &[]).unwrap_err();
         user(&"/".repeat(200), &[]).unwrap_err();
+    }
+
+    #[test]
+    fn absent_user_may_send_only_if_a_group_of_its_method_may() {
+        let may_send = |user: &str, writer: &str, admin_groups: Vec<String>| {
+            let rules = Rules::new(vec![Rule {
+                name: "q".to_owned(),
+                pattern: DestinationPattern::queue("q").unwrap(),
+                read: vec!["cert:readers".to_owned()],
+                write: vec![writer.to_owned()],
+                admin: Vec::new(),
+            }]);
+            let login = ExternalLogin { certificates: true, admin_groups, ..ExternalLogin::default() };
+            let principal = login.most_privileged(user, &rules);
+            principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))
+        };
+        assert!(may_send("cert:ada", "cert:shop", Vec::new()));
+        assert!(may_send("cert:ada", "*", Vec::new()));
+        assert!(may_send("cert:ada", "shop", vec!["cert:root".to_owned()]));
+        assert!(!may_send("cert:ada", "ldap:shop", Vec::new()));
+        assert!(!may_send("ldap:ada", "*", Vec::new()));
     }
 
     #[test]
