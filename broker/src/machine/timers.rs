@@ -76,6 +76,10 @@ impl Timers {
         }
     }
 
+    pub(crate) fn is_postponed(&self, timer: Timer) -> bool {
+        self.is_postponed.contains(&timer)
+    }
+
     pub(crate) fn postponed_count(&self) -> usize {
         self.postponed.len()
     }

@@ -523,6 +523,10 @@ impl Transactions {
         self.paused.insert(key.clone());
     }
 
+    pub(crate) fn is_binding_paused(&self, key: &TransactionKey) -> bool {
+        self.paused.contains(key)
+    }
+
     pub(crate) fn resume_binding(&mut self) {
         for key in std::mem::take(&mut self.paused) {
             self.bindable.insert(key.clone());

@@ -2,7 +2,7 @@
 
 use std::ops::Add;
 
-use super::expr::{Expr, Field, Typing};
+use super::expr::{Expr, Field, MAX_CONVERTED_BYTES, Typing};
 
 /// The maximum number of times that a selector may scan a message's strings.
 pub(super) const MAX_SCANS: u64 = 64;
@@ -98,12 +98,11 @@ impl Cost {
             )
         };
         let has_literal = matches!(left, Expr::String(_)) || matches!(right, Expr::String(_));
+        let equality = if may_be_long(left) && may_be_long(right) { COPY } else { Self::default() };
         if typing == Typing::ConvertStrings && !has_literal && (may_be_long(left) || may_be_long(right)) {
-            SCAN
-        } else if may_be_long(left) && may_be_long(right) {
-            COPY
+            equality + Self::fixed(MAX_CONVERTED_BYTES)
         } else {
-            Self::default()
+            equality
         }
     }
 }

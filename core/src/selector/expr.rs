@@ -141,9 +141,16 @@ enum Scalar<'a> {
     Opaque,
 }
 
+/// A longer string is not converted, so the cost of a conversion does not depend on the message. The largest
+/// `double` has 309 digits.
+pub(super) const MAX_CONVERTED_BYTES: usize = 512;
+
 impl Scalar<'_> {
     /// Parses a string as a number or a boolean. Returns `Opaque` if it is neither.
     fn convert(text: &str) -> Self {
+        if text.len() > MAX_CONVERTED_BYTES {
+            return Self::Opaque;
+        }
         let number = text.parse().map(Number::Long).or_else(|_| text.parse().map(Number::Double));
         number.map(Self::Number).or_else(|_| text.parse().map(Self::Boolean)).unwrap_or(Self::Opaque)
     }

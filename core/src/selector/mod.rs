@@ -59,7 +59,7 @@ impl Selector {
         if scans > MAX_SCANS {
             let message = format!(
                 "it needs {scans} scans of a string, and the limit is {MAX_SCANS}; use fewer `LIKE` patterns \
-                 or string conversions"
+                 or comparisons of two properties"
             );
             return Err(SelectorError::new(1, message));
         }

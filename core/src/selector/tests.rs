@@ -232,7 +232,6 @@ fn selector_parse_errors_include_the_column_and_the_cause() {
         (&["a LIKE '%x%'"; 65].join(" OR "), 1, "needs 65 scans"),
         (&["a LIKE '%x_%'"; 17].join(" OR "), 1, "needs 68 scans"),
         (&["a = b"; 2_080].join(" OR "), 1, "needs 65 scans"),
-        (&format!("convert_string_expressions:{}", ["a > 1"; 65].join(" OR ")), 1, "needs 65 scans"),
     ] {
         let error = Selector::parse(source).unwrap_err();
         assert!(error.column == column && error.message.contains(cause), "{source:.40}: {error}");
@@ -308,4 +307,11 @@ fn string_conversion_lets_a_selector_compare_strings_with_numbers_and_booleans()
     let matches = |source| Selector::parse_converting(source).unwrap().unwrap().matches(&message());
     assert!(matches("s = 5 AND 4.5 < s AND s BETWEEN 1 AND 10 AND t = 'true' AND s = '5'"));
     assert!(!matches("s = '5.0' OR JMSXGroupID <> 1 OR s = TRUE"));
+}
+
+#[test]
+fn string_conversion_allows_a_long_list_of_numbers_but_not_a_long_string() {
+    let source = format!("convert_string_expressions:{}p = 5", "p = 1 OR ".repeat(1_000));
+    assert!(matches_property(&source, "p", &format!("{}5", "0".repeat(511))));
+    assert!(!matches_property(&source, "p", &format!("{}5", "0".repeat(512))));
 }

@@ -219,7 +219,10 @@ impl Machine {
     /// sent only after the available messages have been dispatched to the requesting consumer.
     pub(super) fn confirm_dispatched(&mut self) {
         let queue = |key| self.destinations.queue(key);
-        let is_filling = |queue: &Queue| matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic));
+        let is_filling = |queue: &Queue| {
+            queue.durable_name().is_none()
+                && matches!(queue.target(), Target::Topic(topic) if self.publications.is_pending(topic))
+        };
         for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.now()) {
             self.sync_dispatcher(key);
             requests.into_iter().for_each(|request| self.confirm(request, Ok(Confirmation::Done)));

@@ -22,6 +22,7 @@ use crate::machine::ids::{EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
 use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
 use crate::policy::FullPolicy;
 
@@ -136,7 +137,10 @@ impl Machine {
         let sends = self.transactions.get(&key)?.sends();
         let target = self.destinations.find(&demand.destination);
         let allowed = |limit| allowance(limit, demand, FullPolicy::Block);
-        let can_free_memory = self.pager.is_enabled() && sends.is_being_stored();
+        // Topic messages can leave memory once a later step has chosen their subscribers.
+        let is_binding =
+            self.transactions.is_binding_paused(&key) && self.timers.is_postponed(Timer::ResumeBinding);
+        let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
         let is_filled = match limit {
             Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
             _ if can_free_memory => false,
