@@ -187,6 +187,7 @@ impl Connection<'_> {
                 }
                 () = clock.sleep(patience), if has_timeout && closed.is_none() => closed = Some(session.close()),
                 _ = interruption(client), if closed.is_none() => closed = Some(session.close()),
+                never = writer.drain(&mut encoder.buffer) => match never {},
             }
         }
         // The command fails only if the broker has already closed the connection.

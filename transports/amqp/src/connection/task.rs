@@ -40,11 +40,15 @@ impl Connection {
             Err(_) if is_forced => Ending::Error,
             Err(_) => Ending::Lost,
         });
-        let output = std::mem::replace(&mut self.output, Output::new());
+        let mut output = std::mem::replace(&mut self.output, Output::new());
         match result {
             Ok(_) => {
                 // The response tells the client that its earlier frames have taken effect.
-                let error = self.disconnect(client).await.err();
+                let error = tokio::select! {
+                    biased;
+                    result = self.disconnect(client) => result.err(),
+                    never = socket.writer.drain(output.buffer()) => match never {},
+                };
                 close(socket, output, error, limits.close_linger).await;
             }
             Err(Disconnect::Amqp(error)) => {

@@ -41,7 +41,7 @@ const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 ///      client's eviction. Nothing else may wait for long, because only `next` performs I/O and frees memory.
 /// 4. **Shutdown.** Call [`Driver::stop_reading`]. Closing the provider connection discards blocked sends, so first
 ///    drain [`Driver::next_completed`], for as long as necessary if [`Driver::reserve_orphaned_sends`] succeeds.
-///    Append the last frame to the output and call [`close`].
+///    Poll [`Writer::drain`] meanwhile. Append the last frame to the output and call [`close`].
 ///
 /// The driver stops reading while the connection exceeds its [`Limits`] or its user's [`Budget`] is full, so that
 /// TCP slows the client. If only the client's unread acks could end that state, `next` fails after

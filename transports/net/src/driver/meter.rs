@@ -12,7 +12,7 @@ use super::budget::{Budget, Direction};
 /// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to memory.
 pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 
-/// The minimum rate for the frame in the overflow slot, for which other large frames wait. At this rate, a
+/// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At this rate, a
 /// 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 
@@ -83,7 +83,11 @@ impl Meter {
     /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
     #[must_use]
     pub fn min_rate(&self) -> usize {
-        if self.has_overflow_slot { MIN_OVERFLOW_BYTES_PER_SEC } else { MIN_BYTES_PER_SEC }
+        if self.has_overflow_slot && self.is_contended() {
+            MIN_OVERFLOW_BYTES_PER_SEC
+        } else {
+            MIN_BYTES_PER_SEC
+        }
     }
 
     pub(super) fn budget(&self) -> &Budget {

@@ -164,11 +164,15 @@ async fn each_connection_gets_a_share_of_the_budget_if_there_are_no_users() {
 
 #[tokio::test(start_paused = true)]
 async fn trickled_frame_times_out_however_quickly_it_began() {
-    for (limit, initial_bytes, expected_rate) in
-        [(0, 10, 8 * KIB), (8 * MIB, 3 * MIB, 8 * KIB), (0, MIB, 512 * KIB)]
-    {
-        let (mut connection, start) =
-            (Connection::parked(&Budget::new(limit), initial_bytes).await, Instant::now());
+    for (limit, initial_bytes, other_bytes, expected_rate) in [
+        (0, 10, 10, 8 * KIB),
+        (8 * MIB, 3 * MIB, MIB, 8 * KIB),
+        (0, MIB, 10, 8 * KIB),
+        (0, MIB, MIB, 512 * KIB),
+    ] {
+        let budget = Budget::new(limit);
+        let (mut connection, start) = (Connection::parked(&budget, initial_bytes).await, Instant::now());
+        let _other = Connection::parked(&budget, other_bytes).await;
         let error = loop {
             match timeout(7 * SECOND, connection.frame(usize::MAX)).await {
                 Ok(result) => break result.unwrap_err(),
@@ -286,6 +290,20 @@ async fn unread_large_message_holds_its_memory_until_another_consumer_needs_it()
     assert!(matches!(stalled.next().await, Err(Error::MessageNotRead(_))));
     drop(stalled);
     assert!(other.await.unwrap());
+}
+
+#[tokio::test(start_paused = true)]
+async fn closing_connections_do_not_keep_output_memory_from_other_consumers() {
+    let budget = Budget::new(MIB);
+    let [mut stalled, mut waiting, mut other] = [(); 3].map(|()| Connection::new(&budget));
+    assert!(stalled.writer.try_reserve(5 * MIB));
+    stalled.output = vec![0; 5 * MIB];
+    assert!(timeout(SECOND, stalled.next()).await.is_err());
+    assert!(!waiting.writer.try_reserve(2 * MIB) && !other.writer.try_reserve(2 * MIB));
+
+    assert!(timeout(SECOND, waiting.writer.drain(&mut waiting.output)).await.is_err());
+    assert!(timeout(60 * SECOND, stalled.writer.drain(&mut stalled.output)).await.is_err());
+    assert!(other.writer.try_reserve(2 * MIB));
 }
 
 #[tokio::test(start_paused = true)]

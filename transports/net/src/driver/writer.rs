@@ -1,6 +1,7 @@
 //! Writes encoded frames to a socket in batches.
 
-use std::future::poll_fn;
+use std::convert::Infallible;
+use std::future::{pending, poll_fn};
 use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
@@ -189,6 +190,22 @@ impl Writer {
     pub async fn shutdown(&mut self, output: &mut Vec<u8>) -> Result<(), Error> {
         self.flush(output).await?;
         self.stream.shutdown().await.map_err(Error::Write)
+    }
+
+    /// Keeps writing `output` while a closing connection waits for its blocked sends, and discards it after an
+    /// error. A writer that is not polled would keep memory from the consumers that could unblock those sends.
+    ///
+    /// This method never completes, and is cancel safe.
+    pub async fn drain(&mut self, output: &mut Vec<u8>) -> Infallible {
+        self.heartbeat_interval = None;
+        if let Some(memory) = &mut self.memory {
+            (memory.wanted, memory.held) = (0, 0);
+            memory.meter.stop_waiting();
+        }
+        while self.next(output).await.is_ok() {}
+        (self.batch, *output, self.memory) = (Vec::new(), Vec::new(), None);
+        (self.written, self.has_failed) = (0, true);
+        pending().await
     }
 
     pub(super) fn poll_next(
