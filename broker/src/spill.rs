@@ -119,15 +119,19 @@ struct SpillFile {
     /// The records of the written messages that are still in memory, keyed by the address of the message. Their
     /// other recipients may be spilled later. The `Weak<Message>` keeps the address from being reused.
     in_memory: HashMap<usize, (Weak<Message>, Weak<Record>)>,
+    record_count: u64,
     space: Allocator,
 }
 
 impl SpillFile {
     /// Fails if `Index` has reached its maximum number of entries. The file size limit alone does not bound
     /// the index, because many subscriptions can share one record while each has its own entry.
+    ///
+    /// An entry that shares its record counts twice, because a few small sends can create a million of them.
     fn check_entry_limit(&self) -> io::Result<()> {
         let (limit, max_entries) = (self.limit, self.limit / BLOCK_BYTES);
-        if self.index.lock().len() as u64 >= max_entries {
+        let entries = self.index.lock().len() as u64;
+        if entries + entries.saturating_sub(self.record_count) >= max_entries {
             let reason = format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
             return Err(io::Error::other(reason));
         }
@@ -140,6 +144,7 @@ impl SpillFile {
             return Ok(record);
         }
         let record = Arc::new(self.write(message)?);
+        self.record_count += 1;
         self.in_memory.insert(address, (Arc::downgrade(message), Arc::downgrade(&record)));
         Ok(record)
     }
@@ -180,6 +185,7 @@ impl SpillFile {
         let end = self.space.end;
         for record in ids.iter().filter_map(|id| Arc::into_inner(self.index.lock().remove(id)?.0)) {
             self.space.free(record.offset, record.length);
+            self.record_count = self.record_count.saturating_sub(1);
         }
         if self.space.end < end {
             self.truncate(self.space.end);
@@ -283,7 +289,7 @@ mod tests {
     #[test]
     fn each_spilled_copy_of_a_shared_message_counts_towards_the_temp_limit() {
         let directory = tempfile::tempdir().unwrap();
-        let store = SpillStore::start(directory.path(), 4 * BLOCK_BYTES).unwrap();
+        let store = SpillStore::start(directory.path(), 7 * BLOCK_BYTES).unwrap();
         let message = Arc::new(Message::bytes(vec![7]));
         let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
         assert_eq!(written, 4);

@@ -1,7 +1,7 @@
 //! The in-memory message cache and its memory accounting.
 //!
 //! The recipients of a message share its memory. The message counts once towards the broker's memory limit, and
-//! once towards the limit of each destination that holds it.
+//! once towards the limit of each destination that holds it. Each further recipient adds [`ENTRY_BYTES`] to both.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, hash_map};
@@ -34,6 +34,14 @@ const RESERVE_FACTOR: u64 = 8;
 
 /// The memory that each further destination of a shared message needs for its own headers.
 pub(crate) const HEADER_BYTES: u64 = 256;
+
+/// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after the first.
+const ENTRY_BYTES: u64 = 192;
+/// The number of extra entries in the broker that are not charged, so that a low memory limit still allows a topic to
+/// have many subscribers.
+const FREE_ENTRIES: u64 = 16_384;
+/// The bookkeeping of each further destination of a shared message, in extra entries.
+const ENTRIES_PER_COPY: u64 = 2;
 
 /// The state of a message's copy in temporary storage.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -72,6 +80,8 @@ struct Body {
     size: u64,
     /// The key of the [`Content`] that the body is part of. Unset if nothing else can share the message.
     content: OnceLock<u64>,
+    /// The number of extra entries that are released with the body.
+    entries: u64,
 }
 
 /// A message in memory that several destinations can share. Their bodies differ only in `JMSDestination`.
@@ -211,6 +221,9 @@ pub(crate) struct MessageCache {
     /// bytes.
     small_limit: u64,
     used_by_small: u64,
+    /// The number of extra entries that are not charged. At most [`FREE_ENTRIES`].
+    free_entries: u64,
+    charged_entries: HashMap<Target, u64, DefaultHashBuilder>,
     last_id: u64,
     /// The ids of released messages that have yet to be deleted from temporary storage.
     released_spills: Vec<StoredId>,
@@ -285,7 +298,7 @@ impl MessageCache {
     /// `target`, without checking the memory limit.
     pub(crate) fn insert(&mut self, message: Arc<Message>, target: Target) -> Arc<MessageRef> {
         let size = message.size() as u64;
-        let body = self.allocate(message, target, size, size);
+        let body = self.allocate(message, target, size, false);
         self.refer_to(body)
     }
 
@@ -325,12 +338,49 @@ impl MessageCache {
 
     /// Creates a reference that has a new id but shares its body with `original`.
     pub(crate) fn share(&mut self, original: &MessageRef) -> Arc<MessageRef> {
+        if let Some(body) = &original.body {
+            self.add_entries(body.target, 1);
+        }
         Arc::new(MessageRef { id: self.next_id(), body: original.body.clone(), ..*original })
+    }
+
+    /// Adds an owner to `message`. Unlike `Arc::clone`, this charges the owner's queue entry.
+    pub(crate) fn add_owner(&mut self, message: &Arc<MessageRef>) -> Arc<MessageRef> {
+        self.add_entries(message.target, 1);
+        Arc::clone(message)
+    }
+
+    /// Charges `count` extra entries to `target` and to the broker.
+    pub(crate) fn add_entries(&mut self, target: Target, count: u64) {
+        let free = count.min(FREE_ENTRIES - self.free_entries);
+        self.free_entries += free;
+        let charged = count - free;
+        if charged > 0 {
+            *self.charged_entries.entry(target).or_default() += charged;
+            self.used += charged * ENTRY_BYTES;
+            self.charge(target, |bytes| bytes + charged * ENTRY_BYTES);
+        }
+    }
+
+    /// Undoes [`Self::add_entries`], starting with the entries that were charged.
+    pub(crate) fn remove_entries(&mut self, target: Target, count: u64) {
+        let mut charged = 0;
+        if let hash_map::Entry::Occupied(mut held) = self.charged_entries.entry(target) {
+            charged = count.min(*held.get());
+            *held.get_mut() -= charged;
+            if *held.get() == 0 {
+                held.remove();
+            }
+            self.used -= charged * ENTRY_BYTES;
+            self.charge(target, |bytes| bytes - charged * ENTRY_BYTES);
+        }
+        self.free_entries -= count - charged;
     }
 
     /// Releases a reference. Releasing the last reference to a body frees its memory.
     pub(crate) fn release(&mut self, message: Arc<MessageRef>) {
-        let Some(message) = Arc::into_inner(message) else { return };
+        let target = message.target;
+        let Some(message) = Arc::into_inner(message) else { return self.remove_entries(target, 1) };
         if message.spill != SpillState::Absent {
             self.released_spills.push(message.id);
         }
@@ -345,7 +395,8 @@ impl MessageCache {
     /// new reference that has its own id, because only a uniquely owned reference can be paged out.
     pub(crate) fn set_spill_state(&mut self, message: &mut Arc<MessageRef>, state: SpillState) {
         if Arc::get_mut(message).is_none() {
-            *message = self.share(message);
+            let own = self.share(message);
+            self.release(std::mem::replace(message, own));
         }
         if let Some(message) = Arc::get_mut(message).expected() {
             message.spill = state;
@@ -395,12 +446,15 @@ impl MessageCache {
         StoredId(self.last_id)
     }
 
-    /// Charges `size` bytes to the destination and `new_bytes` to the broker.
-    fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, new_bytes: u64) -> Arc<Body> {
+    /// Charges `size` bytes to the destination, and also to the broker unless `message` is a copy that shares the
+    /// memory of another body.
+    fn allocate(&mut self, message: Arc<Message>, target: Target, size: u64, is_copy: bool) -> Arc<Body> {
+        let (new_bytes, entries) = if is_copy { (HEADER_BYTES, ENTRIES_PER_COPY) } else { (size, 0) };
+        self.add_entries(target, entries);
         self.body_count += 1;
         self.used += new_bytes;
         self.charge(target, |bytes| bytes + size);
-        Arc::new(Body { message, target, size, content: OnceLock::new() })
+        Arc::new(Body { message, target, size, content: OnceLock::new(), entries })
     }
 
     /// Returns a body for `message` that shares the memory of an equal message, if there is one.
@@ -414,7 +468,7 @@ impl MessageCache {
         let key = self.content_key(message, size);
         let Some(content) = self.contents.get(&key).filter(|it| has_same_content(&it.message, message))
         else {
-            let body = self.allocate(readdress(message, header), target, size, size);
+            let body = self.allocate(readdress(message, header), target, size, false);
             self.allow_sharing(message, &body);
             return body;
         };
@@ -422,9 +476,10 @@ impl MessageCache {
             && body.target == target
             && body.message.headers().destination.as_ref() == header
         {
+            self.add_entries(target, 1);
             return body;
         }
-        let body = self.allocate(readdress(&content.message, header), target, size, HEADER_BYTES);
+        let body = self.allocate(readdress(&content.message, header), target, size, true);
         if let Some(content) = self.contents.get_mut(&key).expected() {
             body.content.get_or_init(|| key);
             content.body_count += 1;
@@ -455,7 +510,12 @@ impl MessageCache {
     }
 
     fn free(&mut self, body: Option<Arc<Body>>) {
-        let Some(Body { target, size, content, .. }) = body.and_then(Arc::into_inner) else { return };
+        let Some(body) = body else { return };
+        let target = body.target;
+        let Some(Body { size, content, entries, .. }) = Arc::into_inner(body) else {
+            return self.remove_entries(target, 1);
+        };
+        self.remove_entries(target, entries);
         let mut freed = size;
         if let Some(key) = content.into_inner()
             && let hash_map::Entry::Occupied(mut content) = self.contents.entry(key)

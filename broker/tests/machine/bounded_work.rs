@@ -111,6 +111,24 @@ fn expensive_subscriptions_receive_a_topic_in_order_over_many_steps_while_other_
 }
 
 #[test]
+fn queue_entries_of_many_subscribers_count_towards_the_memory_limit() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 1 << 20, ..BrokerConfig::default() });
+    let [subscriber, publisher, bystander] = [0; 3].map(|_| harness.connect());
+    (0..100).for_each(|_| _ = harness.consumer(subscriber, &prices(), window(1)));
+    // The bodies alone would take a tenth of the limit.
+    let sends: Vec<_> = (1..=300).map(|n| harness.send(publisher, non_persistent(&prices(), n))).collect();
+    assert_eq!(harness.outcome(sends[299]), None);
+    harness.call_ok(bystander, send(non_persistent(&queue("q"), 1), None));
+    harness.call_ok(subscriber, Command::Close);
+    for _ in 0..100 {
+        harness.now = harness.now.saturating_add(Duration::from_millis(1));
+        harness.step(Input::Tick);
+    }
+    assert_eq!(harness.outcome(sends[299]), Some(&Ok(Confirmation::Done)));
+    assert!(harness.machine.memory_used() < 1_000, "only the bystander's message remains");
+}
+
+#[test]
 fn drain_waits_for_a_message_that_is_still_being_published() {
     let mut harness = Harness::new();
     let connection = harness.connect();

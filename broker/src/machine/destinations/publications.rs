@@ -23,6 +23,8 @@ pub(crate) struct Publication {
     pub(crate) subscription_limit: Option<QueueKey>,
     /// Whether the message is known to have reached a queue.
     pub(crate) has_recipient: bool,
+    /// The number of queue entries that are charged in advance while the publication waits for its turn.
+    pub(crate) reserved_entries: u64,
 }
 
 /// The unfinished publications of each topic, oldest first.

@@ -425,6 +425,10 @@ impl Destinations {
         filters.map(|filter| filter.cost(header_bytes)).sum()
     }
 
+    pub(crate) fn non_durable_count(&self, topic: TopicKey) -> u64 {
+        self.topics.get(&topic).map_or(0, |topic| topic.non_durable.len() as u64)
+    }
+
     /// Returns the cost of [`Self::non_durable_queues`] for a message with `header_bytes` of headers.
     pub(crate) fn non_durable_cost(&self, topic: TopicKey, header_bytes: usize) -> u64 {
         let filters = self.topics.get(&topic).into_iter().flat_map(|topic| topic.non_durable.values());

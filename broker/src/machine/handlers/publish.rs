@@ -2,8 +2,6 @@
 //!
 //! Each subscription receives a topic's messages in order, and only those published after its creation.
 
-use std::sync::Arc;
-
 use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::RoutedMessage;
 use crate::machine::destinations::Publication;
@@ -26,8 +24,19 @@ impl Machine {
     ) {
         let remaining = QueueKey(0)..=self.destinations.last_key();
         let subscription_limit = self.scheduler.subscription_limit();
-        let publication = Publication { routed, reason, from, remaining, subscription_limit, has_recipient };
+        let mut publication = Publication {
+            routed,
+            reason,
+            from,
+            remaining,
+            subscription_limit,
+            has_recipient,
+            reserved_entries: 0,
+        };
         if self.publications.is_pending(topic) {
+            // Flow control must see the entries now, because nothing can hold back an accepted message later.
+            publication.reserved_entries = self.destinations.non_durable_count(topic);
+            self.cache.add_entries(publication.routed.target, publication.reserved_entries);
             self.publications.push_back(topic, publication);
         } else {
             self.advance_publication(topic, publication);
@@ -50,7 +59,9 @@ impl Machine {
 
     /// Finishes the topic's oldest publication, or postpones the rest of it.
     fn advance_publication(&mut self, topic: TopicKey, mut publication: Publication) {
-        let Publication { routed, reason, from, remaining, has_recipient, .. } = &mut publication;
+        let Publication { routed, reason, from, remaining, has_recipient, reserved_entries, .. } =
+            &mut publication;
+        self.cache.remove_entries(routed.target, std::mem::take(reserved_entries));
         let (queues, next) = match routed.message.body().expected() {
             Some(body) => {
                 self.destinations.match_non_durable(topic, remaining, *from, body, self.context.budget())
@@ -59,7 +70,8 @@ impl Machine {
         };
         *has_recipient |= !queues.is_empty();
         for queue in queues {
-            self.enqueue(queue, Arc::clone(&routed.message), *reason);
+            let message = self.cache.add_owner(&routed.message);
+            self.enqueue(queue, message, *reason);
         }
         if let Some(next) = next {
             *remaining = next..=*remaining.end();
