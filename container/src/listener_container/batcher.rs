@@ -31,7 +31,7 @@ impl Batcher {
             while batch.len() < self.limit && batch.last().is_some_and(|last| last.delivery_count() == 1) {
                 // The worker's next receive reports a closed or failed consumer.
                 let Ok(Some(delivery)) = consumer.receive_unacked().await else { break };
-                batch.push(delivery.with_individual_ack());
+                batch.push(delivery.with_pipelined_ack());
             }
         };
         // Use real time, so that a test does not need to advance its clock to receive a partial batch.

@@ -182,7 +182,7 @@ impl Worker {
             };
             match event {
                 WorkerEvent::Message(delivery) => {
-                    let delivery = delivery.with_individual_ack();
+                    let delivery = delivery.with_pipelined_ack();
                     self.shared.connector.on_received();
                     let mut batch;
                     let deliveries = if let Some(batcher) = batcher {

@@ -23,8 +23,18 @@ pub struct Delivery {
     session: Session,
     subscription: SubscriptionId,
     number: u64,
-    /// Whether `acknowledge` covers only this message, even in `Client` mode.
-    individual_ack: bool,
+    ack_style: AckStyle,
+}
+
+/// What [`Delivery::acknowledge`] covers, and whether it waits.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+enum AckStyle {
+    /// The session's mode decides.
+    Session,
+    /// Only this message, even in `Client` mode.
+    Individual,
+    /// Only this message, without waiting for the broker.
+    Pipelined,
 }
 
 /// Specifies what [`Delivery::release`] does with the message.
@@ -61,16 +71,21 @@ impl Delivery {
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
         let Dispatch { subscription, number, mut message, delivery_count, .. } = dispatch;
         Arc::make_mut(&mut message).mark_received(delivery_count);
-        Self { message, session, subscription, number, individual_ack: false }
+        Self { message, session, subscription, number, ack_style: AckStyle::Session }
     }
 
     /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
-    ///
-    /// Listener containers use this because a cumulative ack could include another message that is still
-    /// being processed.
     #[must_use]
     pub fn with_individual_ack(self) -> Self {
-        Self { individual_ack: true, ..self }
+        Self { ack_style: AckStyle::Individual, ..self }
+    }
+
+    /// Makes [`Delivery::acknowledge`] behave like [`Delivery::acknowledge_pipelined`]. Listener containers use
+    /// this, also because a cumulative ack could include another message that is still being processed.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_pipelined_ack(self) -> Self {
+        Self { ack_style: AckStyle::Pipelined, ..self }
     }
 
     /// Waits until the broker has recorded this delivery attempt. Returns immediately unless the message is a
@@ -121,13 +136,14 @@ impl Delivery {
     /// Acknowledges the message unless it is already settled. The effect depends on the session's mode:
     ///
     /// - `Client`: acknowledges all messages that the session has received, like [`Session::acknowledge`]. In
-    ///   a listener container, only this message is acknowledged (see [`Delivery::with_individual_ack`]).
+    ///   a listener container, only this message is acknowledged.
     /// - `Individual`: acknowledges only this message.
     /// - `Auto`, `DupsOk`: acknowledges only this message. The ack may be batched and sent later.
     /// - `Transacted`: does nothing. Messages are acknowledged on commit.
     ///
-    /// Waits until the ack has taken effect, unless it is batched. Once the future has been polled, dropping
-    /// it does not cancel the ack.
+    /// In a listener container, this method does not wait for the broker, so a crash can still redeliver the
+    /// message. Use [`Delivery::acknowledge_durably`] to wait. Elsewhere, it waits until the ack has taken
+    /// effect, unless the ack is batched. Once the future has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
     /// Returns [`Error::IllegalState`] if the session is closed. The message is then redelivered.
@@ -135,18 +151,48 @@ impl Delivery {
         let session = self.session.inner();
         session.check_usable("acknowledge")?;
         session.check_not_capturing("acknowledge")?;
-        match session.mode() {
-            AcknowledgeMode::Transacted => Ok(()),
-            AcknowledgeMode::Client if !self.individual_ack => self.session.acknowledge().await,
-            AcknowledgeMode::Individual => self.settle(AckKind::Individual).await,
-            AcknowledgeMode::Client => self.settle(AckKind::Standard).await,
-            AcknowledgeMode::Auto | AcknowledgeMode::DupsOk => {
-                if let Some(receipt) = session.auto_acknowledge(self.subscription, self.number) {
-                    receipt.await?;
-                }
-                Ok(())
-            }
+        if self.session.is_transacted() {
+            return Ok(());
         }
+        match self.ack_style {
+            AckStyle::Pipelined => self.acknowledge_pipelined().await,
+            AckStyle::Session if session.mode() == AcknowledgeMode::Client => {
+                self.session.acknowledge().await
+            }
+            AckStyle::Session | AckStyle::Individual => self.acknowledge_individually().await,
+        }
+    }
+
+    /// Acknowledges only this message, and waits until the ack would survive a crash of this process or of the
+    /// broker's process. Call it instead of [`Delivery::acknowledge`] before a step that must never be repeated.
+    /// It costs a round trip. If the future is dropped, the message may or may not be acknowledged.
+    ///
+    /// ```
+    /// # async fn fire_once(delivery: corriere_core::Delivery) -> Result<(), corriere_core::Error> {
+    /// delivery.acknowledge_durably().await?;
+    /// println!("this runs at most once for the message");
+    /// # Ok(())
+    /// # }
+    /// ```
+    ///
+    /// # Errors
+    /// Returns [`Error::IllegalState`] if the session is closed or transacted, or if the message is already
+    /// settled. Returns [`Error::Provider`] if the broker does not confirm the ack.
+    pub async fn acknowledge_durably(&self) -> Result<(), Error> {
+        const OPERATION: &str = "acknowledge_durably";
+        let session = self.session.inner();
+        session.check_usable(OPERATION)?;
+        session.check_not_capturing(OPERATION)?;
+        let reject =
+            |reason: &str| Err(Error::IllegalState { operation: OPERATION, reason: reason.to_owned() });
+        if self.session.is_transacted() {
+            return reject("the session is transacted; commit instead");
+        }
+        let Some(receipt) = session.settle_one(self.subscription, self.number, self.ack_kind()) else {
+            return reject("the message is already settled; call this method instead of `acknowledge`");
+        };
+        receipt.await?;
+        Ok(())
     }
 
     /// Releases the message back to the broker. `release` specifies whether the message is redelivered,
@@ -176,29 +222,47 @@ impl Delivery {
         }
     }
 
-    /// Acknowledges only this message, without waiting for the broker. Listener containers call this inside
-    /// [`Session::pipeline_acks`] after a handler has succeeded. If a crash loses the ack, the message is
-    /// redelivered.
+    /// Acknowledges only this message, without waiting for the broker. Inside [`Session::pipeline_acks`],
+    /// consecutive acks are combined. If a crash loses the ack, the message is redelivered. Does nothing in a
+    /// transacted session, or if the message is already settled.
     ///
-    /// Waits like [`Delivery::acknowledge`] if the message is a redelivery or `jms.sendAcksAsync` is `false`.
-    /// Once the future has been polled, dropping it does not cancel the ack.
+    /// Waits for the broker if the message is a redelivery or `jms.sendAcksAsync` is `false`. Once the future
+    /// has been polled, dropping it does not cancel the ack.
     ///
     /// # Errors
     /// See [`Delivery::acknowledge`].
     pub async fn acknowledge_pipelined(&self) -> Result<(), Error> {
         let session = self.session.inner();
-        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
-        if self.headers().redelivered()
-            || self.session.is_transacted()
-            || !session.connection().factory().sends_acks_async()
-        {
-            return Box::pin(self.clone().with_individual_ack().acknowledge()).await;
-        }
         session.check_usable("acknowledge")?;
-        if session.pipeline_ack(self.subscription, self.number) {
+        if self.session.is_transacted() {
+            return Ok(());
+        }
+        // Losing the ack of a redelivery would count as a failed attempt and could dead-letter the message.
+        if self.headers().redelivered() || !session.connection().factory().sends_acks_async() {
+            return Box::pin(self.acknowledge_individually()).await;
+        }
+        if session.acknowledge_batched(self.subscription, self.number) {
             yield_now().await;
         }
         Ok(())
+    }
+
+    /// Acknowledges only this message. Waits for the broker, unless the consumer acknowledges lazily.
+    async fn acknowledge_individually(&self) -> Result<(), Error> {
+        let session = self.session.inner();
+        if session.acknowledges_lazily(self.subscription) {
+            session.acknowledge_batched(self.subscription, self.number);
+            return Ok(());
+        }
+        self.settle(self.ack_kind()).await
+    }
+
+    fn ack_kind(&self) -> AckKind {
+        if self.session.mode() == AcknowledgeMode::Individual {
+            AckKind::Individual
+        } else {
+            AckKind::Standard
+        }
     }
 
     async fn settle(&self, kind: AckKind) -> Result<(), Error> {

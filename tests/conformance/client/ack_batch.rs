@@ -309,6 +309,17 @@ async fn batched_acks_are_flushed_before_a_message_is_released() {
 }
 
 #[tokio::test]
+async fn range_of_batched_acks_does_not_cover_a_released_message() {
+    let fixture = Fixture::optimized(3).await;
+    let receive = async || or_timeout(fixture.consumer.receive_unacked()).await.unwrap().unwrap();
+    let (one, two, three) = (receive().await, receive().await, receive().await);
+    one.acknowledge().await.unwrap();
+    three.acknowledge().await.unwrap();
+    two.release(Release::Redeliver { delay: None, cause: Cause::failure("no") }).await.unwrap();
+    assert_eq!(fixture.take_acks(), ["STANDARD 1", "STANDARD 3", "REDELIVERED 2"]);
+}
+
+#[tokio::test]
 async fn batched_acks_are_flushed_before_a_message_is_reported_as_expired() {
     let fixture = Fixture::optimized(2).await;
     let options = corriere_core::SendOptions {

@@ -164,8 +164,13 @@ impl ListenerContext {
         }
         match behaviour {
             Behaviour::Succeed if acknowledges => {
-                delivery.acknowledge().await?;
-                self.oracle().update(&[handle], AckState::Settled);
+                if random.one_in(2) {
+                    delivery.acknowledge_durably().await?;
+                    self.oracle().update(&[handle], AckState::Settled);
+                } else {
+                    delivery.acknowledge().await?;
+                    self.oracle().update(&[handle], AckState::AutoAcked);
+                }
                 Ok(())
             }
             Behaviour::Succeed => Ok(()),

@@ -1,5 +1,8 @@
-//! Batches acknowledgements into ranges. Used for `DupsOk` topic consumers, for `jms.optimizeAcknowledge` and
-//! for pipelined acks.
+//! Batches acknowledgements into ranges.
+//!
+//! By default, a batch lasts only while a listener's task keeps running, and is sent as soon as the task
+//! suspends. A handler that waits for I/O therefore never delays the acks of earlier messages. `DupsOk` and
+//! `jms.optimizeAcknowledge` only change when a batch is flushed (see [`super::ack_policy::AckBatching`]).
 //!
 //! The application sees a message as settled once its ack is in the batch. The message is redelivered only if
 //! a crash or connection loss prevents the batch from reaching the broker.
@@ -12,16 +15,41 @@
 //! - The ack for a redelivered message is sent immediately. If the ack were batched, repeated crashes could
 //!   lose it every time, and the broker would eventually dead-letter a successfully processed message.
 
+use std::future::poll_fn;
+use std::pin::Pin;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::runtime::Handle;
 use tokio::task::AbortHandle;
 
-use super::settlement::DeliveryTracker;
-use super::{SessionInner, SessionState};
+use super::ack_policy::FlushPoint;
+use super::settlement::{DeliveryTracker, remove_if_settled};
+use super::{Session, SessionInner};
 use crate::id::SubscriptionId;
 use crate::provider::{Ack, AckKind, Command, Receipt};
+
+impl Session {
+    /// Runs `future`, which is a receive loop, and batches the acks that it makes with
+    /// [`Delivery::acknowledge_pipelined`](crate::Delivery::acknowledge_pipelined).
+    ///
+    /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
+    pub fn pipeline_acks<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
+        poll_fn(move |context| {
+            // The session lock orders these stores with the acks of other threads.
+            self.inner.is_listener_running.store(true, Ordering::Relaxed);
+            let poll = future.as_mut().poll(context);
+            self.inner.is_listener_running.store(false, Ordering::Relaxed);
+            for (subscription, tracker) in &mut self.inner.state.lock().subscriptions {
+                if tracker.batching().flush_point == FlushPoint::Suspension {
+                    self.inner.flush_batch(*subscription, tracker);
+                }
+            }
+            poll
+        })
+    }
+}
 
 impl SessionInner {
     /// Flushes the batched acks of all consumers.
@@ -48,31 +76,35 @@ impl SessionInner {
         }
     }
 
-    /// Batches the ack of a delivery. Returns `false` if batching is off or the delivery is already settled.
-    pub(super) fn try_batch_ack(
-        &self,
-        state: &mut SessionState,
-        subscription: SubscriptionId,
-        number: u64,
-    ) -> bool {
+    /// Acknowledges a delivery without waiting for the broker. Does nothing if it is already settled.
+    ///
+    /// Returns `true` if the batch has been flushed and the prefetch buffer is not empty. A listener should then
+    /// yield to the runtime, so that the provider's task can run and transmit the acks.
+    pub(in crate::client) fn acknowledge_batched(&self, subscription: SubscriptionId, number: u64) -> bool {
+        let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
-        if tracker.batching().is_none() || !tracker.unsettled.remove(&number) {
+        if !tracker.unsettled.remove(&number) {
             return false;
         }
-        if tracker.unsettled.is_empty() {
-            state.unsettled.remove(&subscription);
-        }
-        let flushed = self.batch_ack(subscription, tracker, number);
+        self.batch_ack(subscription, tracker, number);
         // A receive flushes the batch only before it starts waiting, so a receive that is already waiting
         // will not flush this ack.
-        if !flushed && tracker.unsettled.is_empty() && tracker.is_idle() {
+        if tracker.unsettled.is_empty() && tracker.is_idle() {
             self.flush_on_idle(subscription, tracker);
         }
-        true
+        let should_yield = tracker.batched.is_empty() && !tracker.is_idle();
+        remove_if_settled(state, subscription);
+        should_yield
     }
 
-    /// Adds the ack of delivery `number` to the batch. Flushes the batch if it is full, has timed out or may
-    /// contain the ack of a redelivered message. Returns `true` if the batch was flushed.
+    /// Returns whether the consumer batches even the acks that are made outside a listener.
+    pub(in crate::client) fn acknowledges_lazily(&self, subscription: SubscriptionId) -> bool {
+        let state = self.state.lock();
+        state.subscriptions.get(&subscription).is_some_and(|it| it.is_lazy() && !it.has_redelivered)
+    }
+
+    /// Adds the ack of delivery `number` to the batch, and flushes the batch if it is due. Returns `true` if
+    /// the batch was flushed.
     pub(super) fn batch_ack(
         &self,
         subscription: SubscriptionId,
@@ -80,10 +112,17 @@ impl SessionInner {
         number: u64,
     ) -> bool {
         tracker.batched.push(number);
-        let Some(batching) = tracker.batching() else { return false };
-        let has_elapsed = |timeout| self.time_since_flush(tracker) >= timeout;
-        let is_full = tracker.batched.len() as u64 >= batching.batch_size;
-        let is_due = tracker.has_redelivered || is_full || batching.timeout.is_some_and(has_elapsed);
+        let batching = tracker.batching();
+        let has_elapsed =
+            |timeout| self.connection.clock().monotonic().saturating_sub(tracker.last_flush) >= timeout;
+        // A listener that has already suspended will not flush this ack.
+        let is_suspended = batching.flush_point == FlushPoint::Suspension
+            && !self.is_listener_running.load(Ordering::Relaxed);
+        let is_due = tracker.has_redelivered
+            || !tracker.is_open
+            || is_suspended
+            || tracker.batched.len() as u64 >= batching.batch_size
+            || batching.timeout.is_some_and(has_elapsed);
         if is_due {
             self.flush_batch(subscription, tracker);
         }
@@ -94,21 +133,16 @@ impl SessionInner {
     /// Unsettled deliveries are included because they also occupy the prefetch window.
     pub(super) fn flush_if_full(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
         let outstanding = tracker.batched.len() + tracker.unsettled.len();
-        if tracker.batching().is_some_and(|batching| outstanding as u64 >= batching.batch_size) {
+        if outstanding as u64 >= tracker.batching().batch_size {
             self.flush_batch(subscription, tracker);
         }
     }
 
-    /// Flushes an idle consumer's batched acks if `flush_on_idle` is set, so that processed messages are not
-    /// redelivered after a crash.
+    /// Flushes an idle consumer's batched acks, so that processed messages are not redelivered after a crash.
     pub(super) fn flush_on_idle(&self, subscription: SubscriptionId, tracker: &mut DeliveryTracker) {
-        if tracker.batching().is_some_and(|batching| batching.flush_on_idle) {
+        if tracker.batching().flush_point != FlushPoint::Never {
             self.flush_batch(subscription, tracker);
         }
-    }
-
-    pub(super) fn time_since_flush(&self, tracker: &DeliveryTracker) -> Duration {
-        self.connection.clock().monotonic().saturating_sub(tracker.last_flush)
     }
 
     /// Sends the batched acks as one-way commands. Requesting a response would make ActiveMQ fsync once per

@@ -7,6 +7,9 @@ use super::AcknowledgeMode;
 use crate::client::factory::OptimizeAcknowledge;
 use crate::provider::Credit;
 
+/// The longest time that an ack is batched by default, while a listener handles messages without suspending.
+pub(super) const MAX_ACK_DELAY: Duration = Duration::from_millis(1);
+
 /// A consumer's acknowledgement settings. The prefetch size can change at run time, so the methods take it as
 /// an argument.
 #[derive(Clone, Copy, Debug)]
@@ -27,8 +30,17 @@ pub(super) struct AckBatching {
     /// Maximum time between flushes of the ack batch. This limit is checked only when an ack is added to the
     /// batch, not on a timer.
     pub(super) timeout: Option<Duration>,
-    /// Whether batched acks are flushed as soon as the consumer's prefetch buffer is empty.
-    pub(super) flush_on_idle: bool,
+    pub(super) flush_point: FlushPoint,
+}
+
+/// The event that flushes an ack batch before it is full or has timed out.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum FlushPoint {
+    /// The listener suspends or its prefetch buffer is empty. Acks from outside a listener are not batched.
+    Suspension,
+    /// The prefetch buffer is empty.
+    Idle,
+    Never,
 }
 
 impl AckPolicy {
@@ -69,29 +81,32 @@ impl AckPolicy {
         }
     }
 
-    /// Returns the batching settings, or `None` if acks are sent immediately. Pull consumers never batch.
-    pub(super) fn batching(self, prefetch: u32) -> Option<AckBatching> {
-        if prefetch == 0 {
-            return None;
-        }
+    /// Returns the batching settings. `DupsOk` and `jms.optimizeAcknowledge` do not apply to pull consumers.
+    pub(super) fn batching(self, prefetch: u32) -> AckBatching {
+        let half = u64::from(prefetch.div_ceil(2));
         match (self.mode, self.optimize) {
-            (AcknowledgeMode::DupsOk, _) if self.is_topic => {
-                let batch_size = u64::from(prefetch.div_ceil(2));
-                Some(AckBatching { batch_size, timeout: None, flush_on_idle: true })
+            (AcknowledgeMode::DupsOk, _) if prefetch > 0 && self.is_topic => {
+                AckBatching { batch_size: half, timeout: None, flush_point: FlushPoint::Idle }
             }
-            (AcknowledgeMode::Auto | AcknowledgeMode::DupsOk, Some(OptimizeAcknowledge { timeout, .. })) => {
+            (AcknowledgeMode::Auto | AcknowledgeMode::DupsOk, Some(optimize)) if prefetch > 0 => {
                 let batch_size = (u64::from(prefetch) * 65).div_ceil(100);
-                Some(AckBatching { batch_size, timeout, flush_on_idle: false })
+                AckBatching { batch_size, timeout: optimize.timeout, flush_point: FlushPoint::Never }
             }
-            _ => None,
+            _ => AckBatching {
+                batch_size: half,
+                timeout: Some(MAX_ACK_DELAY),
+                flush_point: FlushPoint::Suspension,
+            },
         }
     }
 
     /// Returns the interval at which a timer flushes the batched acks, or `None` if the consumer needs no
     /// timer.
     pub(super) fn interval(self, prefetch: u32) -> Option<Duration> {
-        let batching = self.batching(prefetch).filter(|batching| !batching.flush_on_idle);
-        batching.and(self.optimize).and_then(|optimize| optimize.interval)
+        match self.batching(prefetch).flush_point {
+            FlushPoint::Never => self.optimize?.interval,
+            FlushPoint::Suspension | FlushPoint::Idle => None,
+        }
     }
 }
 
@@ -118,7 +133,7 @@ mod tests {
                 assert_eq!(policy.report_threshold(prefetch), Some(half));
             }
             assert_eq!(policy(Transacted, false, None).report_threshold(prefetch), Some(half));
-            assert_eq!(policy(DupsOk, true, None).batching(prefetch).unwrap().batch_size, half);
+            assert_eq!(policy(DupsOk, true, None).batching(prefetch).batch_size, half);
         }
     }
 
@@ -126,14 +141,14 @@ mod tests {
     fn ack_batch_size_never_exceeds_the_prefetch_limit() {
         for prefetch in (1..=100).chain([32_767, u32::MAX]) {
             for policy in [policy(Auto, false, OPTIMIZED), policy(DupsOk, true, None)] {
-                let batch_size = policy.batching(prefetch).unwrap().batch_size;
+                let batch_size = policy.batching(prefetch).batch_size;
                 assert!((1..=u64::from(prefetch)).contains(&batch_size), "{batch_size} of {prefetch}");
             }
         }
     }
 
     #[test]
-    fn acks_are_batched_only_when_configured() {
+    fn acks_stay_batched_across_a_suspension_only_when_configured() {
         for (mode, is_topic, optimize, is_batched) in [
             (Auto, false, None, false),
             (Auto, true, None, false),
@@ -147,8 +162,8 @@ mod tests {
             (Transacted, true, OPTIMIZED, false),
         ] {
             let policy = policy(mode, is_topic, optimize);
-            assert_eq!(policy.batching(10).is_some(), is_batched, "{policy:?}");
-            assert_eq!(policy.batching(0), None, "{policy:?}: pull consumers must not batch");
+            assert_eq!(policy.batching(10).flush_point != FlushPoint::Suspension, is_batched, "{policy:?}");
+            assert_eq!(policy.batching(0).batch_size, 0, "{policy:?}: pull consumers must not batch");
         }
     }
 }

@@ -1,7 +1,6 @@
 //! Sessions, including their transactions and acknowledgement state.
 
 mod ack_batch;
-mod ack_pipeline;
 mod ack_policy;
 mod adaptive_prefetch;
 mod capture;
@@ -14,7 +13,7 @@ mod transaction;
 mod xa;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -53,6 +52,8 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
+    /// Whether the future of [`Session::pipeline_acks`] is being polled, and will therefore flush batched acks.
+    is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
     state: Mutex<SessionState>,
@@ -91,6 +92,7 @@ impl Session {
                 phase: AtomicU8::new(OPEN),
                 handlers: Handlers::default(),
                 redelivery_requests: AtomicU64::new(0),
+                is_listener_running: AtomicBool::new(false),
                 listener_lock: Arc::default(),
                 state: Mutex::default(),
             }),

@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use super::super::buffer::{Buffer, CloseReason};
 use super::ack_batch::FlushTimer;
-use super::ack_policy::{AckBatching, AckPolicy};
+use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
 use super::adaptive_prefetch::AdaptivePrefetch;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
@@ -26,7 +26,7 @@ use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, Pr
 pub(super) struct DeliveryTracker {
     buffer: Arc<Buffer>,
     policy: AckPolicy,
-    is_open: bool,
+    pub(super) is_open: bool,
     /// Delivery number of the last message passed to the application, or 0 if there was none.
     last_delivered: u64,
     pub(super) unsettled: BTreeSet<u64>,
@@ -68,18 +68,18 @@ impl DeliveryTracker {
         }
     }
 
-    /// Returns the ack batching settings, or `None` if batching is off or the consumer is closed.
-    pub(super) fn batching(&self) -> Option<AckBatching> {
-        self.policy.batching(self.buffer.prefetch()).filter(|_| self.is_open)
+    pub(super) fn batching(&self) -> AckBatching {
+        self.policy.batching(self.buffer.prefetch())
+    }
+
+    /// Returns whether `DupsOk` or `jms.optimizeAcknowledge` applies.
+    pub(super) fn is_lazy(&self) -> bool {
+        self.is_open && self.batching().flush_point != FlushPoint::Suspension
     }
 
     /// Returns `true` if the prefetch buffer is empty.
     pub(super) fn is_idle(&self) -> bool {
         self.buffer.len() == 0
-    }
-
-    pub(super) fn is_half_window_batched(&self) -> bool {
-        self.batched.len() as u64 >= u64::from(self.buffer.prefetch().div_ceil(2))
     }
 
     /// Records that delivery `number` was acknowledged. An ack tells the provider that the application has
@@ -153,8 +153,8 @@ impl SessionInner {
             // `MarkDelivered` is cumulative, so a crash would otherwise count against the batched messages too.
             self.flush_batch(subscription, tracker);
         }
-        let batching = tracker.batching();
-        if auto_ack && batching.is_none() {
+        if auto_ack && !tracker.is_lazy() {
+            // The broker may delay writing a one-way ack, so this ack requests a response.
             tracker.last_delivered = number;
             drop(self.acknowledge(subscription, number, number, AckKind::Standard, None));
             return Ok((Some(dispatch), expired));
@@ -256,21 +256,6 @@ impl SessionInner {
         self.settle_one_locked(&mut self.state.lock(), subscription, number, kind)
     }
 
-    /// Acknowledges one delivery in `Auto` or `DupsOk` mode. Returns `None` if the ack was batched or the
-    /// delivery is already settled.
-    pub(in crate::client) fn auto_acknowledge(
-        &self,
-        subscription: SubscriptionId,
-        number: u64,
-    ) -> Option<Receipt> {
-        let state = &mut *self.state.lock();
-        let is_redelivered = state.subscriptions.get(&subscription)?.has_redelivered;
-        if !is_redelivered && self.try_batch_ack(state, subscription, number) {
-            return None;
-        }
-        self.settle_one_locked(state, subscription, number, AckKind::Standard)
-    }
-
     pub(super) fn settle_one_locked(
         &self,
         state: &mut SessionState,
@@ -279,10 +264,13 @@ impl SessionInner {
         kind: AckKind,
     ) -> Option<Receipt> {
         let tracker = state.subscriptions.get_mut(&subscription)?;
-        if !tracker.unsettled.remove(&number) {
+        if !tracker.unsettled.contains(&number) {
             return None;
         }
+        // The delivery must still count as unsettled, or a range of batched acks could cover it.
         self.flush_batch(subscription, tracker);
+        tracker.unsettled.remove(&number);
+        tracker.has_redelivered &= !tracker.unsettled.is_empty();
         if matches!(kind, AckKind::Redelivered { .. }) {
             self.recall(subscription, tracker, number);
         }
