@@ -139,7 +139,9 @@ impl FromDelivery for Properties {
 
 impl FromDelivery for Session {
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        Ok(invocation.session().clone())
+        let session = invocation.session().clone();
+        session.settle_alone().await?;
+        Ok(session)
     }
 }
 

@@ -103,9 +103,13 @@ impl Invocation {
     ///
     /// A transacted listener runs the action after the commit. A non-transacted listener runs it after
     /// sending the reply and before acknowledging the message. If the handler, the reply or the commit fails,
-    /// the action does not run.
+    /// the action does not run. The worker waits for the reply or the commit of such a message.
     pub fn on_success(&mut self, action: impl Future<Output = ()> + Send + 'static) {
         self.success_actions.0.get_mut().push(Box::pin(action));
+    }
+
+    pub(crate) fn has_success_actions(&mut self) -> bool {
+        !self.success_actions.0.get_mut().is_empty()
     }
 
     pub(crate) fn take_success_actions(&mut self) -> Vec<BoxFuture<'static, ()>> {

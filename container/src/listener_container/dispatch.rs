@@ -8,38 +8,74 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
+use corriere_core::client::{Input, Pipeline};
+use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
-use corriere_core::{Delivery, DiscardReason, Error, Release, Session};
+use corriere_core::{Delivery, Destination, DiscardReason, Error, Message, Release, SendOptions, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::future::try_join_all;
-use tracing::Instrument;
+use tracing::{Instrument, Span};
 
 use super::chain::Chain;
 use super::failure::{self, Failure, ReplyError};
 use super::pool::ActiveInvocation;
+use super::settler::{Finished, Settler};
 use super::shared::{Counters, Shared};
 use super::{DeliveryOutcome, DeliveryReport, span};
 use crate::listener::{
     AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply,
 };
 use crate::middleware::Next;
-use corriere_core::panic::{catch_panic, catch_panic_sync};
 
 /// Whether the session is still usable after a delivery.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum SessionState {
     Usable,
-    /// The batch failed and its messages were returned to the broker. The session can still be used.
+    /// The messages were returned to the broker without an outcome, because their batch failed or an earlier
+    /// message must be redelivered first. The session can still be used.
     Requeued,
     Broken,
 }
 
 /// The result of settling a delivery.
-struct Settlement {
-    outcome: DeliveryOutcome,
-    failure: Option<String>,
-    panicked: bool,
-    session_state: SessionState,
+pub(super) struct Settlement {
+    pub(super) outcome: DeliveryOutcome,
+    pub(super) failure: Option<String>,
+    pub(super) panicked: bool,
+    pub(super) session_state: SessionState,
+}
+
+impl Settlement {
+    pub(super) fn success(outcome: DeliveryOutcome) -> Self {
+        Self { outcome, failure: None, panicked: false, session_state: SessionState::Usable }
+    }
+
+    /// Describes a message whose handler succeeded, but whose ack or commit failed with `error`.
+    pub(super) fn rejected(error: &Error) -> Self {
+        // A rollback releases the message.
+        let rolled_back = matches!(error, Error::TransactionRolledBack { .. });
+        Self {
+            outcome: if rolled_back { DeliveryOutcome::Redelivered } else { DeliveryOutcome::Unsettled },
+            failure: Some(format!("the listener returned Ok, but the message could not be settled: {error}")),
+            panicked: false,
+            session_state: if rolled_back { SessionState::Usable } else { SessionState::Broken },
+        }
+    }
+}
+
+/// How far a message has got when the worker is free for the next one.
+enum Progress {
+    Done(Settlement),
+    /// The settler will send the outputs and settle the message.
+    Pipelined(Box<(Input, Option<SendObservation>)>),
+}
+
+/// A reply with its final destination, correlation id and trace context.
+struct PreparedReply {
+    destination: Destination,
+    message: Arc<Message>,
+    options: SendOptions,
+    observation: SendObservation,
 }
 
 /// Marks a worker as busy until the returned guard is dropped.
@@ -70,12 +106,13 @@ impl Drop for BusyGuard<'_> {
     }
 }
 
-/// Invokes the handler and settles `deliveries` according to the result. Only a batch listener has more than one
-/// delivery.
+/// Invokes the handler and settles `deliveries` according to the result, or leaves that to `settler`. Only a batch
+/// listener has more than one delivery.
 pub(super) async fn handle(
     shared: &Arc<Shared>,
     chain: &Chain,
     session: &Session,
+    settler: Option<&Settler>,
     deliveries: &[Delivery],
     busy: BusyGuard<'_>,
 ) -> SessionState {
@@ -85,47 +122,78 @@ pub(super) async fn handle(
     let mut invocation =
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
             .on_thread(busy.thread.clone());
-    let settlement = {
+    let progress = {
+        let pipeline = settler.map(|settler| &settler.pipeline);
         // Pinning the future keeps each wrapper from storing and copying it.
-        let handled = pin!(call_and_settle(shared, chain, session, deliveries, &mut invocation));
+        let handled = pin!(call_and_settle(shared, chain, session, pipeline, deliveries, &mut invocation));
         shared.id.scope(session.run_handler(handled)).instrument(span.clone()).await
     };
-    busy.finished.store(true, Ordering::Release);
-    drop(invocation);
-    span::record(&span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
-    if settlement.outcome == DeliveryOutcome::Redelivered && settlement.session_state == SessionState::Usable
-    {
-        // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
-        shared.pool().await_redelivery(busy.worker);
-        shared.grow();
-    }
-    // Report before marking the worker idle, so that counters and observer are up to date whenever no worker
-    // is busy. The messages of a requeued batch have no outcome yet.
-    if settlement.session_state != SessionState::Requeued {
-        let elapsed = busy.started_at.elapsed();
-        for (index, delivery) in deliveries.iter().enumerate() {
-            let report = DeliveryReport {
-                listener: shared.listener.id,
-                message_id: delivery.headers().message_id.clone(),
-                preserved_id: delivery.headers().preserved_id.clone(),
-                delivery_count: delivery.delivery_count(),
-                outcome: settlement.outcome,
-                panicked: settlement.panicked,
-                failure: settlement.failure.clone(),
-                elapsed,
-            };
-            if index == 0 {
-                failure::log(&report);
-            }
-            notify(shared, &report);
+    let session_state = match (progress, settler) {
+        (Progress::Done(settlement), _) => {
+            busy.finished.store(true, Ordering::Release);
+            drop(invocation);
+            // Report before marking the worker idle, so that counters and observer are up to date whenever no
+            // worker is busy.
+            report(shared, busy.worker, busy.started_at, &span, deliveries, &settlement);
+            settlement.session_state
         }
-    }
+        (Progress::Pipelined(pipelined), Some(settler)) => {
+            let (input, reply) = *pipelined;
+            let activity = ActiveInvocation {
+                delivery: first.clone(),
+                started_at: busy.started_at,
+                finished: Arc::clone(&busy.finished),
+                thread: None,
+            };
+            settler.submit(Finished { invocation, activity, span, reply, input });
+            SessionState::Usable
+        }
+        (Progress::Pipelined(_), None) => unreachable!("only a settler's pipeline creates inputs"),
+    };
     // A blocking handler keeps running after its timeout. It must not join the next message's transaction.
     // Any other session is kept, because closing it would discard the messages of a non-durable subscription.
     if session.is_transacted() && busy.thread.as_deref().is_some_and(ListenerThread::is_running) {
         SessionState::Broken
     } else {
-        settlement.session_state
+        session_state
+    }
+}
+
+/// Reports the outcome of one handler call to its span, the log, the counters and the observer.
+pub(super) fn report(
+    shared: &Arc<Shared>,
+    worker: u64,
+    started_at: Instant,
+    span: &Span,
+    deliveries: &[Delivery],
+    settlement: &Settlement,
+) {
+    span::record(span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
+    if settlement.session_state == SessionState::Requeued {
+        return;
+    }
+    if settlement.outcome == DeliveryOutcome::Redelivered && settlement.session_state == SessionState::Usable
+    {
+        // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
+        shared.pool().await_redelivery(worker);
+        shared.grow();
+    }
+    let elapsed = started_at.elapsed();
+    for (index, delivery) in deliveries.iter().enumerate() {
+        let report = DeliveryReport {
+            listener: shared.listener.id,
+            message_id: delivery.headers().message_id.clone(),
+            preserved_id: delivery.headers().preserved_id.clone(),
+            delivery_count: delivery.delivery_count(),
+            outcome: settlement.outcome,
+            panicked: settlement.panicked,
+            failure: settlement.failure.clone(),
+            elapsed,
+        };
+        if index == 0 {
+            failure::log(&report);
+        }
+        notify(shared, &report);
     }
 }
 
@@ -160,25 +228,50 @@ async fn call_and_settle(
     shared: &Shared,
     chain: &Chain,
     session: &Session,
+    pipeline: Option<&Pipeline>,
     deliveries: &[Delivery],
     invocation: &mut Invocation,
-) -> Settlement {
+) -> Progress {
     if deliveries.len() > 1 {
         invocation.set_deliveries(deliveries.to_vec());
     }
     for delivery in deliveries {
         delivery.attempt_recorded().await;
     }
-    let result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
-        Outcome::Handled { reply: Some(reply) } => {
-            Box::pin(send_reply(shared, session, invocation.delivery(), *reply)).await
-        }
-        Outcome::Handled { reply: None } => Ok(()),
+    let mut result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
+        Outcome::Handled { reply: Some(reply) } => prepare_reply(shared, invocation.delivery(), *reply),
+        Outcome::Handled { reply: None } => Ok(None),
         Outcome::Failed(error) => Err(error),
+    };
+    // A plain ack does not wait for the broker, and has no outputs to keep in order.
+    let is_plain_ack = matches!(result, Ok(None)) && !session.is_transacted();
+    if let Some(pipeline) = pipeline
+        && !is_plain_ack
+    {
+        // Success actions must run between the reply and the ack, or right after the commit.
+        if let Ok(reply) = &mut result
+            && !invocation.has_success_actions()
+            && let Some(input) = hand_over(pipeline, invocation.delivery(), reply.as_deref_mut())
+        {
+            return Progress::Pipelined(Box::new((input, reply.take().map(|reply| reply.observation))));
+        }
+        if let Some(requeued) = Box::pin(wait_for_earlier_messages(shared, pipeline)).await {
+            return Progress::Done(requeued);
+        }
+        if result.is_ok()
+            && let Err(error) = session.settle_alone().await
+        {
+            result = Err(error.into());
+        }
+    }
+    let result = match result {
+        Ok(Some(reply)) => Box::pin(send_reply(session, *reply)).await,
+        Ok(None) => Ok(()),
+        Err(error) => Err(error),
     };
     #[cfg(feature = "sql")]
     let result = invocation.complete_inbox(result).await;
-    match (result, deliveries) {
+    Progress::Done(match (result, deliveries) {
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
@@ -187,7 +280,35 @@ async fn call_and_settle(
         (Err(error), _) => {
             Box::pin(requeue_batch(shared, session, deliveries.len(), Failure::from_error(error))).await
         }
+    })
+}
+
+fn hand_over(pipeline: &Pipeline, delivery: &Delivery, reply: Option<&mut PreparedReply>) -> Option<Input> {
+    pipeline.hand_over(delivery, reply.map(|reply| (&reply.destination, &mut reply.message, &reply.options)))
+}
+
+/// Waits until the worker's earlier messages have an outcome. If one of them must be redelivered, requeues the current
+/// message behind it and returns the result.
+async fn wait_for_earlier_messages(shared: &Shared, pipeline: &Pipeline) -> Option<Settlement> {
+    pipeline.drain().await;
+    if !pipeline.is_overtaken() {
+        return None;
     }
+    Some(match pipeline.requeue_overtaken().await {
+        Ok(()) => Settlement {
+            session_state: SessionState::Requeued,
+            ..Settlement::success(DeliveryOutcome::Redelivered)
+        },
+        Err(error) => {
+            shared.report_error(&error);
+            Settlement {
+                outcome: DeliveryOutcome::Unsettled,
+                failure: Some(format!("the message could not be returned to the broker: {error}")),
+                panicked: false,
+                session_state: SessionState::Broken,
+            }
+        }
+    })
 }
 
 async fn run_success_actions(invocation: &mut Invocation) {
@@ -224,17 +345,10 @@ async fn succeed(
     };
     let Err(error) = settled else {
         run_success_actions(invocation).await;
-        return Settlement { outcome, failure: None, panicked: false, session_state: SessionState::Usable };
+        return Settlement::success(outcome);
     };
     shared.report_error(&error);
-    // A rollback has already released the message.
-    let rolled_back = matches!(error, Error::TransactionRolledBack { .. });
-    Settlement {
-        outcome: if rolled_back { DeliveryOutcome::Redelivered } else { DeliveryOutcome::Unsettled },
-        failure: Some(format!("the listener returned Ok, but the message could not be settled: {error}")),
-        panicked: false,
-        session_state: if rolled_back { SessionState::Usable } else { SessionState::Broken },
-    }
+    Settlement::rejected(&error)
 }
 
 async fn acknowledge(delivery: &Delivery) -> Result<(), Error> {
@@ -259,11 +373,10 @@ async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure:
     Settlement { outcome, failure: Some(failure.text), panicked: failure.panicked, session_state }
 }
 
-/// Redelivers, dead-letters or discards a message after its handler failed. The error's [`Disposition`]
-/// selects the action.
-async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: Failure) -> Settlement {
+/// Returns how to release a failed message, as selected by the error's [`Disposition`].
+pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, DeliveryOutcome) {
     let cause = cause(shared.listener.id, failure.kind, &failure.text);
-    let (release, outcome) = match failure.disposition {
+    match failure.disposition {
         Disposition::Redeliver { delay } => {
             (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
         }
@@ -273,7 +386,12 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
         }
         Disposition::DeadLetter => (Release::DeadLetter { cause }, DeliveryOutcome::DeadLettered),
         Disposition::Discard => (Release::Discard, DeliveryOutcome::Discarded),
-    };
+    }
+}
+
+/// Redelivers, dead-letters or discards a message after its handler failed.
+async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: Failure) -> Settlement {
+    let (release, outcome) = release_for(shared, &failure);
     let (released, outcome) = if !delivery.is_settled() {
         (delivery.release(release).await, outcome)
     } else if session.is_transacted() {
@@ -293,12 +411,12 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
     Settlement { outcome, failure: Some(failure.text), panicked: failure.panicked, session_state }
 }
 
-async fn send_reply(
+/// Addresses a reply. Returns `None` if it has nowhere to go.
+fn prepare_reply(
     shared: &Shared,
-    session: &Session,
     delivery: &Delivery,
     reply: OutgoingReply,
-) -> Result<(), ListenerError> {
+) -> Result<Option<Box<PreparedReply>>, ListenerError> {
     let OutgoingReply { message: mut reply, destination, options } = reply;
     let chosen = destination.map(|destination| destination.resolve(&*shared.settings.destination_resolver));
     let chosen = chosen
@@ -313,14 +431,20 @@ async fn send_reply(
         if !shared.reply_warning_given.swap(true, Ordering::Relaxed) {
             tracing::warn!("dropping reply: the request has no JMSReplyTo and the listener has no `send_to`");
         }
-        return Ok(());
+        return Ok(None);
     };
     let request_id = || request.jms_message_id().map(Into::into);
     let headers = reply.headers_mut();
     headers.correlation_id =
         headers.correlation_id.take().or_else(|| request.correlation_id.clone()).or_else(request_id);
     let observation = SendObservation::start(destination, &mut reply);
-    let sent = session.send(destination, &reply, &options.or(&shared.settings.reply_options)).await;
+    let (destination, options) = (destination.clone(), options.or(&shared.settings.reply_options));
+    Ok(Some(Box::new(PreparedReply { destination, message: Arc::new(reply), options, observation })))
+}
+
+async fn send_reply(session: &Session, reply: PreparedReply) -> Result<(), ListenerError> {
+    let PreparedReply { destination, message, options, observation } = reply;
+    let sent = session.send_owned(&destination, message, &options).await;
     observation.finish(&sent);
     match sent {
         // The requester is no longer waiting, so a retry is pointless. This error does not mark a

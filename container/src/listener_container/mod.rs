@@ -1,7 +1,8 @@
 //! Listener containers, the counterpart of Spring's `DefaultMessageListenerContainer`.
 //!
 //! A [`ListenerContainer`] has one connection and a pool of workers. Each worker has its own session and
-//! consumer. For each delivery, a worker calls the handler, sends the reply and settles the message.
+//! consumer. For each delivery, a worker calls the handler, sends the reply and settles the message. It leaves
+//! the last two steps to its `settler` if they would have to wait for the broker.
 //!
 //! The container acknowledges a message only after the handler has succeeded or has asked for the message to
 //! be discarded. Messages are acknowledged individually, even in `client` and `manual` mode.
@@ -21,6 +22,7 @@ mod observer;
 mod pool;
 mod registry;
 mod settings;
+mod settler;
 mod shared;
 mod span;
 mod status;

@@ -8,8 +8,8 @@ use corriere_core::{Destination, MessageId};
 
 /// Observes a container's delivery outcomes and slow-consumer events.
 pub trait DeliveryObserver: Debug + Send + Sync {
-    /// Called with the outcome of each delivery. The worker does not receive its next message until this
-    /// method returns.
+    /// Called with the outcome of each delivery, which can be after the worker has started later handlers. The
+    /// worker does nothing else until this method returns.
     fn on_delivery(&self, report: &DeliveryReport);
 
     /// Called when a worker stalls: messages are waiting, but the worker's prefetch window is full of

@@ -23,6 +23,8 @@ pub(super) struct Pool {
 struct Entry {
     subscribed: bool,
     invocation: Option<ActiveInvocation>,
+    /// The oldest message whose handler has returned, but whose reply or commit is not confirmed yet.
+    settling: Option<ActiveInvocation>,
     /// Whether the worker released its last message for redelivery. With blocking redelivery, it receives
     /// nothing else until the delay has passed.
     awaits_redelivery: bool,
@@ -32,6 +34,10 @@ struct Entry {
 impl Entry {
     fn is_available(&self) -> bool {
         self.invocation.is_none() && !self.awaits_redelivery
+    }
+
+    fn invocations(&self) -> impl Iterator<Item = &ActiveInvocation> {
+        self.settling.iter().chain(&self.invocation)
     }
 }
 
@@ -74,7 +80,7 @@ impl Pool {
             |predicate: fn(&Entry) -> bool| self.workers.values().filter(|worker| predicate(worker)).count();
         Summary {
             workers: self.workers.len(),
-            busy: count(|worker| worker.invocation.is_some()),
+            busy: count(|worker| worker.invocation.is_some() || worker.settling.is_some()),
             available: count(Entry::is_available),
             subscribed: count(|worker| worker.subscribed),
         }
@@ -121,6 +127,22 @@ impl Pool {
         }
     }
 
+    /// Records that the worker's handler has returned and left its message to the settler.
+    pub(super) fn start_settling(&mut self, id: u64) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            let invocation = worker.invocation.take();
+            if worker.settling.is_none() {
+                worker.settling = invocation;
+            }
+        }
+    }
+
+    pub(super) fn set_settling(&mut self, id: u64, oldest: Option<ActiveInvocation>) {
+        if let Some(worker) = self.workers.get_mut(&id) {
+            worker.settling = oldest;
+        }
+    }
+
     /// Marks the worker as unavailable until its next handler invocation.
     pub(super) fn await_redelivery(&mut self, id: u64) {
         if let Some(worker) = self.workers.get_mut(&id) {
@@ -134,6 +156,10 @@ impl Pool {
 
     pub(super) fn contains(&self, id: u64) -> bool {
         self.workers.contains_key(&id)
+    }
+
+    pub(super) fn has_surplus(&self) -> bool {
+        self.workers.len() > self.concurrency.upper()
     }
 
     /// Removes the worker if the pool exceeds its maximum size. Returns `true` if the worker was removed.
@@ -161,15 +187,16 @@ impl Pool {
         self.workers.len() > bound && self.workers.remove(&id).is_some()
     }
 
-    /// Returns the id of each busy worker and the handler invocation that the worker is running.
+    /// Returns each running handler and each worker's oldest unconfirmed message, with the worker's id.
     pub(super) fn invocations(&self) -> Vec<(u64, ActiveInvocation)> {
-        self.workers.iter().filter_map(|(id, worker)| Some((*id, worker.invocation.clone()?))).collect()
+        let workers = self.workers.iter();
+        workers.flat_map(|(id, worker)| worker.invocations().map(|it| (*id, it.clone()))).collect()
     }
 
-    /// Returns the number of handlers that have been running for at least `threshold`.
+    /// Returns the number of workers that have been handling or settling a message for at least `threshold`.
     pub(super) fn stalled(&self, threshold: Duration) -> usize {
-        let invocations = self.workers.values().filter_map(|worker| worker.invocation.as_ref());
-        invocations.filter(|invocation| invocation.started_at.elapsed() >= threshold).count()
+        let is_stalled = |invocation: &ActiveInvocation| invocation.started_at.elapsed() >= threshold;
+        self.workers.values().filter(|worker| worker.invocations().any(is_stalled)).count()
     }
 
     pub(super) fn tasks(&self) -> Vec<AbortHandle> {

@@ -11,14 +11,17 @@ use corriere_core::provider::{ProviderError, SubscriptionKind};
 use corriere_core::{
     AcknowledgeMode, Consumer, ConsumerOptions, Delivery, Error, RedeliveryOverrides, Session,
 };
+use tokio::sync::watch;
 
 use super::batcher::Batcher;
 use super::chain::Chain;
 use super::dispatch::{self, SessionState};
 use super::pool::Summary;
+use super::settler::Settler;
 use super::shared::Shared;
 use super::{ContainerState, drain};
 use crate::listener::AckMode;
+use crate::middleware::Pause;
 
 /// How long a backlog must persist before another worker is added. The delay avoids starting workers for
 /// short bursts, which usually end before a new worker is ready.
@@ -48,13 +51,14 @@ pub(super) async fn work(shared: Arc<Shared>, id: u64) {
     // The batch size limit outlives a session, because a failed batch can make its session unusable.
     let mut batcher = worker.shared.listener.batch.then(|| Batcher::new(&worker.shared.settings.options));
     loop {
-        tokio::select! {
+        let session = tokio::select! {
             biased;
             () = worker.shared.wait_for_stop() => return,
-            session = worker.session() => match session.pipeline_acks(pin!(worker.receive_loop(session.clone(), &mut batcher))).await {
-                Next::NewSession => {}
-                Next::Exit => return,
-            },
+            session = worker.session() => session,
+        };
+        match worker.use_session(&session, &mut batcher).await {
+            Next::NewSession => {}
+            Next::Exit => return,
         }
     }
 }
@@ -69,15 +73,244 @@ enum Next {
     Exit,
 }
 
-/// The event that ended a worker's wait for a message.
-enum WorkerEvent {
-    Message(Delivery),
-    /// The container's state or concurrency changed, or middleware requested a pause.
-    Changed,
+/// The states of [`ReceiveLoop::run`].
+enum State {
+    /// Chooses the next state from the container's state, the middleware and the pool size.
+    Deciding,
+    /// Receives nothing until the container resumes or, if there is one, the middleware's pause ends.
+    Paused(Option<Pause>),
+    Subscribing,
+    Receiving,
+    Handling(Delivery),
+    /// No message has arrived for the idle timeout.
     Idle,
+    /// The connection or the consumer has failed.
     Failed(Error),
-    /// Application code closed the session or consumer.
-    Closed,
+    Leaving(Next),
+}
+
+/// A worker's use of one session.
+struct ReceiveLoop<'a> {
+    worker: &'a Worker,
+    session: &'a Session,
+    chain: &'a Chain,
+    settler: Option<&'a Settler>,
+    batcher: &'a mut Option<Batcher>,
+    /// The consumer. It must stay open until the settler has no messages, so use `close_consumer`.
+    consumer: Option<ActiveConsumer>,
+    backlog: Backlog,
+    container_state: watch::Receiver<ContainerState>,
+}
+
+/// Waits until the messages of finished handlers have an outcome.
+async fn flush(settler: Option<&Settler>) {
+    if let Some(settler) = settler {
+        settler.pipeline.drain().await;
+    }
+}
+
+async fn close_consumer(consumer: &mut Option<ActiveConsumer>, settler: Option<&Settler>) {
+    flush(settler).await;
+    *consumer = None;
+}
+
+impl ReceiveLoop<'_> {
+    /// Receives messages until an error occurs or the worker must stop.
+    async fn run(&mut self) -> Next {
+        let mut state = State::Deciding;
+        loop {
+            state = match state {
+                State::Deciding => self.decide().await,
+                State::Paused(pause) => self.pause(pause).await,
+                State::Subscribing => self.subscribe().await,
+                State::Receiving => self.receive().await,
+                State::Handling(delivery) => self.handle(delivery).await,
+                State::Idle => self.retire_if_idle(),
+                State::Failed(error) => {
+                    // The worker must not count as subscribed while it waits to reconnect.
+                    close_consumer(&mut self.consumer, self.settler).await;
+                    return self.worker.back_off(self.session, &error).await;
+                }
+                State::Leaving(next) => {
+                    close_consumer(&mut self.consumer, self.settler).await;
+                    return next;
+                }
+            };
+        }
+    }
+
+    async fn decide(&mut self) -> State {
+        let Worker { shared, id } = self.worker;
+        // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
+        tokio::task::coop::consume_budget().await;
+        if let Some(settler) = self.settler {
+            settler.wait_for_room(self.consumer.as_ref().map_or(0, |open| open.consumer.prefetch())).await;
+            if settler.is_broken() {
+                return State::Leaving(Next::NewSession);
+            }
+        }
+        if shared.pool().has_surplus() {
+            // A stopping container waits only for the workers in its pool.
+            flush(self.settler).await;
+            if shared.pool().retire_surplus(*id) {
+                return State::Leaving(Next::Exit);
+            }
+        }
+        let current = *self.container_state.borrow_and_update();
+        let pause = match current {
+            ContainerState::Running => self.chain.pause(&shared.settings.clock),
+            ContainerState::Paused => None,
+            ContainerState::Stopping | ContainerState::Stopped => return State::Leaving(Next::Exit),
+        };
+        let is_paused = current == ContainerState::Paused || pause.is_some();
+        match &self.consumer {
+            // A paused topic listener still subscribes, so that it misses no messages.
+            None if !is_paused || !shared.settings.can_release_prefetch() => State::Subscribing,
+            Some(open) if !is_paused && self.worker.has_surplus(&open.consumer) => State::Subscribing,
+            Some(_) if !is_paused => State::Receiving,
+            _ => State::Paused(pause),
+        }
+    }
+
+    async fn pause(&mut self, pause: Option<Pause>) -> State {
+        let (settings, settler) = (&self.worker.shared.settings, self.settler);
+        flush(settler).await;
+        // Release prefetched queue messages to other consumers, unless the listener is only throttled. A topic
+        // subscription must stay open.
+        let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
+        if !is_throttled && settings.can_release_prefetch() {
+            close_consumer(&mut self.consumer, settler).await;
+        }
+        // Flush batched acks, so that they are not delayed for the whole pause.
+        if matches!(self.session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk)
+            && let Some(open) = &self.consumer
+            && let Err(error) = open.consumer.acknowledge().await
+        {
+            return State::Failed(error);
+        }
+        let end_of_pause = async {
+            match pause {
+                Some(pause) => settings.clock.sleep_until(pause.until).await,
+                None => pending().await,
+            }
+        };
+        tokio::select! {
+            _ = self.container_state.changed() => State::Deciding,
+            () = end_of_pause => State::Deciding,
+            error = connection_loss(self.session), if !settings.can_release_prefetch() => State::Failed(error),
+        }
+    }
+
+    /// Opens a consumer. If there already is one, it is closed first, which returns its buffered messages.
+    async fn subscribe(&mut self) -> State {
+        close_consumer(&mut self.consumer, self.settler).await;
+        match self.worker.open_consumer(self.session).await {
+            Ok(opened) => self.consumer = Some(opened),
+            Err(error) => return State::Failed(error),
+        }
+        // The container's state may have changed during the wait.
+        State::Deciding
+    }
+
+    async fn receive(&mut self) -> State {
+        let Some(open) = &self.consumer else { return State::Subscribing };
+        if let Some(delivery) = open.consumer.try_receive_unacked() {
+            return State::Handling(delivery);
+        }
+        // Another worker can cause a pause during this wait, and the settler can give up the session. The check
+        // needs no waker, because it only has to run before an arriving message is taken.
+        let (chain, settler, clock) = (self.chain, self.settler, &self.worker.shared.settings.clock);
+        let interrupted = poll_fn(|_| {
+            let is_interrupted = chain.pause(clock).is_some() || settler.is_some_and(Settler::is_broken);
+            if is_interrupted { Poll::Ready(()) } else { Poll::Pending }
+        });
+        tokio::select! {
+            biased;
+            _ = self.container_state.changed() => State::Deciding,
+            () = interrupted => State::Deciding,
+            received = open.consumer.receive_unacked() => match received {
+                Ok(Some(delivery)) => State::Handling(delivery),
+                // Application code closed the session or consumer.
+                Ok(None) | Err(Error::IllegalState { .. }) => State::Leaving(Next::NewSession),
+                Err(error) => State::Failed(error),
+            },
+            () = self.worker.idle() => State::Idle,
+        }
+    }
+
+    fn retire_if_idle(&self) -> State {
+        let Worker { shared, id } = self.worker;
+        let is_settling = self.settler.is_some_and(|settler| !settler.pipeline.is_empty());
+        let keep_last_idle = self.consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog);
+        if !is_settling && shared.update(|pool| pool.retire_idle(*id, keep_last_idle)) {
+            return State::Leaving(Next::Exit);
+        }
+        State::Deciding
+    }
+
+    async fn handle(&mut self, delivery: Delivery) -> State {
+        if let Some(settler) = self.settler {
+            settler.pipeline.begin(delivery.headers().redelivered());
+        }
+        let delivery = delivery.with_pipelined_ack();
+        self.worker.shared.connector.on_received();
+        let mut batch;
+        let deliveries = if let (Some(batcher), Some(open)) = (&*self.batcher, &self.consumer) {
+            batch = vec![delivery];
+            tokio::select! {
+                () = batcher.fill(&mut batch, &open.consumer) => {}
+                _ = self.container_state.changed() => {}
+            }
+            batch.as_slice()
+        } else {
+            std::slice::from_ref(&delivery)
+        };
+        let session_state = self.dispatch(deliveries).await;
+        if let Some(batcher) = self.batcher {
+            batcher.record(deliveries.len(), session_state != SessionState::Usable);
+        }
+        if session_state == SessionState::Broken {
+            return State::Leaving(Next::NewSession);
+        }
+        if self.settler.is_some_and(|settler| settler.pipeline.should_yield()) {
+            tokio::task::yield_now().await;
+        }
+        State::Deciding
+    }
+
+    async fn dispatch(&mut self, deliveries: &[Delivery]) -> SessionState {
+        let Some(delivery) = deliveries.first() else { return SessionState::Usable };
+        let (worker, settler, consumer) = (self.worker, self.settler, &mut self.consumer);
+        let shared = &worker.shared;
+        let busy = dispatch::begin(shared, worker.id, delivery);
+        let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
+        if self.backlog.is_sustained(has_buffered, busy.started_at)
+            || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
+        {
+            shared.grow();
+        }
+        if delivery.message().group_id().is_some() && self.backlog.has_new_workers(shared.pool().summary()) {
+            // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
+            close_consumer(consumer, settler).await;
+        }
+        let mut handled = pin!(dispatch::handle(shared, self.chain, self.session, settler, deliveries, busy));
+        // Prefetched messages are stuck behind a slow handler. Closing the consumer releases them to other
+        // workers, and the session can still settle the current message.
+        if let Some(open) = consumer {
+            // Most handlers finish at once, so the large future is created only when this one is polled.
+            let should_release = async {
+                Box::pin(worker.wait_to_release_prefetch(&open.consumer)).await;
+                flush(settler).await;
+            };
+            tokio::select! {
+                biased;
+                session_state = &mut handled => return session_state,
+                () = should_release => {}
+            }
+            *consumer = None;
+        }
+        handled.await
+    }
 }
 
 impl Worker {
@@ -99,159 +332,25 @@ impl Worker {
     }
 
     /// Receives messages on `session` until an error occurs or the worker must stop.
-    async fn receive_loop(&self, session: Session, batcher: &mut Option<Batcher>) -> Next {
-        let (chain, clock) = (self.shared.chain(), &self.shared.settings.clock);
-        let mut consumer: Option<ActiveConsumer> = None;
-        let mut backlog = Backlog::default();
-        let mut state = self.shared.state.subscribe();
-        loop {
-            // Handling a buffered message may never suspend, so a backlog could otherwise starve other tasks.
-            tokio::task::coop::consume_budget().await;
-            if self.shared.pool().retire_surplus(self.id) {
-                return Next::Exit;
-            }
-            let current = *state.borrow_and_update();
-            let pause = chain.pause(clock).filter(|_| current == ContainerState::Running);
-            match current {
-                ContainerState::Running if pause.is_none() => {}
-                // A paused topic listener still subscribes, so that it misses no messages.
-                ContainerState::Running | ContainerState::Paused
-                    if consumer.is_none() && !self.shared.settings.can_release_prefetch() => {}
-                ContainerState::Running | ContainerState::Paused => {
-                    // Release prefetched queue messages to other consumers, unless the listener is only
-                    // throttled. A topic subscription must stay open.
-                    let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
-                    if !is_throttled && self.shared.settings.can_release_prefetch() {
-                        consumer = None;
-                    }
-                    // Flush batched acks, so that they are not delayed for the whole pause.
-                    let batches_acks =
-                        matches!(session.mode(), AcknowledgeMode::Auto | AcknowledgeMode::DupsOk);
-                    if let Some(open) = consumer.as_ref().filter(|_| batches_acks)
-                        && let Err(error) = open.consumer.acknowledge().await
-                    {
-                        // The worker must not count as subscribed while it waits to reconnect.
-                        drop(consumer);
-                        return self.back_off(&session, &error).await;
-                    }
-                    let end_of_pause = async {
-                        match pause {
-                            Some(pause) => clock.sleep_until(pause.until).await,
-                            None => pending().await,
-                        }
-                    };
-                    tokio::select! {
-                        _ = state.changed() => {}
-                        () = end_of_pause => {}
-                        error = connection_loss(&session), if !self.shared.settings.can_release_prefetch() => {
-                            drop(consumer);
-                            return self.back_off(&session, &error).await;
-                        }
-                    }
-                    continue;
-                }
-                ContainerState::Stopping | ContainerState::Stopped => return Next::Exit,
-            }
-            consumer.take_if(|open| self.has_surplus(&open.consumer));
-            let Some(open) = &consumer else {
-                match self.open_consumer(&session).await {
-                    Ok(opened) => consumer = Some(opened),
-                    Err(error) => return self.back_off(&session, &error).await,
-                }
-                // The container's state may have changed during the wait.
-                continue;
-            };
-            // Another worker can cause a pause during this wait. The check needs no waker, because it only has to
-            // run before an arriving message is taken.
-            let paused =
-                poll_fn(|_| if chain.pause(clock).is_some() { Poll::Ready(()) } else { Poll::Pending });
-            let event = if let Some(delivery) = open.consumer.try_receive_unacked() {
-                WorkerEvent::Message(delivery)
-            } else {
-                tokio::select! {
-                    biased;
-                    _ = state.changed() => WorkerEvent::Changed,
-                    () = paused => WorkerEvent::Changed,
-                    received = open.consumer.receive_unacked() => match received {
-                        Ok(Some(delivery)) => WorkerEvent::Message(delivery),
-                        Ok(None) | Err(Error::IllegalState { .. }) => WorkerEvent::Closed,
-                        Err(error) => WorkerEvent::Failed(error),
-                    },
-                    () = self.idle() => WorkerEvent::Idle,
-                }
-            };
-            match event {
-                WorkerEvent::Message(delivery) => {
-                    let delivery = delivery.with_pipelined_ack();
-                    self.shared.connector.on_received();
-                    let mut batch;
-                    let deliveries = if let Some(batcher) = batcher {
-                        batch = vec![delivery];
-                        tokio::select! {
-                            () = batcher.fill(&mut batch, &open.consumer) => {}
-                            _ = state.changed() => {}
-                        }
-                        batch.as_slice()
-                    } else {
-                        std::slice::from_ref(&delivery)
-                    };
-                    let session_state =
-                        self.handle(&chain, &session, &mut consumer, &mut backlog, deliveries).await;
-                    if let Some(batcher) = batcher {
-                        batcher.record(deliveries.len(), session_state != SessionState::Usable);
-                    }
-                    if session_state == SessionState::Broken {
-                        return Next::NewSession;
-                    }
-                }
-                WorkerEvent::Idle => {
-                    let keep_last_idle = open.cannot_detect_backlog();
-                    if self.shared.update(|pool| pool.retire_idle(self.id, keep_last_idle)) {
-                        return Next::Exit;
-                    }
-                }
-                WorkerEvent::Changed => {}
-                WorkerEvent::Closed => return Next::NewSession,
-                WorkerEvent::Failed(error) => {
-                    drop(consumer);
-                    return self.back_off(&session, &error).await;
-                }
-            }
+    async fn use_session(&self, session: &Session, batcher: &mut Option<Batcher>) -> Next {
+        let chain = self.shared.chain();
+        let settler = Settler::new(&self.shared, &chain, self.id, session);
+        let mut receive_loop = ReceiveLoop {
+            worker: self,
+            session,
+            chain: &chain,
+            settler: settler.as_ref(),
+            batcher,
+            consumer: None,
+            backlog: Backlog::default(),
+            container_state: self.shared.state.subscribe(),
+        };
+        let receiving = pin!(receive_loop.run());
+        let receiving = pin!(session.pipeline_acks(receiving));
+        match &settler {
+            Some(settler) => settler.run_with(receiving).await,
+            None => receiving.await,
         }
-    }
-
-    async fn handle(
-        &self,
-        chain: &Chain,
-        session: &Session,
-        consumer: &mut Option<ActiveConsumer>,
-        backlog: &mut Backlog,
-        deliveries: &[Delivery],
-    ) -> SessionState {
-        let Some(delivery) = deliveries.first() else { return SessionState::Usable };
-        let busy = dispatch::begin(&self.shared, self.id, delivery);
-        let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
-        if backlog.is_sustained(has_buffered, busy.started_at)
-            || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
-        {
-            self.shared.grow();
-        }
-        if delivery.message().group_id().is_some() && backlog.has_new_workers(self.shared.pool().summary()) {
-            // Groups stay with their consumer, so new workers would get none. Closing it redistributes them.
-            *consumer = None;
-        }
-        let mut handled = pin!(dispatch::handle(&self.shared, chain, session, deliveries, busy));
-        // Prefetched messages are stuck behind a slow handler. Closing the consumer releases them to other
-        // workers, and the session can still settle the current message.
-        if let Some(open) = consumer {
-            tokio::select! {
-                biased;
-                session_state = &mut handled => return session_state,
-                // Most handlers finish at once, so this large future is created only when it is polled.
-                () = async { Box::pin(self.wait_to_release_prefetch(&open.consumer)).await } => *consumer = None,
-            }
-        }
-        handled.await
     }
 
     /// Waits until this busy worker should return its prefetched messages to the broker, for example because

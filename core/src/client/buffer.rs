@@ -206,11 +206,15 @@ impl Buffer {
         state.queue.len() == 1
     }
 
-    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty and `Err` if it is closed.
-    pub(super) fn pop(&self) -> Result<Option<Dispatch>, CloseReason> {
+    /// Removes the next delivery. Returns `Ok(None)` if the buffer is empty, or if the next delivery is a
+    /// redelivery and `takes_redelivery` is not set. Returns `Err` if the buffer is closed.
+    pub(super) fn pop(&self, takes_redelivery: bool) -> Result<Option<Dispatch>, CloseReason> {
         let mut state = self.state.lock();
         if let Some(reason) = &state.close_reason {
             return Err(reason.clone());
+        }
+        if !takes_redelivery && state.queue.front().is_some_and(|next| next.delivery_count > 1) {
+            return Ok(None);
         }
         let dispatch = state.queue.pop_front();
         self.len.store(state.queue.len(), Ordering::Release);

@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use tokio::task::yield_now;
 
+use super::session::HeldSends;
 use super::{AcknowledgeMode, Session};
 use crate::discard::DiscardReason;
 use crate::error::Error;
@@ -154,6 +155,7 @@ impl Delivery {
         if self.session.is_transacted() {
             return Ok(());
         }
+        session.take_turn("acknowledge", HeldSends::Submit).await?;
         match self.ack_style {
             AckStyle::Pipelined => self.acknowledge_pipelined().await,
             AckStyle::Session if session.mode() == AcknowledgeMode::Client => {
@@ -188,6 +190,7 @@ impl Delivery {
         if self.session.is_transacted() {
             return reject("the session is transacted; commit instead");
         }
+        session.take_turn(OPERATION, HeldSends::Submit).await?;
         let Some(receipt) = session.settle_one(self.subscription, self.number, self.ack_kind()) else {
             return reject("the message is already settled; call this method instead of `acknowledge`");
         };
@@ -209,12 +212,8 @@ impl Delivery {
     pub async fn release(&self, release: Release) -> Result<(), Error> {
         let session = self.session.inner();
         session.check_usable("release")?;
-        if matches!(release, Release::Discard)
-            && !self.is_settled()
-            && let Some(destination) = &self.headers().destination
-        {
-            DiscardReason::Application.record(destination, 1);
-        }
+        session.take_turn("release", HeldSends::Discard).await?;
+        self.record_discard(&release);
         if session.mode() == AcknowledgeMode::Transacted {
             session.rollback_and_release(self.subscription, self.number, release.into()).await
         } else {
@@ -255,6 +254,20 @@ impl Delivery {
             return Ok(());
         }
         self.settle(self.ack_kind()).await
+    }
+
+    pub(super) fn record_discard(&self, release: &Release) {
+        if matches!(release, Release::Discard)
+            && !self.is_settled()
+            && let Some(destination) = &self.headers().destination
+        {
+            DiscardReason::Application.record(destination, 1);
+        }
+    }
+
+    /// Returns the consumer's subscription and the delivery number.
+    pub(super) fn position(&self) -> (SubscriptionId, u64) {
+        (self.subscription, self.number)
     }
 
     fn ack_kind(&self) -> AckKind {

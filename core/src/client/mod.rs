@@ -31,7 +31,9 @@ pub use handler::{with_session, with_session_sync};
 pub use listener::ListenerFailure;
 pub use names::validate_name;
 pub use producer::{Producer, SendOptions, set_send_headers};
-pub use session::{AcknowledgeMode, ConsumerOptions, SendCapture, Session, XaSession};
+pub use session::{
+    AcknowledgeMode, ConsumerOptions, Input, Pipeline, Rejection, SendCapture, Session, Step, XaSession,
+};
 pub use slow_consumer::SlowConsumer;
 pub use temporary::TemporaryDestination;
 

@@ -116,4 +116,8 @@ pub enum CauseKind {
     /// The message is redelivered after the delay that the consumer requested, which defaults to the initial
     /// redelivery delay. The failure does not count towards the redelivery limit.
     Resource,
+    /// The application may have processed the message, but an earlier message must be redelivered first.
+    ///
+    /// The message is flagged as redelivered. The failure does not count towards the redelivery limit.
+    Overtaken,
 }

@@ -356,7 +356,8 @@ pub struct SendMessage {
     /// The transaction that the send belongs to, if any.
     pub transaction: Option<TransactionId>,
     /// Maximum time that the send may block while the broker is at its memory limit, or `None` for the
-    /// provider's default.
+    /// provider's default. If a transacted send has a timeout of zero, its rejection is reported only by its
+    /// receipt or by the commit.
     pub timeout: Option<Duration>,
 }
 

@@ -96,6 +96,10 @@ impl<D> SendBuilder<'_, D> {
             .map(|message| self.prepare(message).map(Arc::new))
             .collect::<Result<_, _>>()?;
         let lease = self.template.sessions.lease(Purpose::Send, self.template.propagation).await?;
+        // The first poll of each send must submit it, so no send may have to wait for a listener's earlier messages.
+        if !messages.is_empty() {
+            lease.session().settle_alone().await?;
+        }
         let is_atomic = lease.session().is_transacted();
         let mut confirmed = vec![None; messages.len()];
         let mut messages = messages.into_iter();

@@ -325,9 +325,6 @@ fn summarize(acks: &[String]) -> String {
         [] => "none".to_owned(),
         _ if each(&|number| vec![format!("STANDARD {number}")]) => "STANDARD each".to_owned(),
         _ if each(&|number| vec![format!("INDIVIDUAL {number}")]) => "INDIVIDUAL each".to_owned(),
-        _ if each(&|number| vec![format!("STANDARD {number}"), "commit".to_owned()]) => {
-            "STANDARD and commit each".to_owned()
-        }
         _ => acks.join(", "),
     }
 }

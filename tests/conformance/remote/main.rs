@@ -26,6 +26,7 @@ mod failover;
 mod histories;
 mod network_failure;
 mod peer;
+mod pipeline;
 mod prefetch;
 mod properties;
 mod pull;

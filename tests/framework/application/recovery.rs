@@ -334,3 +334,57 @@ async fn non_persistent_messages_are_lost_on_restart(app: TestApp) {
     assert_eq!(app.take_one::<String>("work").await, "kept");
     app.is_empty("work");
 }
+
+/// Forwards each number. Signals the probe at each multiple of 50, and never returns for 170.
+#[jms_listener(queue = "work", send_to = "results")]
+async fn forwards_numbers(number: u32, delivery: Delivery, watch: Bean<DeliveryProbe>) -> u32 {
+    if number.is_multiple_of(50) && !delivery.headers().redelivered() {
+        watch.started.notify_one();
+    }
+    if number == 170 {
+        watch.record_and_wait("deadly", &delivery).await;
+    }
+    number
+}
+
+#[corriere::test]
+async fn transacted_pipeline_is_exactly_once_and_in_order_across_crashes(app: TestApp) {
+    let results = crash_while_forwarding(app, "transacted").await;
+    assert_eq!(results, (1..=200).filter(|number| *number != 170).collect::<Vec<_>>());
+}
+
+#[corriere::test]
+async fn forwarding_pipeline_loses_nothing_across_crashes(app: TestApp) {
+    let mut seen = std::collections::HashSet::new();
+    let mut results = crash_while_forwarding(app, "auto").await;
+    results.retain(|number| seen.insert(*number));
+    assert_eq!(results, (1..=200).filter(|number| *number != 170).collect::<Vec<_>>());
+}
+
+/// Forwards the numbers 1 to 200, and crashes whenever the handler signals. Every delivery of 170 ends in a crash,
+/// so it must be dead-lettered. Returns the forwarded numbers.
+async fn crash_while_forwarding(app: TestApp, ack: &str) -> Vec<u32> {
+    let watch = DeliveryProbe::closed();
+    let app = app.set("listeners.forwards_numbers.ack", ack).bean(watch.clone());
+    let mut app = app.listeners([forwards_numbers::DEF]).start().await;
+    pause(&app, "forwards_numbers").await;
+    app.template().to("work").convert_and_send_batch(&(1..=200).collect::<Vec<u32>>()).await.unwrap();
+    app.application().container("forwards_numbers").unwrap().resume().unwrap();
+    let work = Destination::queue("work").unwrap();
+    loop {
+        let is_done = || app.broker().counts(&work).is_none_or(|counts| counts.pending == 0);
+        tokio::select! {
+            () = watch.wait_for_start() => {}
+            () = wait_until("the queue is empty", is_done) => break,
+        }
+        app = app.crash().await;
+    }
+    app.idle().await;
+    assert_eq!(app.dead_letters("work").await.len(), 1);
+    let count = app.broker().counts(&Destination::queue("results").unwrap()).unwrap().pending;
+    let mut results = Vec::new();
+    for _ in 0..count {
+        results.push(app.take_message("results").await.as_text().unwrap().unwrap().parse().unwrap());
+    }
+    results
+}

@@ -16,6 +16,7 @@ mod header_names;
 mod in_progress;
 mod middleware;
 mod observability;
+mod pipeline;
 mod prefetch;
 mod reconnect;
 mod replies;

@@ -9,6 +9,7 @@
 
 mod destinations;
 mod frame_counter;
+mod pipelines;
 
 use std::alloc::System;
 use std::sync::Arc;

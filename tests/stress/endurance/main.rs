@@ -9,4 +9,5 @@ mod cancellation;
 mod contention;
 mod large_transaction;
 mod many_consumers;
+mod pipelines;
 mod support;

@@ -10,6 +10,7 @@
 //! | `MessageAck` POISON | Dead-letters the range, as in standard OpenWire. `poison_cause` holds a `RedeliveryRequest` without a delay. |
 //! | `MessageAck` POISON with `corriere.Undeliverable` | [`AckKind::Undeliverable`]: the consumer cannot decode the message. The delivery count is unchanged. |
 //! | `MessageDispatch.command_id` | The delivery's [`epoch`](corriere_core::provider::Dispatch::epoch). The field is otherwise unused, because dispatches have no response. |
+//! | `Message.droppable` in a transaction | The broker rejects the send instead of blocking it, and reports that only when the client commits. |
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |
@@ -73,10 +74,11 @@ pub struct RedeliveryRequest {
     pub cause: Cause,
 }
 
-const CLASSES: [(CauseKind, &str); 3] = [
+const CLASSES: [(CauseKind, &str); 4] = [
     (CauseKind::Failure, "corriere.Failure"),
     (CauseKind::Conversion, "corriere.Conversion"),
     (CauseKind::Resource, "corriere.Resource"),
+    (CauseKind::Overtaken, "corriere.Overtaken"),
 ];
 
 impl RedeliveryRequest {

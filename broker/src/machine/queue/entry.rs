@@ -251,6 +251,10 @@ impl Entry {
             CauseKind::Failure => true,
             CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
             CauseKind::Resource => false,
+            CauseKind::Overtaken => {
+                self.flag_redelivered();
+                false
+            }
         };
         if is_counted {
             self.count_failure();

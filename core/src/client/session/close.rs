@@ -20,6 +20,7 @@ impl SessionInner {
     pub(in crate::client) async fn close(&self) -> Result<(), Error> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
+        self.drain_pipeline().await;
         if self.phase.swap(CLOSED, Ordering::AcqRel) == CLOSED {
             return Ok(());
         }

@@ -5,6 +5,7 @@ mod ack_policy;
 mod adaptive_prefetch;
 mod capture;
 mod close;
+mod pipeline;
 mod send;
 mod settlement;
 mod shared;
@@ -17,6 +18,8 @@ use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
+pub(super) use self::pipeline::HeldSends;
+use self::pipeline::{PipelineSignal, PipelineState};
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
 use super::connection::ConnectionInner;
@@ -32,6 +35,7 @@ use parking_lot::Mutex;
 
 pub use crate::provider::AcknowledgeMode;
 pub use capture::SendCapture;
+pub use pipeline::{Input, Pipeline, Rejection, Step};
 pub use subscribe::ConsumerOptions;
 pub use xa::XaSession;
 
@@ -56,6 +60,7 @@ pub(super) struct SessionInner {
     is_listener_running: AtomicBool,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
+    pipeline: PipelineSignal,
     state: Mutex<SessionState>,
 }
 
@@ -80,6 +85,7 @@ struct SessionState {
     async_producers: BTreeMap<Destination, AsyncProducer>,
     /// The buffered sends, while a [`SendCapture`] exists.
     captured: Option<Vec<Arc<Message>>>,
+    pipeline: PipelineState,
 }
 
 impl Session {
@@ -94,6 +100,7 @@ impl Session {
                 redelivery_requests: AtomicU64::new(0),
                 is_listener_running: AtomicBool::new(false),
                 listener_lock: Arc::default(),
+                pipeline: PipelineSignal::default(),
                 state: Mutex::default(),
             }),
         }
@@ -194,6 +201,7 @@ impl Session {
     pub async fn acknowledge(&self) -> Result<(), Error> {
         self.inner.check_usable("acknowledge")?;
         self.inner.check_not_capturing("acknowledge")?;
+        self.inner.take_turn("acknowledge", HeldSends::Submit).await?;
         confirm_all(match self.inner.mode {
             AcknowledgeMode::Client | AcknowledgeMode::Individual => {
                 self.inner.settle_all(&AckKind::Standard, None)
@@ -220,6 +228,7 @@ impl Session {
                 reason: "the session is transacted; roll back instead".to_owned(),
             });
         }
+        self.inner.take_turn("recover", HeldSends::Discard).await?;
         let mut receipts = self.inner.flush_acks();
         let cause = Cause::failure("the session was recovered");
         receipts.extend(self.inner.settle_all(&AckKind::Redelivered { delay: None, cause }, None));
@@ -244,13 +253,9 @@ impl Session {
     /// Returns [`Error::IllegalState`] if the session is closed.
     pub async fn requeue(&self) -> Result<(), Error> {
         self.inner.check_usable("requeue")?;
+        self.inner.take_turn("requeue", HeldSends::Discard).await?;
         let cause = Cause { kind: CauseKind::Resource, ..Cause::failure("the session requeued the message") };
-        let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
-        let receipts = self.inner.settle_all(&kind, None);
-        if self.is_transacted() {
-            self.inner.rollback(cause).await?;
-        }
-        confirm_all(receipts).await
+        self.inner.requeue(cause).await
     }
 
     /// Commits all sends and receives since the last commit or rollback.
@@ -266,6 +271,12 @@ impl Session {
     pub async fn commit(&self) -> Result<(), Error> {
         self.inner.check_transacted("commit")?;
         self.inner.check_not_capturing("commit")?;
+        // If a held send is rejected, the transaction is rollback-only and the commit reports that.
+        if let Err(error) = self.inner.take_turn("commit", HeldSends::Submit).await
+            && self.inner.state.lock().rollback_only.is_none()
+        {
+            return Err(error);
+        }
         self.inner.commit().await
     }
 
@@ -276,6 +287,7 @@ impl Session {
     /// Returns [`Error::IllegalState`] if the session is closed or not transacted.
     pub async fn rollback(&self) -> Result<(), Error> {
         self.inner.check_transacted("rollback")?;
+        self.inner.take_turn("rollback", HeldSends::Discard).await?;
         let cause = Cause::failure("the transaction was rolled back");
         self.inner.rollback(cause).await
     }
@@ -309,6 +321,16 @@ pub(super) async fn confirm_all(receipts: Vec<Receipt>) -> Result<(), Error> {
 impl SessionInner {
     pub(super) fn connection(&self) -> &Arc<ConnectionInner> {
         &self.connection
+    }
+
+    /// Releases all unsettled messages for immediate redelivery, and rolls back the transaction, if any.
+    async fn requeue(&self, cause: Cause) -> Result<(), Error> {
+        let kind = AckKind::Redelivered { delay: Some(Duration::ZERO), cause: cause.clone() };
+        let receipts = self.settle_all(&kind, None);
+        if self.mode == AcknowledgeMode::Transacted {
+            self.rollback(cause).await?;
+        }
+        confirm_all(receipts).await
     }
 
     pub(super) fn mode(&self) -> AcknowledgeMode {

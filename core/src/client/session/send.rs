@@ -8,7 +8,8 @@ use tokio::task::coop::consume_budget;
 use super::super::SendOptions;
 use super::super::handler::is_in_handler;
 use super::super::producer::{ProducerIdentity, set_send_headers};
-use super::{AcknowledgeMode, SessionInner, SessionState};
+use super::pipeline::is_handling_rejection;
+use super::{AcknowledgeMode, HeldSends, SessionInner, SessionState};
 use crate::destination::Destination;
 use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
@@ -47,7 +48,7 @@ impl SessionInner {
         (Arc::new(ProducerIdentity::new(producer, name)), receipt)
     }
 
-    fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
+    pub(super) fn anonymous_producer(&self, state: &mut SessionState) -> Arc<ProducerIdentity> {
         // The receipt can be ignored: if opening the producer fails, so does the send.
         Arc::clone(state.anonymous_producer.get_or_insert_with(|| self.open_producer(None).0))
     }
@@ -104,9 +105,19 @@ impl SessionInner {
         &self,
         producer: Option<&Arc<ProducerIdentity>>,
         destination: &Destination,
-        message: Arc<Message>,
+        mut message: Arc<Message>,
         options: &SendOptions,
     ) -> Result<MessageId, Error> {
+        if self.has_pipeline() && !is_handling_rejection() {
+            // The application can close its own producer before a held send is submitted.
+            if producer.is_none()
+                && let Some(id) = self.try_hold(destination, &mut message, options)
+            {
+                consume_budget().await;
+                return Ok(id);
+            }
+            self.take_turn("send", HeldSends::Submit).await?;
+        }
         let (id, receipt, completion) = self.submit_send(producer, destination, message, options)?;
         match completion {
             Completion::Plain => drop(receipt.await?),
@@ -115,7 +126,7 @@ impl SessionInner {
                 producer.window.open(bytes);
             }
             Completion::Transacted(transaction) => {
-                let mut guard = SendGuard { session: self, destination, transaction: Some(transaction) };
+                let mut guard = self.guard_sends(transaction, Some(destination));
                 let outcome = receipt.await;
                 // Cancellation at this point also marks the transaction rollback-only.
                 consume_budget().await;
@@ -125,13 +136,21 @@ impl SessionInner {
                     Err(error) => guard.mark_rollback_only(error),
                     Ok(_) => {}
                 }
-                guard.transaction = None;
+                guard.disarm();
                 return Ok(outcome.map(|_| id)?);
             }
         }
         // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
         consume_budget().await;
         Ok(id)
+    }
+
+    pub(super) fn guard_sends<'a>(
+        &'a self,
+        transaction: TransactionId,
+        destination: Option<&'a Destination>,
+    ) -> SendGuard<'a> {
+        SendGuard { session: self, destination, transaction: Some(transaction) }
     }
 
     /// Assigns the message's sequence number and submits the send command. Both steps run under one lock, so
@@ -169,9 +188,17 @@ impl SessionInner {
             options,
             self.connection.clock().now(),
         );
-        if let Some(captured) = &mut state.captured {
+        if self.has_pipeline() && is_handling_rejection() {
+            // The rejected message's transaction has been rolled back, and the open one belongs to another handler.
+            if self.mode == AcknowledgeMode::Transacted {
+                return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
+            }
+        } else if let Some(captured) = &mut state.captured {
             captured.push(message);
             return Ok((id, Receipt::ready(Ok(Confirmation::Done)), Completion::Plain));
+        }
+        if state.anonymous_producer.as_ref().is_some_and(|anonymous| anonymous.id() == producer) {
+            state.pipeline.last_sequence = id.sequence;
         }
         let transaction = (self.mode == AcknowledgeMode::Transacted).then(|| self.transaction(state));
         let mut timeout = options.timeout.or(self.connection.factory().send_timeout());
@@ -195,7 +222,7 @@ impl SessionInner {
     }
 }
 
-fn needs_scheduler(message: &Message) -> bool {
+pub(super) fn needs_scheduler(message: &Message) -> bool {
     let is_immediate =
         |schedule: Option<Schedule>| schedule.is_none_or(|it| it.has_elapsed(message.headers().timestamp));
     !Schedule::of(message).is_ok_and(is_immediate) || SchedulerRequest::of(message).is_some()
@@ -210,27 +237,35 @@ enum Completion {
     Transacted(TransactionId),
 }
 
-/// RAII guard that marks the transaction as rollback-only if a send fails or is cancelled. Clearing
-/// `transaction` disarms the guard.
-struct SendGuard<'a> {
+/// RAII guard that marks the transaction as rollback-only if a send fails or is cancelled.
+pub(super) struct SendGuard<'a> {
     session: &'a SessionInner,
-    destination: &'a Destination,
+    /// The destination, if the guard covers a single send.
+    destination: Option<&'a Destination>,
     transaction: Option<TransactionId>,
 }
 
 impl SendGuard<'_> {
-    fn mark_rollback_only(&self, reason: impl Display) {
+    pub(super) fn mark_rollback_only(&self, reason: impl Display) {
         let mut state = self.session.state.lock();
         if state.transaction == self.transaction {
             state.rollback_only.get_or_insert_with(|| reason.to_string());
         }
     }
+
+    pub(super) fn disarm(&mut self) {
+        self.transaction = None;
+    }
 }
 
 impl Drop for SendGuard<'_> {
     fn drop(&mut self) {
-        if self.transaction.is_some() {
-            self.mark_rollback_only(format_args!("a send to {} was dropped", self.destination));
+        if self.transaction.is_none() {
+            return;
+        }
+        match self.destination {
+            Some(destination) => self.mark_rollback_only(format_args!("a send to {destination} was dropped")),
+            None => self.mark_rollback_only("a send was dropped"),
         }
     }
 }

@@ -77,6 +77,11 @@ impl DeliveryTracker {
         self.is_open && self.batching().flush_point != FlushPoint::Suspension
     }
 
+    /// Returns `false` once the application or the broker has closed the consumer.
+    pub(super) fn is_receiving(&self) -> bool {
+        self.buffer.close_reason().is_none()
+    }
+
     /// Returns `true` if the prefetch buffer is empty.
     pub(super) fn is_idle(&self) -> bool {
         self.buffer.len() == 0
@@ -88,6 +93,13 @@ impl DeliveryTracker {
     pub(super) fn on_acknowledged(&mut self, number: u64) {
         if number == self.last_delivered {
             (self.unreported, self.unreported_bytes) = (0, 0);
+        }
+    }
+
+    /// Makes a waiting receive look at the buffered messages again.
+    pub(super) fn wake_receivers(&self) {
+        if !self.is_idle() {
+            self.buffer.wake_all();
         }
     }
 
@@ -127,14 +139,14 @@ impl SessionInner {
     ) -> Result<(Option<Dispatch>, usize), CloseReason> {
         // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
         let mut state = self.state.lock();
-        let SessionState { subscriptions, unsettled, .. } = &mut *state;
+        let SessionState { subscriptions, unsettled, pipeline, .. } = &mut *state;
         let Some(tracker) = subscriptions.get_mut(&subscription).filter(|_| self.is_open()) else {
             return Err(CloseReason::Closed);
         };
         self.replenish_credit(subscription, tracker);
         let mut expired = 0;
         let dispatch = loop {
-            let Some(dispatch) = buffer.pop()? else {
+            let Some(dispatch) = buffer.pop(pipeline.is_empty())? else {
                 self.flush_on_idle(subscription, tracker);
                 self.adapt_prefetch(subscription, tracker, None);
                 return Ok((None, expired));
@@ -187,7 +199,7 @@ impl SessionInner {
         self.state.lock().subscriptions.get_mut(&subscription)?.attempt.take()
     }
 
-    fn adapt_prefetch(
+    pub(super) fn adapt_prefetch(
         &self,
         subscription: SubscriptionId,
         tracker: &mut DeliveryTracker,

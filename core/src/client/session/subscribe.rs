@@ -4,11 +4,11 @@ use std::sync::Arc;
 
 use super::super::buffer::Buffer;
 use super::super::{Consumer, QueueBrowser, TemporaryDestination, validate_name};
-use super::Session;
 use super::ack_batch::FlushTimer;
 use super::ack_policy::AckPolicy;
 use super::adaptive_prefetch::AdaptivePrefetch;
 use super::settlement::DeliveryTracker;
+use super::{HeldSends, Session};
 use crate::destination::{Destination, DestinationKind};
 use crate::error::Error;
 use crate::id::SubscriptionId;
@@ -169,6 +169,10 @@ impl Session {
     ) -> Result<Consumer, Error> {
         let inner = &self.inner;
         inner.check_open(operation)?;
+        if self.is_transacted() && inner.handlers.is_current() {
+            // The messages that this consumer receives join the handler's transaction.
+            inner.take_turn(operation, HeldSends::Submit).await?;
+        }
         let requirements = [
             options.selector.is_some().then_some(Capability::Selectors),
             destination.is_wildcard().then_some(Capability::Wildcards),

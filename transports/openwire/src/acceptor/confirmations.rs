@@ -42,6 +42,8 @@ pub(super) enum PendingAction {
     /// Reports the result of a send to the client. Also sends a `ProducerAck` if the producer uses a flow
     /// control window.
     Sent { responder: Responder, producer_ack: Option<Box<wire::ProducerAck>>, send_info: SendInfo },
+    /// Completes a Corriere client's transacted send that must not block. The client expects no response.
+    SentWithoutBlocking(Option<Destination>),
     /// Responds to a commit or rollback. A successful commit makes the transaction's acks final. Otherwise,
     /// the deliveries become unacknowledged again.
     TransactionEnded { transaction: TransactionId, is_commit: bool, responder: Responder },

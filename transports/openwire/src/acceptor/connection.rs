@@ -339,7 +339,7 @@ impl Connection {
         cost: Cost,
     ) {
         // Most non-persistent sends complete at once. Earlier commands must get their responses first.
-        if matches!(action, PendingAction::Sent { .. })
+        if matches!(action, PendingAction::Sent { .. } | PendingAction::SentWithoutBlocking(_))
             && !self.driver.has_pending()
             && let Some(outcome) = (&mut receipt).now_or_never()
         {
@@ -428,6 +428,15 @@ impl Connection {
                     self.deliveries.send_response(*producer_ack);
                 }
                 self.respond(responder, outcome);
+            }
+            PendingAction::SentWithoutBlocking(destination) => {
+                // The commit reports any other rejection.
+                if let (Err(ProviderError::InvalidDestination { .. }), Some(destination)) =
+                    (outcome, destination)
+                    && destination.is_temporary()
+                {
+                    DiscardReason::TemporaryDeleted.record(destination, 1);
+                }
             }
             PendingAction::TransactionEnded { transaction, is_commit, responder } => {
                 self.on_transaction_ended(&transaction, is_commit, responder, outcome);

@@ -1,6 +1,7 @@
 //! Sends messages to the broker.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::Schedule;
 use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
@@ -32,7 +33,11 @@ impl State {
         let headers = message.headers();
         let transaction_id = transaction.as_ref().map(|id| self.transaction_id(id)).transpose()?;
         transaction.iter().try_for_each(|id| self.check_transaction(id))?;
-        let (ends_window, response_required) = if transaction.is_some() {
+        let must_not_block = transaction.is_some() && timeout == Some(Duration::ZERO);
+        let (ends_window, response_required) = if must_not_block {
+            // Other brokers may commit a transaction even though they rejected one of its asynchronous sends.
+            (false, !self.peer.is_corriere)
+        } else if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
             let ends_window = self.async_send_bytes >= MAX_ASYNC_SEND_BYTES;
             (ends_window, ends_window || self.unconfirmed_send_windows >= MAX_UNCONFIRMED_WINDOWS)
@@ -47,6 +52,7 @@ impl State {
         wire_message.producer_id = Some(producer_id);
         wire_message.transaction_id = transaction_id;
         wire_message.response_required = response_required;
+        wire_message.droppable = must_not_block && self.peer.is_corriere;
         if !response_required {
             self.has_unconfirmed_send |= transaction.is_none();
             self.send_oneway(wire_message);

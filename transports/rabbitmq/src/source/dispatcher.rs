@@ -309,7 +309,7 @@ fn record_failure(entry: &mut Entry, kind: CauseKind, policy: &RedeliveryPolicy)
             entry.has_failed_conversion = true;
             Some(Duration::ZERO)
         }
-        CauseKind::Resource => {
+        CauseKind::Resource | CauseKind::Overtaken => {
             entry.is_redelivered = true;
             Some(policy.initial_delay)
         }

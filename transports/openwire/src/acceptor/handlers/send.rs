@@ -1,6 +1,7 @@
 //! Handles messages sent by clients.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use corriere_core::DiscardReason;
@@ -127,6 +128,8 @@ impl Connection {
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
         self.transactions.record_work(transaction.as_ref());
         let producer_ack = self.producer_ack(message, responder).map(Box::new);
+        let must_not_block =
+            self.is_corriere && message.droppable && transaction.is_some() && !responder.is_required;
         let message = Arc::new(self.decode(message, inflated?)?);
         let headers = message.headers();
         let send_info = SendInfo {
@@ -134,21 +137,23 @@ impl Connection {
             destination: headers.destination.clone(),
             transaction: transaction.clone(),
         };
-        // A timeout would lose the message, unless the response or the commit reports it to the sender.
-        let timeout = (!responder.is_required && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+        let (timeout, action) = if must_not_block {
+            (Some(Duration::ZERO), PendingAction::SentWithoutBlocking(send_info.destination))
+        } else {
+            // A timeout would lose the message, unless the response or the commit reports it to the sender.
+            let timeout =
+                (!responder.is_required && transaction.is_none()).then_some(SendMessage::NO_TIMEOUT);
+            (timeout, PendingAction::Sent { responder, producer_ack, send_info })
+        };
         let cost = Cost {
             bytes: message.size(),
             // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
             is_async_send: !responder.is_required && !self.is_corriere,
-            has_no_timeout: timeout.is_some(),
+            has_no_timeout: timeout == Some(SendMessage::NO_TIMEOUT),
         };
         let send = SendMessage { producer, message, transaction, timeout };
         let receipt = provider.submit(Command::Send(send));
-        self.track_receipt_with_cost(
-            receipt,
-            PendingAction::Sent { responder, producer_ack, send_info },
-            cost,
-        );
+        self.track_receipt_with_cost(receipt, action, cost);
         Ok(())
     }
 

@@ -19,6 +19,8 @@ pub(super) struct UnackedMessage {
     pub(super) message: Arc<Message>,
     pub(super) failures: u32,
     conversion_failed: bool,
+    /// Whether the message is flagged as redelivered even if `failures` is 0.
+    pub(super) is_redelivered: bool,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
     /// The delivery number that was assigned when the message was last delivered.
@@ -39,6 +41,7 @@ impl UnackedMessage {
             message: Arc::new(message),
             failures,
             conversion_failed: false,
+            is_redelivered: false,
             not_before: None,
             number: 0,
             was_delivered: false,
@@ -57,8 +60,9 @@ impl UnackedMessage {
         let is_counted = match cause.kind {
             CauseKind::Failure => true,
             CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
-            CauseKind::Resource => false,
+            CauseKind::Resource | CauseKind::Overtaken => false,
         };
+        self.is_redelivered |= cause.kind == CauseKind::Overtaken;
         self.failures = self.failures.saturating_add(u32::from(is_counted));
         let seed = jitter_seed(&self.id);
         let delay = match cause.kind {
@@ -66,7 +70,9 @@ impl UnackedMessage {
             CauseKind::Failure | CauseKind::Conversion => {
                 Some(delay.unwrap_or_else(|| policy.delay_with_jitter(self.failures, seed)))
             }
-            CauseKind::Resource => Some(delay.unwrap_or_else(|| policy.delay_with_jitter(1, seed))),
+            CauseKind::Resource | CauseKind::Overtaken => {
+                Some(delay.unwrap_or_else(|| policy.delay_with_jitter(1, seed)))
+            }
         };
         self.not_before = delay
             .filter(|delay| !delay.is_zero())

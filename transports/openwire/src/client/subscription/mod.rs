@@ -182,7 +182,7 @@ impl Subscription {
             number: entry.number,
             epoch: self.epoch,
             message: Arc::clone(&entry.message),
-            delivery_count: entry.failures.saturating_add(1),
+            delivery_count: entry.failures.max(entry.is_redelivered.into()).saturating_add(1),
         })
     }
 

@@ -1,0 +1,275 @@
+//! Settles a worker's finished messages while the worker runs the next handlers.
+//!
+//! The settler is a second future on the worker's task, so it runs whenever the worker suspends. It has one group of
+//! messages in flight. The messages that finish in the meantime form the next group. If the broker rejects a group,
+//! the settler retries its messages one at a time, which finds the responsible one.
+
+use std::collections::VecDeque;
+use std::future::poll_fn;
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::task::Poll;
+
+use corriere_core::client::{Input, Pipeline, Rejection, Step};
+use corriere_core::provider::Cause;
+use corriere_core::{Error, Release, Session};
+use corriere_templates::telemetry::SendObservation;
+use futures_util::future::join_all;
+use parking_lot::Mutex;
+use tracing::{Instrument, Span};
+
+use super::DeliveryOutcome;
+use super::chain::Chain;
+use super::dispatch::{self, SessionState, Settlement};
+use super::failure::{Failure, ReplyError};
+use super::pool::ActiveInvocation;
+use super::shared::Shared;
+use crate::listener::{AckMode, Invocation, ListenerError};
+
+/// A message whose handler has succeeded, with everything that is needed to report its outcome.
+pub(super) struct Finished {
+    pub(super) invocation: Invocation,
+    pub(super) activity: ActiveInvocation,
+    pub(super) span: Span,
+    pub(super) reply: Option<SendObservation>,
+    /// Dropping the input lets the worker go on, so it is dropped only after the outcome has been reported.
+    pub(super) input: Input,
+}
+
+pub(super) struct Settler {
+    shared: Arc<Shared>,
+    chain: Arc<Chain>,
+    worker: u64,
+    pub(super) pipeline: Pipeline,
+    /// Whether a rejected commit has no effect. If not, as on RabbitMQ, retrying a group would duplicate sends.
+    has_atomic_commits: bool,
+    state: Mutex<State>,
+}
+
+#[derive(Default)]
+struct State {
+    waiting: VecDeque<Finished>,
+    /// Whether the waiting messages settle one at a time after a rejection. The worker receives nothing meanwhile.
+    is_recovering: bool,
+    /// Whether the session must be replaced.
+    is_broken: bool,
+}
+
+impl Settler {
+    /// Creates a settler for `session`. Returns `None` if the listener's messages have nothing to wait for, or
+    /// always settle alone.
+    pub(super) fn new(
+        shared: &Arc<Shared>,
+        chain: &Arc<Chain>,
+        worker: u64,
+        session: &Session,
+    ) -> Option<Self> {
+        let has_round_trip = shared.listener.replies || session.is_transacted();
+        if !has_round_trip || shared.listener.batch || shared.settings.acknowledge == AckMode::Manual {
+            return None;
+        }
+        Some(Self {
+            shared: Arc::clone(shared),
+            chain: Arc::clone(chain),
+            worker,
+            pipeline: session.pipeline()?,
+            has_atomic_commits: shared
+                .settings
+                .factory
+                .provider()
+                .is_ok_and(|it| it.has_atomic_transactions()),
+            state: Mutex::default(),
+        })
+    }
+
+    /// Runs `work`, and settles the messages that it submits whenever it is suspended.
+    pub(super) async fn run_with<F: Future>(&self, mut work: Pin<&mut F>) -> F::Output {
+        let mut settling = Box::pin(self.run());
+        poll_fn(|context| {
+            // `work` can use up the task's budget, so the settler looks for responses first.
+            let _ = settling.as_mut().poll(context);
+            let poll = work.as_mut().poll(context);
+            let _ = settling.as_mut().poll(context);
+            poll
+        })
+        .await
+    }
+
+    pub(super) fn submit(&self, finished: Finished) {
+        self.shared.pool().start_settling(self.worker);
+        self.state.lock().waiting.push_back(finished);
+    }
+
+    pub(super) fn is_broken(&self) -> bool {
+        self.state.lock().is_broken
+    }
+
+    /// Waits until the worker may receive another message.
+    pub(super) async fn wait_for_room(&self, prefetch: u32) {
+        self.pipeline.wait_for_room(prefetch).await;
+        if self.state.lock().is_recovering {
+            self.pipeline.drain().await;
+        }
+    }
+
+    async fn run(&self) {
+        loop {
+            // No waker is needed, because `run_with` polls this future after every call to `submit`.
+            let group = poll_fn(|_| self.next_group().map_or(Poll::Pending, Poll::Ready)).await;
+            let inputs: Vec<&Input> = group.iter().map(|finished| &finished.input).collect();
+            if self.has_atomic_commits {
+                let result = self.pipeline.settle(&inputs).await;
+                self.conclude(group, result).await;
+            } else {
+                let each: Vec<_> = inputs.chunks(1).map(|input| self.pipeline.settle(input)).collect();
+                let results = join_all(each).await;
+                for (finished, result) in group.into_iter().zip(results) {
+                    self.conclude(vec![finished], result).await;
+                }
+            }
+            let mut state = self.state.lock();
+            if state.waiting.is_empty() {
+                state.is_recovering = false;
+                self.shared.pool().set_settling(self.worker, None);
+            }
+        }
+    }
+
+    fn next_group(&self) -> Option<Vec<Finished>> {
+        let mut state = self.state.lock();
+        let oldest = state.waiting.front()?;
+        self.shared.pool().set_settling(self.worker, Some(oldest.activity.clone()));
+        let inputs = state.waiting.iter().map(|finished| &finished.input);
+        let size = if state.is_recovering { 1 } else { Input::group_size(inputs) };
+        Some(state.waiting.drain(..size).collect())
+    }
+
+    async fn conclude(&self, mut group: Vec<Finished>, result: Result<(), Rejection>) {
+        let Err(rejection) = result else {
+            for mut finished in group {
+                finished.observe_reply(None);
+                self.report(&finished, &Settlement::success(DeliveryOutcome::Settled));
+            }
+            return;
+        };
+        self.state.lock().is_recovering = true;
+        if group.len() == 1 {
+            Box::pin(self.fail(group.remove(0), rejection)).await;
+        } else if rejection.can_retry {
+            tracing::debug!(listener = self.shared.listener.id, error = %rejection.error, "settling messages one at a time");
+            let waiting = &mut self.state.lock().waiting;
+            for finished in group.into_iter().rev() {
+                waiting.push_front(finished);
+            }
+        } else {
+            // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
+            group.extend(self.take_waiting());
+            self.requeue(&group);
+            self.break_session(&group, &rejection.error).await;
+        }
+    }
+
+    /// Releases a message that the broker has rejected on its own.
+    async fn fail(&self, mut finished: Finished, Rejection { step, error, .. }: Rejection) {
+        finished.observe_reply(Some(&error));
+        let (release, settlement) = match step {
+            Step::Send => self.resolve(&finished, error.clone().into()).await,
+            Step::Reply => self.resolve(&finished, ReplyError(error.clone()).into()).await,
+            Step::Commit => {
+                let cause = Cause::failure(format!("the commit failed: {error}"));
+                (Release::Redeliver { delay: None, cause }, Settlement::rejected(&error))
+            }
+        };
+        let keeps_order =
+            self.has_atomic_commits && self.shared.settings.options.redelivery.non_blocking != Some(true);
+        let is_broken = settlement.session_state == SessionState::Broken;
+        let holds_back = keeps_order && matches!(release, Release::Redeliver { .. });
+        // Nothing may suspend between the two releases, or the worker could receive a message in between.
+        let released = self.pipeline.release(&finished.input, release);
+        let mut later = Vec::new();
+        if holds_back || is_broken {
+            later.extend(self.take_waiting());
+            self.requeue(&later);
+        }
+        let release_error = match released {
+            Some(receipt) => receipt.await.err(),
+            None => None,
+        };
+        if !is_broken && release_error.is_none() {
+            if step == Step::Commit {
+                self.shared.report_error(&error);
+            }
+            return self.report(&finished, &settlement);
+        }
+        let error = release_error.map_or(error, Error::from);
+        let unsettled = Settlement { outcome: DeliveryOutcome::Unsettled, ..settlement };
+        self.report(&finished, &unsettled);
+        let rest = self.take_waiting();
+        self.requeue(&rest);
+        later.extend(rest);
+        self.break_session(&later, &error).await;
+    }
+
+    /// Lets the error handler decide what happens to a message whose output was rejected.
+    async fn resolve(&self, finished: &Finished, error: ListenerError) -> (Release, Settlement) {
+        let resolve =
+            pin!(Failure::resolve(error, &finished.invocation, self.chain.error_handler.as_deref()));
+        let resolve = self.shared.id.scope(self.pipeline.handle_rejection(resolve));
+        let failure = resolve.instrument(finished.span.clone()).await;
+        let (release, outcome) = dispatch::release_for(&self.shared, &failure);
+        let Failure { text, panicked, .. } = failure;
+        (release, Settlement { outcome, failure: Some(text), panicked, session_state: SessionState::Usable })
+    }
+
+    /// Reports `unsettled` as unsettled, and makes the worker replace its session.
+    async fn break_session(&self, unsettled: &[Finished], error: &Error) {
+        self.state.lock().is_broken = true;
+        self.shared.report_error(error);
+        let settlement = Settlement { outcome: DeliveryOutcome::Unsettled, ..Settlement::rejected(error) };
+        // One report for all messages logs only one warning.
+        if let Some(Finished { activity, span, .. }) = unsettled.first() {
+            let deliveries: Vec<_> = unsettled.iter().map(|it| it.input.delivery().clone()).collect();
+            dispatch::report(&self.shared, self.worker, activity.started_at, span, &deliveries, &settlement);
+        }
+        // An idle worker checks the flag when its task is next polled.
+        tokio::task::yield_now().await;
+    }
+
+    fn take_waiting(&self) -> Vec<Finished> {
+        self.state.lock().waiting.drain(..).collect()
+    }
+
+    /// Returns messages to the broker without an outcome. Their handlers will run again.
+    fn requeue(&self, messages: &[Finished]) {
+        self.pipeline.requeue(&messages.iter().map(|finished| &finished.input).collect::<Vec<_>>());
+        for finished in messages {
+            finished.activity.finished.store(true, Ordering::Release);
+        }
+    }
+
+    fn report(&self, finished: &Finished, settlement: &Settlement) {
+        let Finished { activity, span, input, .. } = finished;
+        let deliveries = std::slice::from_ref(input.delivery());
+        activity.finished.store(true, Ordering::Release);
+        dispatch::report(&self.shared, self.worker, activity.started_at, span, deliveries, settlement);
+    }
+}
+
+impl Drop for Settler {
+    /// Requeues the waiting messages of an aborted worker. Closing the session would cost each of them an attempt.
+    fn drop(&mut self) {
+        let waiting = self.take_waiting();
+        if !waiting.is_empty() {
+            self.pipeline.requeue(&waiting.iter().map(|finished| &finished.input).collect::<Vec<_>>());
+        }
+    }
+}
+
+impl Finished {
+    fn observe_reply(&mut self, error: Option<&Error>) {
+        if let (Some(observation), Some(id)) = (self.reply.take(), self.input.reply_id()) {
+            observation.finish(&error.map_or_else(|| Ok(id.clone()), |error| Err(error.clone())));
+        }
+    }
+}
