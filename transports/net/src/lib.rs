@@ -49,3 +49,5 @@ pub use protocols::{BrokerContext, Protocols};
 pub use registry::Registration;
 pub use stream::{CLOSE_LINGER, ReadHalf, Stream, WriteHalf};
 pub use upstream::{Inbound, Upstream, abandon_subscription, inbound_channel, release_subscription};
+#[doc(hidden)]
+pub use user_id::set_user_id;

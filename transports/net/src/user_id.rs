@@ -9,7 +9,7 @@ use corriere_core::{Message, Value};
 pub(crate) const USER_ID: &str = "JMSXUserID";
 
 /// Sets a message's `JMSXUserID` to the verified `user`, or removes the property if the sender is anonymous.
-fn set_user_id(message: &mut Message, user: Option<&Arc<str>>) {
+pub fn set_user_id(message: &mut Message, user: Option<&Arc<str>>) {
     let properties = message.properties_mut_unchecked();
     match user {
         Some(user) => properties.set_unchecked(USER_ID, Value::String(Arc::clone(user))),

@@ -62,7 +62,9 @@ impl Machine {
         if self.fire_timers() || self.context.has_due_work() {
             self.run_until_idle();
         }
-        if postponed > 0 {
+        // Only a tick resumes postponed work. Otherwise one client's backlog of it would slow every command.
+        let mut inputs = inputs.into_iter().peekable();
+        if postponed > 0 && matches!(inputs.peek(), Some(Input::Tick)) {
             self.context.renew_budget();
             self.resume_postponed(postponed);
         }
