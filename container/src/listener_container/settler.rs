@@ -69,6 +69,10 @@ impl Settler {
         if !has_round_trip || shared.listener.batch || shared.settings.acknowledge == AckMode::Manual {
             return None;
         }
+        // Such a worker waits for each message anyway. It must count as unavailable meanwhile, or the pool would not grow.
+        if shared.settings.options.poll || shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
+            return None;
+        }
         Some(Self {
             shared: Arc::clone(shared),
             chain: Arc::clone(chain),

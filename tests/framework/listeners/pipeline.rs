@@ -285,6 +285,20 @@ async fn awaited_send_outside_a_transaction_is_confirmed_after_the_earlier_repli
     assert_eq!(outputs(&fixture).await, ["a", "b", "c", "direct"]);
 }
 
+#[tokio::test]
+async fn pool_grows_while_workers_with_a_prefetch_of_one_wait_for_their_replies() {
+    let fixture = fixture_with(&["a", "b", "c", "d"]).await;
+    withhold_responses(true);
+    let configure = |settings: &mut ContainerSettings| {
+        settings.prefetch = Some(1);
+        settings.concurrency = "1-4".parse().unwrap();
+    };
+    let _container = start_with(&fixture, forward::DEF, AckMode::Auto, configure).await;
+    fixture.log.wait_for(4).await;
+    withhold_responses(false);
+    fixture.wait_until_empty("in").await;
+}
+
 #[jms_listener(queue = "in")]
 async fn takes_session(text: String, _session: Session, log: Bean<Log>) {
     log.add(text);
