@@ -285,6 +285,33 @@ async fn awaited_send_outside_a_transaction_is_confirmed_after_the_earlier_repli
     assert_eq!(outputs(&fixture).await, ["a", "b", "c", "direct"]);
 }
 
+#[jms_listener(queue = "in", send_to = "out")]
+async fn blocks_on_a_send(text: String, delivery: Delivery, log: Bean<Log>) -> String {
+    if text == "blocking" {
+        let send = || {
+            let runtime =
+                tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
+            let (destination, message, options) = (queue("out"), json("direct"), SendOptions::default());
+            runtime.unwrap().block_on(delivery.session().send(&destination, &message, &options))
+        };
+        let error = std::thread::scope(|scope| scope.spawn(send).join().unwrap()).unwrap_err();
+        log.add(error.to_string());
+    }
+    text
+}
+
+#[tokio::test]
+async fn handler_that_blocks_its_worker_on_a_send_gets_an_error_instead_of_a_deadlock() {
+    let fixture = fixture_with(&["a", "blocking"]).await;
+    withhold_responses(true);
+    let _container = start(&fixture, blocks_on_a_send::DEF, AckMode::Auto).await;
+    fixture.log.wait_for(1).await;
+    assert!(fixture.log.all()[0].contains("blocks its thread"), "{:?}", fixture.log.all());
+    withhold_responses(false);
+    fixture.wait_until_empty("in").await;
+    assert_eq!(outputs(&fixture).await, ["a", "blocking"]);
+}
+
 #[tokio::test]
 async fn pool_grows_while_workers_with_a_prefetch_of_one_wait_for_their_replies() {
     let fixture = fixture_with(&["a", "b", "c", "d"]).await;

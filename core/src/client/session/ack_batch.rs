@@ -37,10 +37,10 @@ impl Session {
     /// The acks are flushed whenever `future` suspends or completes, so cancelling it loses no acks.
     pub fn pipeline_acks<F: Future>(&self, mut future: Pin<&mut F>) -> impl Future<Output = F::Output> {
         poll_fn(move |context| {
-            // The session lock orders these stores with the acks of other threads.
-            self.inner.is_listener_running.store(true, Ordering::Relaxed);
+            // The session lock orders these updates with the acks of other threads.
+            self.inner.listener_phase.fetch_add(1, Ordering::Relaxed);
             let poll = future.as_mut().poll(context);
-            self.inner.is_listener_running.store(false, Ordering::Relaxed);
+            self.inner.listener_phase.fetch_add(1, Ordering::Relaxed);
             for (subscription, tracker) in &mut self.inner.state.lock().subscriptions {
                 if tracker.batching().flush_point == FlushPoint::Suspension {
                     self.inner.flush_batch(*subscription, tracker);
@@ -117,7 +117,7 @@ impl SessionInner {
             |timeout| self.connection.clock().monotonic().saturating_sub(tracker.last_flush) >= timeout;
         // A listener that has already suspended will not flush this ack.
         let is_suspended = batching.flush_point == FlushPoint::Suspension
-            && !self.is_listener_running.load(Ordering::Relaxed);
+            && self.listener_phase.load(Ordering::Relaxed).is_multiple_of(2);
         let is_due = tracker.has_redelivered
             || !tracker.is_open
             || is_suspended

@@ -14,7 +14,7 @@ mod transaction;
 mod xa;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, Ordering};
+use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -56,8 +56,9 @@ pub(super) struct SessionInner {
     mode: AcknowledgeMode,
     phase: AtomicU8,
     redelivery_requests: AtomicU64,
-    /// Whether the future of [`Session::pipeline_acks`] is being polled, and will therefore flush batched acks.
-    is_listener_running: AtomicBool,
+    /// Advances when a poll of the future of [`Session::pipeline_acks`] begins and when it ends. While it is odd, the
+    /// listener is running, and will flush batched acks.
+    listener_phase: AtomicU64,
     handlers: Handlers,
     listener_lock: Arc<ListenerLock>,
     pipeline: PipelineSignal,
@@ -98,7 +99,7 @@ impl Session {
                 phase: AtomicU8::new(OPEN),
                 handlers: Handlers::default(),
                 redelivery_requests: AtomicU64::new(0),
-                is_listener_running: AtomicBool::new(false),
+                listener_phase: AtomicU64::new(0),
                 listener_lock: Arc::default(),
                 pipeline: PipelineSignal::default(),
                 state: Mutex::default(),

@@ -44,6 +44,8 @@ const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
 const MAX_GROUP_BYTES: usize = 256 * 1024;
 /// The minimum size that an output counts as. Brokers charge about this much for an empty message.
 const MIN_OUTPUT_BYTES: usize = 1024;
+/// How long a handler may block the listener's task while it waits for the inputs, which that task must settle.
+const MAX_BLOCKED_WAIT: Duration = Duration::from_secs(5);
 
 tokio::task_local! {
     /// Set while user code handles the rejection of an input. That code must not wait for the inputs.
@@ -73,6 +75,8 @@ pub(super) struct PipelineState {
     waiters: usize,
     /// Whether a message before the running handler's message has been released for redelivery.
     is_overtaken: bool,
+    /// Whether a handler has blocked the listener's task, so that every further message settles alone.
+    has_blocked: bool,
     /// The highest sequence number that the session's anonymous producer has submitted.
     pub(super) last_sequence: u64,
     last_yield: Duration,
@@ -248,7 +252,7 @@ impl Pipeline {
     pub fn begin(&self, settles_alone: bool) {
         let pipeline = &mut self.session().state.lock().pipeline;
         pipeline.is_overtaken = false;
-        pipeline.held = if settles_alone { None } else { Some(Outputs::default()) };
+        pipeline.held = if settles_alone || pipeline.has_blocked { None } else { Some(Outputs::default()) };
     }
 
     /// Turns the running handler's message into an input, and sets the headers of `reply`. Returns `None`, and
@@ -508,7 +512,13 @@ impl SessionInner {
             return reject("the container settles this message; return a disposition instead");
         }
         let waiter = Waiter::new(self);
-        self.drain_pipeline().await;
+        if !self.drain_unless_blocked().await {
+            self.state.lock().pipeline.has_blocked = true;
+            return reject(
+                "the `async` handler blocks its thread, so earlier messages cannot be settled; await the call, or \
+                 make the handler a plain `fn`",
+            );
+        }
         let (transaction, sends) = {
             let state = &mut *self.state.lock();
             if held == HeldSends::Discard {
@@ -545,6 +555,22 @@ impl SessionInner {
         }
         guard.disarm();
         Ok(())
+    }
+
+    /// Waits until there are no inputs. Returns `false` if the listener's task does not suspend meanwhile, as in a
+    /// `block_on` call, because the wait would then never end.
+    async fn drain_unless_blocked(&self) -> bool {
+        while !self.state.lock().pipeline.is_empty() {
+            let phase = self.listener_phase.load(Ordering::Relaxed);
+            if phase.is_multiple_of(2) || tokio::runtime::Handle::try_current().is_err() {
+                self.drain_pipeline().await;
+            } else if tokio::time::timeout(MAX_BLOCKED_WAIT, self.drain_pipeline()).await.is_err()
+                && self.listener_phase.load(Ordering::Relaxed) == phase
+            {
+                return false;
+            }
+        }
+        true
     }
 
     pub(super) async fn drain_pipeline(&self) {
