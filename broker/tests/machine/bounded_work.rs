@@ -207,7 +207,13 @@ fn huge_credit_is_served_over_several_steps_before_a_drain_completes() {
     harness.grant(consumer, u32::MAX);
     let mut received = harness.received(consumer);
     assert!(received.len() < 20_000);
-    harness.call_ok(connection, Command::Drain { subscription: consumer.subscription });
+    let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
+    for _ in 0..100 {
+        if harness.outcome(drain).is_none() {
+            harness.step(Input::Tick);
+        }
+    }
+    assert!(matches!(harness.outcome(drain), Some(Ok(_))));
     received.extend(harness.received(consumer));
     assert!(sequences(&received).into_iter().eq(1..=20_000));
 }

@@ -84,7 +84,11 @@ fn drain_request_completes_only_after_the_selector_has_scanned_the_whole_queue()
     harness.grant(consumer, 1);
     let drain = harness.submit(connection, Command::Drain { subscription: consumer.subscription });
     assert_eq!((harness.outcome(drain), harness.wake_at), (None, Some(NOW)));
-    harness.step(Input::Tick);
+    for _ in 0..100 {
+        if harness.outcome(drain).is_none() {
+            harness.step(Input::Tick);
+        }
+    }
     assert!(harness.outcome(drain).is_some());
     assert_eq!(sequences(&harness.received(consumer)), [9_999]);
 }

@@ -58,7 +58,7 @@ async fn on_work(text: String, delivery: Delivery, watch: Bean<DeliveryProbe>) {
 
 #[jms_listener(queue = "work", ack = "client")]
 async fn on_work_acknowledging(text: String, delivery: Delivery, watch: Bean<DeliveryProbe>) {
-    delivery.acknowledge().await.unwrap();
+    delivery.acknowledge_durably().await.unwrap();
     watch.record_and_wait(&text, &delivery).await;
 }
 

@@ -38,6 +38,12 @@ fn effective_settings(text: &str) -> String {
         archives == Some(true)
     ));
     effective_settings.push(broker.network.allow_anonymous.to_string());
+    let network = broker.network.clone();
+    let quotas = network.quotas.map(|it| it.value.limits).unwrap_or_default();
+    let limits =
+        corriere_core::quota::Resource::ALL.map(|it| quotas.get(&it).map_or(it.default_limit(), |it| *it));
+    let (oidc, ldap) = (network.login.oidc.map(|it| it.value), network.login.ldap.map(|it| it.value));
+    effective_settings.push(format!("{limits:?} {oidc:?} {ldap:?} {:?}", network.tls.map(|it| it.value)));
     effective_settings.push(broker.admin.is_some().to_string());
     effective_settings.push(format!("{} {:?}", broker.standby, broker.lock_acquire_interval));
     effective_settings.push(format!("{:?}", configuration.management.health_timeout));
