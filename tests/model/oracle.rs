@@ -22,7 +22,8 @@ pub(crate) struct Oracle {
     subscriptions: Vec<((ConnectionKey, SubscriptionId), Source)>,
     browsers: Vec<(ConnectionKey, SubscriptionId)>,
     deliveries: Vec<Delivery>,
-    settled: Vec<(Source, MessageId, RequestId)>,
+    /// The acknowledged messages. A shared dead-letter queue can hold one copy per original destination.
+    settled: Vec<(Source, (MessageId, Option<Destination>), RequestId)>,
     /// Messages that an admin request may have removed, moved, reordered or copied.
     admin_touched: Vec<MessageId>,
 }
@@ -68,6 +69,8 @@ fn is_final(kind: &AckKind) -> bool {
 
 #[derive(Debug)]
 struct Delivery {
+    /// The destination that a dead letter came from.
+    origin: Option<Destination>,
     subscription: (ConnectionKey, SubscriptionId),
     number: u64,
     source: Source,
@@ -120,7 +123,8 @@ impl Oracle {
                         && (ack.first..=ack.last).contains(&delivery.number)
                         && unsettled.contains(&delivery.number)
                 }) {
-                    self.settled.push((delivery.source.clone(), delivery.id.clone(), request_id));
+                    let copy = (delivery.id.clone(), delivery.origin.clone());
+                    self.settled.push((delivery.source.clone(), copy, request_id));
                 }
             }
             _ => {}
@@ -155,16 +159,18 @@ impl Oracle {
         let is_topic_dead_letter = !source.0.is_topic()
             && dispatch.message.original_destination().is_some_and(|origin| origin.is_topic());
         let is_managed = self.admin_touched.contains(&id);
+        let origin = dispatch.message.original_destination();
+        let copy = (id.clone(), origin.clone());
         if !is_topic_dead_letter
             && !is_managed
-            && self.settled.iter().any(|(other, settled, _)| *other == source && *settled == id)
+            && self.settled.iter().any(|(other, settled, _)| *other == source && *settled == copy)
         {
             return Err(Violation(format!("{id} was redelivered from {source:?} after being settled")));
         }
         if !is_managed {
             self.check_order(&source, subscription, &id)?;
         }
-        self.deliveries.push(Delivery { subscription, number: dispatch.number, source, id });
+        self.deliveries.push(Delivery { subscription, number: dispatch.number, source, id, origin });
         Ok(())
     }
 

@@ -72,9 +72,9 @@ impl Oracle {
 
 #[test]
 fn recovery_never_replays_stale_records_after_repeated_crashes() {
-    let seed = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
+    let seed: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     for case in 0..60 {
-        let mut rng = TestRng(seed * 1_000 + case);
+        let mut rng = TestRng(seed.wrapping_mul(1_000).wrapping_add(case));
         let mut oracle = Oracle::default();
         let mut files = SimFileSystem::new();
         for cycle in 0..12 {
