@@ -120,9 +120,9 @@ impl Checkpointer {
 
 /// Writes a checkpoint, with retries if the disk is full.
 ///
-/// The first retry reopens the database so that redb can use the space preallocated in its file. Each further
-/// retry first deletes a spare journal segment to free disk space. At least `min_spares` spare segments are
-/// kept.
+/// The first retry reopens the database so that redb can use the space preallocated in its file. The second
+/// first releases the pages of the previous checkpoint. Each further retry first deletes a spare journal segment to
+/// free disk space. At least `min_spares` spare segments are kept.
 pub(crate) fn write_checkpoint(
     checkpoint: &mut Checkpoint,
     segments: &Segments,
@@ -133,6 +133,9 @@ pub(crate) fn write_checkpoint(
     let mut written = checkpoint.write(changes, position);
     if written.as_ref().is_err_and(is_full) {
         written = checkpoint.retry_write();
+    }
+    if written.as_ref().is_err_and(is_full) {
+        written = checkpoint.release_freed_pages().and_then(|()| checkpoint.retry_write());
     }
     while written.as_ref().is_err_and(is_full) && segments.delete_spare(min_spares)? {
         written = checkpoint.retry_write();

@@ -139,6 +139,21 @@ impl Checkpoint {
         self.mark_if_doubtful(written)
     }
 
+    /// Makes the pages of the previous checkpoint reusable. After a crash or a failed write, redb releases them only
+    /// in its next commit, which would therefore need space for three checkpoints.
+    ///
+    /// # Errors
+    /// Returns the underlying I/O error. Committed data is not affected.
+    pub(crate) fn release_freed_pages(&mut self) -> io::Result<()> {
+        let released = take_or_reopen(&mut self.database, &self.extent).and_then(|database| {
+            let transaction = database.begin_write().map_err(|error| io_error(error.into()))?;
+            transaction.commit().map_err(|error| io_error(error.into()))?;
+            // The commit may have shrunk the database. The next write reopens it at its full length.
+            database.close().map_err(|error| io_error(error.into()))
+        });
+        self.mark_if_doubtful(released)
+    }
+
     /// Compacts the database so that the file can be truncated.
     ///
     /// # Errors
@@ -166,19 +181,7 @@ impl Checkpoint {
 
     fn write_unwritten(&mut self) -> io::Result<()> {
         let Some((last, position)) = self.unwritten.last() else { return Ok(()) };
-        // redb is unusable after an error. On failure the database is dropped, and the next call reopens it.
-        let database = match self.database.take() {
-            Some(database) => database,
-            None => {
-                self.extent.reopen();
-                open_database(Backend(Arc::clone(&self.extent)), OpenMode::Existing).map_err(|error| {
-                    match error {
-                        CheckpointError::Io(error) => error,
-                        other => io::Error::new(io::ErrorKind::InvalidData, other.to_string()),
-                    }
-                })?
-            }
-        };
+        let database = take_or_reopen(&mut self.database, &self.extent)?;
         tables::write(&database, &self.unwritten, last.counters, *position).map_err(io_error)?;
         self.database = Some(database);
         self.unwritten.clear();
@@ -218,6 +221,18 @@ impl Checkpoint {
     pub(crate) fn close(&mut self) -> io::Result<()> {
         self.database.take().map_or(Ok(()), Database::close).map_err(|error| io_error(error.into()))
     }
+}
+
+/// Takes the open database. redb is unusable after an error, so a failed operation drops it, and it is reopened here.
+fn take_or_reopen(database: &mut Option<Database>, extent: &Arc<Extent>) -> io::Result<Database> {
+    if let Some(database) = database.take() {
+        return Ok(database);
+    }
+    extent.reopen();
+    open_database(Backend(Arc::clone(extent)), OpenMode::Existing).map_err(|error| match error {
+        CheckpointError::Io(error) => error,
+        other => io::Error::new(io::ErrorKind::InvalidData, other.to_string()),
+    })
 }
 
 /// Returns the path of the marker file that indicates that an fsync of the checkpoint failed.

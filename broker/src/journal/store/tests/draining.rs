@@ -256,10 +256,12 @@ impl Simulation {
 
 #[test]
 fn store_on_a_full_disk_can_be_drained_and_refilled() {
-    let first = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
-    let cases = std::env::var("CORRIERE_CASES").map_or(12, |cases| cases.parse().unwrap());
+    let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
+    // A case takes seconds, far longer than one of the other randomised tests.
+    let cases =
+        std::env::var("CORRIERE_CASES").map_or(12, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
     let started = Instant::now();
-    for seed in first..first + cases {
+    for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);
         simulation.run();
@@ -268,4 +270,10 @@ fn store_on_a_full_disk_can_be_drained_and_refilled() {
             break;
         }
     }
+}
+
+/// In this case, the power fails just after a checkpoint that rewrote most of the index.
+#[test]
+fn store_restarts_on_a_full_disk_although_the_previous_checkpoint_is_not_released() {
+    Simulation::new(10_882_267_083_622_660_463).run();
 }
