@@ -147,13 +147,12 @@ impl Model {
             && used + send.message.size() as u64 + held.min(limit / 2) <= 2 * limit
     }
 
-    /// Returns whether a send's destination has a consumer whose queue is empty.
+    /// Returns whether a send's destination has a consumer whose queue is empty, except for quarantined messages.
     fn has_idle_consumer(&self, send: &PendingSend) -> bool {
         let to = send.message.headers().destination.as_ref();
-        self.subscriptions
-            .iter()
-            .filter(|it| it.is_open && Some(it.queue_key.destination()) == to)
-            .any(|it| self.entries.iter().all(|entry| entry.queue_key != it.queue_key))
+        self.subscriptions.iter().filter(|it| it.is_open && Some(it.queue_key.destination()) == to).any(
+            |it| self.entries.iter().all(|entry| entry.queue_key != it.queue_key || entry.is_quarantined),
+        )
     }
 
     /// Returns whether a producer's session has unsettled deliveries.
