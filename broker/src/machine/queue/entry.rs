@@ -260,12 +260,15 @@ impl Entry {
             self.count_failure();
         }
         let failures = if is_counted { self.failed_deliveries } else { 1 };
+        let is_exhausted = is_counted && failure.policy.is_exhausted(self.failed_deliveries);
         self.not_before = match (&failure.cause.kind, failure.delay) {
+            // A stored delay would postpone the dead letter after a crash.
+            _ if is_exhausted => now,
             (CauseKind::Conversion, _) if !is_counted => now,
             (_, Some(delay)) => now.saturating_add(delay),
             (_, None) => failure.policy.next_delivery(now, failures, self.message.id().0),
         };
-        is_counted && failure.policy.is_exhausted(self.failed_deliveries)
+        is_exhausted
     }
 
     /// Delays the next delivery of a message that could not be passed to its consumer. Does not increment
