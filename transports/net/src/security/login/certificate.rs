@@ -22,7 +22,9 @@ impl ClientCertificate {
             super::Validity::Until { time, reason } if time <= std::time::SystemTime::now() => {
                 Err(AuthenticationError::Rejected(reason))
             }
-            _ => Ok(user),
+            super::Validity::Until { .. } => Ok(user),
+            #[cfg(feature = "ldap")]
+            super::Validity::Listed(_) => Ok(user),
         }
     }
 }
