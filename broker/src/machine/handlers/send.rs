@@ -288,7 +288,9 @@ impl Machine {
                 self.publish(topic, routed, reason, from, has_recipient);
             }
         }
-        forwards.into_iter().for_each(|forward| self.enqueue_routed(forward, reason, from));
+        for forward in forwards {
+            self.enqueue_routed(forward, reason, from);
+        }
     }
 
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
