@@ -279,3 +279,14 @@ fn delivery_count_of_an_undeliverable_message_is_unchanged_if_the_store_is_full(
     ];
     assert_no_violation_on(Harness::with_paging(BrokerConfig::default(), true), &history);
 }
+
+#[test]
+fn transaction_can_be_written_and_rejected_as_too_large_in_one_step() {
+    let history = [
+        Operation::RejectAppends,
+        send(true, 10, true),
+        send(false, 3_479, true),
+        Operation::Commit { session: FIRST },
+    ];
+    assert_no_violation(BrokerConfig { memory_limit: 4_000, ..BrokerConfig::default() }, &history);
+}

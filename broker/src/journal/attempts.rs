@@ -83,9 +83,14 @@ impl AttemptsFile {
             self.file.set_len(MIN_FILE_BYTES as u64)?;
         }
         match self.file.write_all_at(&[0; MIN_FILE_BYTES], 0) {
-            Err(error) if is_full(&error) && length > 0 => self.file.set_len(0),
+            Err(error) if is_full(&error) && length > 0 => self.file.set_len(0)?,
+            Err(error) if is_full(&error) => return Ok(()),
+            written => written?,
+        }
+        // A later power cut must not bring back an attempt that the previous run had withdrawn.
+        match self.file.sync_data() {
             Err(error) if is_full(&error) => Ok(()),
-            written => written,
+            synced => synced,
         }
     }
 }
@@ -192,5 +197,18 @@ mod tests {
         assert_eq!(read_attempts(&files), []);
         attempts.record(AttemptSlot(0), Some(attempt(2, 3)));
         assert_eq!(read_attempts(&files), [attempt(2, 3)]);
+    }
+
+    #[test]
+    fn cleared_attempts_do_not_return_after_a_power_cut() {
+        let files = SimFileSystem::new();
+        let path = Path::new("/attempts");
+        let (attempts, _) = AttemptsFile::open(&files, path).unwrap();
+        files.sync_directory(Path::new("/")).unwrap();
+        attempts.record(AttemptSlot(9), Some(attempt(1, 1)));
+        attempts.file.sync_data().unwrap();
+        attempts.clear().unwrap();
+        let file = files.crash(CrashMode::OnlySynced).open(path, OpenMode::ReadOnly).unwrap();
+        assert_eq!(read(&*file).unwrap().attempts, []);
     }
 }

@@ -28,6 +28,8 @@ async fn stalled_disk_does_not_block_the_tokio_worker() {
     for sequence in 1..=11 {
         assert_eq!(with_timeout(connection.submit(send(message(sequence)))).await, DONE);
     }
+    // A send is confirmed before the dispatch of its message is recorded.
+    sink.wait_for(10).await;
     let ((stalled, has_stalled), (resume, resumed)) = (mpsc::channel(), mpsc::channel());
     let disk = std::thread::spawn(move || {
         files.stall(|| {

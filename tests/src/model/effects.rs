@@ -10,7 +10,7 @@ use corriere_core::{Destination, Message, Timestamp};
 use super::entry::{DeadLetter, DeadLetterCause, QueueKey, id_of};
 use super::session::{CommitPhase, Origin};
 use super::store::appended;
-use super::{Batch, CheckResult, Model, PendingEnqueue, violation};
+use super::{Batch, CheckResult, Model, PendingEnqueue, Violation, violation};
 
 impl Model {
     /// Checks the state machine's effects and reported state against the model. Call this after passing the
@@ -35,22 +35,24 @@ impl Model {
         // Match dead letters first: their stored size determines how much memory is free for blocked sends.
         self.complete_ready_transactions();
         self.retry_deferred_dead_letters(effects);
+        // The appends of transactions that the broker went on to reject in this step.
+        let mut rejected = Vec::new();
         if self.supports_paging {
             self.dead_letter_crash_suspects(effects);
             self.match_enqueues(|origin| matches!(origin, Origin::DeadLettered(_)))?;
             self.apply_observed_copies(effects)?;
             self.admit_observed(effects)?;
-            while self.reject_oversized_transaction(effects)? {}
+            while self.reject_oversized_transaction(effects, &mut rejected)? {}
         } else {
             loop {
                 self.match_enqueues(|origin| matches!(origin, Origin::DeadLettered(_)))?;
-                if !self.admit_first() && !self.reject_oversized_transaction(effects)? {
+                if !self.admit_first() && !self.reject_oversized_transaction(effects, &mut rejected)? {
                     break;
                 }
             }
         }
         for corriere_broker::machine::Batch { id, operations, .. } in &effects.store {
-            self.record_batch(*id, operations)?;
+            self.record_batch(*id, operations, &rejected)?;
         }
         self.match_enqueues(|_| true)?;
         self.reset_slow_flags();
@@ -85,7 +87,12 @@ impl Model {
         self.check_stats(|destination| machine.stats(destination))
     }
 
-    fn record_batch(&mut self, id: BatchId, operations: &[StoreOperation]) -> CheckResult {
+    fn record_batch(
+        &mut self,
+        id: BatchId,
+        operations: &[StoreOperation],
+        rejected: &[StoredId],
+    ) -> CheckResult {
         let mut settles = false;
         for operation in operations {
             match operation {
@@ -108,6 +115,7 @@ impl Model {
                     let Some(transaction) = requested else { violation!("{operation:?} was not requested") };
                     transaction.completion_batch = Some(id);
                 }
+                StoreOperation::Append { stored, .. } if rejected.contains(stored) => {}
                 StoreOperation::Append { transaction: Some(transaction), .. } => {
                     let key = self.resolve_transaction(transaction);
                     let Some(key) = key else { violation!("{operation:?} belongs to no open transaction") };
@@ -131,6 +139,25 @@ impl Model {
             self.requests.wait_for(request_id, id);
         }
         Ok(())
+    }
+
+    /// Checks the appends of transaction `key` in this step, and returns their store ids.
+    pub(super) fn record_appends_of(
+        &mut self,
+        key: &super::TransactionKey,
+        effects: &Effects,
+    ) -> Result<Vec<StoredId>, Violation> {
+        let mut ids = Vec::new();
+        for operation in effects.store.iter().flat_map(|batch| &batch.operations) {
+            if let StoreOperation::Append { transaction: Some(transaction), .. } = operation
+                && self.resolve_transaction(transaction).as_ref() == Some(key)
+                && let Some((stored, queue, message)) = appended(operation)
+            {
+                self.record_transacted_append(key, stored, &queue, &message)?;
+                ids.push(stored);
+            }
+        }
+        Ok(ids)
     }
 
     /// Assigns the store id `stored` to the send in transaction `key` that produced `message`. Fails if the

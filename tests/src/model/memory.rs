@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use corriere_broker::machine::{ConnectionKey, Effects, Machine, RequestId};
-use corriere_broker::store::{EnqueueReason, StoreOperation};
+use corriere_broker::store::{EnqueueReason, StoreOperation, StoredId};
 use corriere_core::provider::{ProviderError, SendMessage};
 use corriere_core::{Destination, Message, ProducerId};
 
@@ -365,8 +365,12 @@ impl Model {
     }
 
     /// Fails a blocked send that the broker rejected because its transaction cannot fit in memory. Returns
-    /// `false` if there is no such send.
-    pub(super) fn reject_oversized_transaction(&mut self, effects: &Effects) -> Result<bool, Violation> {
+    /// `false` if there is no such send. Adds what the transaction appended earlier in the step to `appends`.
+    pub(super) fn reject_oversized_transaction(
+        &mut self,
+        effects: &Effects,
+        appends: &mut Vec<StoredId>,
+    ) -> Result<bool, Violation> {
         let Some(pending) = self.blocked_sends.iter().find(|it| is_rolled_back(it, effects)) else {
             return Ok(false);
         };
@@ -379,6 +383,7 @@ impl Model {
             violation!("{pending:?} was rejected although its transaction fits in memory");
         }
         self.oversized_transactions += 1;
+        appends.extend(self.record_appends_of(&key, effects)?);
         self.mark_rollback_only(&key);
         Ok(true)
     }

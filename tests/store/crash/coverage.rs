@@ -64,8 +64,13 @@ impl Coverage {
 
     pub(crate) fn assert_complete(&self) {
         println!("{self:?}");
+        assert!(self.is_complete(), "{self:?}");
+    }
+
+    /// Returns whether every event occurred often enough. A short run always passes.
+    pub(crate) fn is_complete(&self) -> bool {
         if self.crashes < 300 {
-            return;
+            return true;
         }
         let Self {
             recovered_messages, recovered_copies, recovered_branches, unconfirmed_batches, loads, ..
@@ -90,8 +95,6 @@ impl Coverage {
             self.selected,
             self.contested_groups,
         ];
-        for count in store_counters.into_iter().chain(client_counters) {
-            assert!(count > 20, "{self:?}");
-        }
+        store_counters.into_iter().chain(client_counters).all(|count| count > 20)
     }
 }

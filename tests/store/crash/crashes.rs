@@ -18,6 +18,8 @@ const TIME_LIMIT: Duration = Duration::from_secs(20);
 /// rerun for every disk operation that it performs.
 const SHORT_HISTORY_LEN: usize = 70;
 const LONG_HISTORY_LEN: usize = 260;
+/// How many more histories the exhaustive crash test runs, at most, to cover every event.
+const EXTRA_HISTORIES: u64 = 20;
 
 /// A test case: a generated sequence of actions and the points at which the broker crashes.
 #[derive(Debug)]
@@ -78,6 +80,8 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
     let mut remaining = env_u64("CORRIERE_CASES").unwrap_or(900);
     let mut coverage = Coverage::default();
+    let mut incomplete = 0;
+    // One history need not contain every event, so the test continues until the histories together do.
     for history in 0.. {
         let seed = Random::with_stream(seed, history).next();
         let operations = count_operations(seed, SHORT_HISTORY_LEN);
@@ -89,11 +93,13 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
                 coverage.add(&Case { seed, length: SHORT_HISTORY_LEN, crashes }.assert_no_violation().0);
                 remaining = remaining.saturating_sub(1);
             }
-            if remaining == 0 {
-                coverage.assert_complete();
+            if remaining == 0 && coverage.is_complete() {
+                println!("{coverage:?}");
                 return;
             }
         }
+        incomplete += u64::from(remaining == 0);
+        assert!(incomplete <= EXTRA_HISTORIES, "{coverage:?}");
     }
 }
 
