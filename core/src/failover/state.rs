@@ -4,7 +4,7 @@
 //! | --- | --- | --- |
 //! | open a resource | replayed | waits for a new link |
 //! | close a resource, grant credit, drain | succeeds | succeeds |
-//! | send | replayed with the same message id | waits for a new link |
+//! | send | replayed with the same `JMSMessageID` | waits for a new link |
 //! | send in an interrupted transaction | succeeds, but the commit fails | succeeds, but the commit fails |
 //! | acknowledge | fails with `Interrupted` | fails with `Interrupted` |
 //! | commit | fails with `CommitInDoubt` | fails with `RolledBack` |
@@ -309,7 +309,11 @@ impl State {
                 Command::OpenProducer { destination, .. } if !entry.is_pending() => *destination = None,
                 _ => {}
             }
-            link.watch(*key, link.connection.submit(command));
+            let receipt = match command {
+                Command::Send(send) if entry.interruptions > 0 => link.connection.resend(send),
+                command => link.connection.submit(command),
+            };
+            link.watch(*key, receipt);
             grant.into_iter().for_each(|grant| link.connection.submit_oneway(grant));
         }
         self.link = Some(link);

@@ -106,6 +106,13 @@ pub trait ProviderConnection: Debug + Send + Sync {
     fn submit_oneway(&self, command: Command) {
         drop(self.submit(command));
     }
+
+    /// Repeats a send that was unconfirmed when an earlier connection failed, with the same ordering guarantee as
+    /// `submit`. The broker may already have the message. Override this method if the broker cannot safely receive
+    /// a message id twice.
+    fn resend(&self, send: SendMessage) -> Receipt {
+        self.submit(Command::Send(send))
+    }
 }
 
 /// Receives a connection's deliveries and events. The provider calls it in order and never concurrently.

@@ -3,7 +3,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{Capabilities, Command, DeliverySink, ProviderConnection, Receipt};
+use corriere_core::provider::{
+    Capabilities, Command, DeliverySink, ProviderConnection, Receipt, SendMessage,
+};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
@@ -84,6 +86,11 @@ impl ProviderConnection for TcpConnection {
 
     fn submit_oneway(&self, command: Command) {
         drop(self.enqueue(command, false));
+    }
+
+    fn resend(&self, mut send: SendMessage) -> Receipt {
+        self.shared.state().prepare_resend(&mut send.message);
+        self.submit(Command::Send(send))
     }
 }
 

@@ -63,6 +63,10 @@ impl MockBroker {
         Self { listener, address, close_timeout: None }
     }
 
+    pub(super) fn url(&self) -> String {
+        format!("tcp://{}:{}", self.address.host, self.address.port)
+    }
+
     pub(super) async fn connect(&self) -> Result<Client, ProviderError> {
         self.connect_as(None).await
     }

@@ -61,6 +61,8 @@ impl Peer {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) peer: Peer,
+    /// The latest id that this connection gave to a resent message.
+    pub(super) last_resend: Option<corriere_core::MessageId>,
     outbox: Arc<Outbox<Structure>>,
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
@@ -161,6 +163,7 @@ impl State {
     pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Structure>>, last_command_id: i32) -> Self {
         Self {
             peer,
+            last_resend: None,
             outbox,
             last_command_id,
             pending: HashMap::new(),

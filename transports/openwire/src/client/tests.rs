@@ -1,12 +1,16 @@
 //! Tests of the client against a mock broker.
 
+use std::collections::HashSet;
 use std::time::Duration;
 
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{
     Ack, AckKind, Command, Credit, Event, ProviderError, SendMessage, Subscribe, SubscriptionKind,
 };
-use corriere_core::{Destination, Message as CoreMessage, MessageId as CoreMessageId};
+use corriere_core::{
+    AcknowledgeMode, ConnectionFactory, Destination, Message as CoreMessage, MessageId as CoreMessageId,
+    SendOptions,
+};
 use tokio::io::AsyncWriteExt;
 use tokio::time::{Instant, sleep};
 
@@ -92,10 +96,8 @@ async fn connection_is_lost_when_keep_alives_stop() {
         assert_eq!(peer.next_keep_alive().await, KeepAliveInfo::default());
     }
     assert_eq!(client.lost_error(), None);
-    let waiting = client.connection.submit(Command::OpenSession {
-        session: SessionId(1),
-        mode: corriere_core::provider::AcknowledgeMode::Auto,
-    });
+    let waiting =
+        client.connection.submit(Command::OpenSession { session: SessionId(1), mode: AcknowledgeMode::Auto });
     assert_eq!(waiting.await, Err(ProviderError::ConnectionLost));
     assert_eq!(client.lost_error(), Some(ProviderError::ConnectionLost));
     let later = client.connection.submit(Command::WatchEvents).await;
@@ -343,6 +345,55 @@ async fn client_periodically_makes_a_transacted_send_synchronous() {
         sent.await.unwrap();
     }
     panic!("no send requested a response");
+}
+
+#[tokio::test]
+async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
+    for (is_corriere, destination, expected_ids) in [
+        (false, "topic://prices", 3),
+        (false, "queue://orders,topic://prices", 3),
+        (false, "queue://orders", 1),
+        (true, "topic://prices", 1),
+    ] {
+        let server = MockBroker::bind().await;
+        let mut wire_options = WireFormatOptions::default();
+        if is_corriere {
+            crate::extensions::announce(&mut wire_options.extra_properties);
+        }
+        let send = async {
+            let factory = ConnectionFactory::from_url(&format!("failover:({})", server.url())).unwrap();
+            let connection = factory.create_connection().await.unwrap();
+            let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+            let destination: Destination = destination.parse().unwrap();
+            session.send(&destination, &CoreMessage::text("once"), &SendOptions::default()).await.unwrap()
+        };
+        // The broker closes the first two connections instead of confirming the send.
+        let serve = async {
+            let mut ids = Vec::new();
+            loop {
+                let mut peer = server.accept_and_negotiate(&wire_options).await;
+                let message = loop {
+                    match peer.next().await {
+                        Structure::Message(message) => break message,
+                        Structure::ConnectionInfo(info) if info.failover_reconnect => {
+                            panic!("ActiveMQ would drop sends that it has not stored");
+                        }
+                        command if command.response_required() => peer.respond_ok(&command).await,
+                        _ => {}
+                    }
+                };
+                ids.push(message.message_id.clone().unwrap());
+                if ids.len() == 3 {
+                    peer.respond_ok(&Structure::Message(message)).await;
+                    return (ids, peer);
+                }
+            }
+        };
+        let (sent, (ids, _peer)) = tokio::join!(Box::pin(send), Box::pin(serve));
+        assert!(ids.iter().all(|id| id.to_string() == sent.to_string()), "{destination}: {ids:?}");
+        let send_ids: HashSet<_> = ids.iter().map(|id| id.to_core().unwrap().to_string()).collect();
+        assert_eq!(send_ids.len(), expected_ids, "{destination}: {ids:?}");
+    }
 }
 
 #[tokio::test]
