@@ -4,9 +4,13 @@
 //!
 //! - Work that can be interrupted is charged to the step's [`WorkBudget`]. When the budget is spent, the handler
 //!   calls `Timers::postpone`, and a later step continues. This covers dispatch, browsing, publishing to
-//!   non-durable subscriptions, and scheduled deliveries.
+//!   non-durable subscriptions, and scheduled deliveries. Expiry, the end of redelivery delays and freeing deleted
+//!   queues are charged too, and continue from their own timers.
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
+//!
+//! Acknowledgements, closes, commits and rollbacks follow neither rule. They cannot be rejected for their size, and
+//! later commands must see their whole effect, so they take time in proportion to the messages that they settle.
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;
@@ -15,8 +19,10 @@ pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
 
 /// The cost of visiting a subscription or a dispatch lane, without its selector.
 pub(crate) const VISIT_COST: u64 = 16;
-/// The cost of enqueuing or dispatching a message.
+/// The cost of enqueuing, dispatching or freeing a message.
 pub(crate) const MESSAGE_COST: u64 = 128;
+/// The cost of firing a message's timer and changing the message's state.
+pub(crate) const TIMER_COST: u64 = 500;
 /// The cost of making and storing a copy of a message.
 pub(crate) const COPY_COST: u64 = 1_000;
 /// The cost of finding the next time that matches a cron expression.

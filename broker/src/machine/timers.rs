@@ -43,6 +43,11 @@ pub(crate) enum Timer {
 #[derive(Debug, Default)]
 pub(crate) struct Timers {
     timed: BTreeSet<(Timestamp, Timer)>,
+    /// The timers of single messages. Any number of them can be due at once, so they are kept apart from the
+    /// other timers, which must not wait for them.
+    message_timers: BTreeSet<(Timestamp, Timer)>,
+    /// Whether message timers that are due are waiting for a later step's budget.
+    is_paused: bool,
     /// The postponed work in first-in, first-out order, so that expensive work cannot starve the rest.
     postponed: VecDeque<Timer>,
     /// The elements of `postponed`.
@@ -51,22 +56,55 @@ pub(crate) struct Timers {
 
 impl Timers {
     pub(crate) fn insert(&mut self, due: Timestamp, timer: Timer) {
-        self.timed.insert((due, timer));
+        self.set_of(timer).insert((due, timer));
     }
 
     pub(crate) fn remove(&mut self, due: Timestamp, timer: Timer) {
-        self.timed.remove(&(due, timer));
+        self.set_of(timer).remove(&(due, timer));
     }
 
-    pub(crate) fn next_due(&self) -> Option<Timestamp> {
-        self.timed.first().map(|(due, _)| *due)
+    fn set_of(&mut self, timer: Timer) -> &mut BTreeSet<(Timestamp, Timer)> {
+        match timer {
+            Timer::Expiry(_) | Timer::Redelivery(_) => &mut self.message_timers,
+            _ => &mut self.timed,
+        }
+    }
+
+    /// Returns the time at which the machine needs its next tick.
+    pub(crate) fn wake_at(&self, now: Timestamp) -> Option<Timestamp> {
+        if self.is_paused || !self.postponed.is_empty() {
+            return Some(now);
+        }
+        self.first().map(|(due, _)| due)
+    }
+
+    /// Returns the earliest timer that is not paused.
+    fn first(&self) -> Option<(Timestamp, Timer)> {
+        let message_timer = if self.is_paused { None } else { self.message_timers.first() };
+        self.timed.first().into_iter().chain(message_timer).min().copied()
     }
 
     pub(crate) fn pop_due(&mut self, now: Timestamp) -> Option<Timer> {
-        if self.next_due()? > now {
+        let (due, timer) = self.first()?;
+        if due > now {
             return None;
         }
-        self.timed.pop_first().map(|(_, timer)| timer)
+        self.set_of(timer).pop_first();
+        Some(timer)
+    }
+
+    /// Holds back the message timers until [`Self::resume_message_timers`], if any of them is due.
+    pub(crate) fn pause_message_timers(&mut self, now: Timestamp) {
+        self.is_paused = self.message_timers.first().is_some_and(|(due, _)| *due <= now);
+    }
+
+    pub(crate) fn resume_message_timers(&mut self) {
+        self.is_paused = false;
+    }
+
+    /// Returns whether a message timer that was due at or before `time` is being held back.
+    pub(crate) fn is_holding_back(&self, time: Timestamp) -> bool {
+        self.is_paused && self.message_timers.first().is_some_and(|(due, _)| *due <= time)
     }
 
     /// Fires `timer` in a later step, after the work that was postponed earlier.

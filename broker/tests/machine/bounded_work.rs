@@ -2,15 +2,23 @@
 
 use std::time::Duration;
 
-use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{ConnectionKey, Input, Machine};
-use corriere_broker::store::{LifetimeStats, Recovered, RecoveredSubscription, SubscriptionName};
+use corriere_broker::store::{
+    DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
+    StoredId, SubscriptionName,
+};
+use corriere_broker::{BrokerConfig, DeadLetterStrategy};
 use corriere_core::message::RETAIN;
 use corriere_core::provider::{Command, Confirmation, Credit, ProviderError, Subscribe};
-use corriere_core::{Destination, Message, MessageError, Schedule, Selector, SessionId, SubscriptionId};
+use corriere_core::{
+    Destination, Message, MessageError, Priority, Schedule, Selector, SessionId, SubscriptionId,
+};
 
 use super::durable::prices;
 use super::harness::*;
+
+/// More messages than one step can expire.
+const MASS_COUNT: u64 = 10_000;
 
 /// Returns a selector that matches if `condition` does. Its 64 searches of `p` use up a step's budget if `p` has
 /// 32 KiB.
@@ -48,6 +56,18 @@ impl Harness {
             assert!(steps < 10_000, "postponed work makes no progress");
         }
         steps
+    }
+
+    /// Fills the queue `mass` with persistent messages that all expire in a millisecond.
+    fn prepare_mass_expiry(&mut self, connection: ConnectionKey) {
+        for n in 1..=MASS_COUNT {
+            self.send(connection, with_expiration(&queue("mass"), n, self.now.0 + 1));
+        }
+    }
+
+    /// Advances the clock without a step.
+    fn skip_seconds(&mut self, seconds: u64) {
+        self.now = self.now.saturating_add(Duration::from_secs(seconds));
     }
 
     fn try_subscribe(
@@ -234,6 +254,124 @@ fn cron_schedules_that_are_due_together_fire_over_several_steps() {
     assert!((1..100).contains(&harness.appended().len()));
     harness.finish_postponed();
     assert_eq!(harness.appended().len(), 200);
+}
+
+#[test]
+fn mass_expiry_dead_letters_in_order_over_several_ticks_while_other_queues_proceed() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let bystander = harness.consumer(connection, &queue("q"), window(1));
+    harness.prepare_mass_expiry(connection);
+    harness.skip_seconds(1);
+    harness.step(Input::Tick);
+    let expired = harness.stats(&queue("mass")).expired;
+    assert!((1..2_000).contains(&expired), "{expired}");
+
+    harness.send(connection, message(&queue("q"), 1));
+    assert_eq!(sequences(&harness.received(bystander)), [1]);
+    assert_eq!(harness.stats(&queue("mass")).expired, expired, "a command continued the expiry");
+    harness.finish_postponed();
+    assert!(harness.pending(&queue("DLQ.mass")).into_iter().eq(1..=MASS_COUNT));
+    assert_eq!(harness.wake_at, None);
+}
+
+#[test]
+fn expired_messages_are_neither_delivered_nor_browsed_during_a_mass_expiry() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    harness.prepare_mass_expiry(connection);
+    harness.send(connection, message(&queue("mass"), 0));
+    harness.skip_seconds(1);
+    let browser = harness.browser(connection, &queue("mass"));
+    harness.grant(browser, 10);
+    let consumer = harness.consumer(connection, &queue("mass"), window(10));
+    assert!(harness.stats(&queue("mass")).expired < MASS_COUNT);
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(browser)), [0]);
+    assert_eq!(sequences(&harness.received(consumer)), [0]);
+    assert_eq!(harness.stats(&queue("mass")).expired, MASS_COUNT);
+}
+
+#[test]
+fn expired_message_is_not_redelivered_during_a_mass_expiry() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let consumer = harness.consumer(connection, &queue("q"), window(5));
+    harness.send(connection, with_expiration(&queue("q"), 1, NOW.0 + 5_000));
+    harness.send(connection, message(&queue("q"), 2));
+    harness.received(consumer);
+    harness.ack(consumer, 1, 1, failed());
+    harness.prepare_mass_expiry(connection);
+    harness.skip_seconds(10);
+    // This command makes the broker look for a redelivery before the message's timers have fired.
+    harness.mark_delivered(consumer, 1);
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(consumer)), [2]);
+}
+
+#[test]
+fn redelivery_timer_that_a_mass_expiry_held_back_does_not_end_a_later_delay() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    let first = harness.consumer(connection, &queue("q"), window(5));
+    harness.send(connection, message(&queue("q"), 1));
+    harness.ack(first, 1, 1, failed());
+    harness.prepare_mass_expiry(connection);
+    harness.skip_seconds(10);
+    harness.mark_delivered(first, 1);
+    assert_eq!(sequences(&harness.received(first)), [1, 1]);
+    harness.ack(first, 2, 2, failed());
+    harness.close(first, 2);
+    let second = harness.consumer(connection, &queue("q"), window(5));
+    harness.finish_postponed();
+    assert!(harness.received(second).is_empty());
+    harness.advance(Duration::from_secs(10));
+    assert_eq!(sequences(&harness.received(second)), [1]);
+}
+
+#[test]
+fn entries_stay_in_memory_until_a_mass_expiry_reaches_them() {
+    let expired = |sequence| RecoveredMessage {
+        stored: StoredId(sequence),
+        sequence,
+        group: None,
+        priority: Priority::default(),
+        expiration: Some(NOW),
+        size: 100,
+        state: DeliveryState::default(),
+    };
+    let mass = RecoveredQueue {
+        destination: queue("mass"),
+        totals: LifetimeStats::default(),
+        messages: (1..=MASS_COUNT).map(expired).collect(),
+        pages: Vec::new(),
+        last_sequence: MASS_COUNT,
+    };
+    let recovered = Recovered { queues: vec![mass], last_id: StoredId(MASS_COUNT), ..Recovered::default() };
+    let config = BrokerConfig {
+        index_cache_size: 16,
+        dead_letter_strategy: DeadLetterStrategy::Discard,
+        ..BrokerConfig::default()
+    };
+    let mut harness = Harness::from_machine(Machine::recovered(config, recovered, true, NOW));
+    harness.step(Input::Tick);
+    assert!(harness.finish_postponed() > 0);
+    assert_eq!(harness.stats(&queue("mass")).expired, MASS_COUNT);
+}
+
+#[test]
+fn many_small_temporary_queues_are_freed_over_several_steps() {
+    let mut harness = Harness::new();
+    let connection = harness.connect();
+    for _ in 0..20 {
+        let replies = harness.temporary_queue(connection);
+        (1..=1_000).for_each(|n| _ = harness.send(connection, non_persistent(&replies, n)));
+    }
+    harness.call_ok(connection, Command::Close);
+    assert!(harness.machine.destinations().is_empty());
+    assert!(harness.machine.memory_used() > 0);
+    harness.advance(Duration::from_secs(1));
+    assert_eq!(harness.machine.memory_used(), 0);
 }
 
 #[test]

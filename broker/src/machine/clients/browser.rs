@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use corriere_core::provider::Dispatch;
 use corriere_core::quota::Charge;
-use corriere_core::{Message, Selector, SessionId, SubscriptionId};
+use corriere_core::{Message, Selector, SessionId, SubscriptionId, Timestamp};
 
 use super::credit::ExplicitCredit;
 use crate::machine::budget::{MESSAGE_COST, WorkBudget};
@@ -40,7 +40,7 @@ pub(crate) struct Browser {
 /// The broker's next action for a queue browser.
 pub(crate) enum BrowseStep {
     Deliver(Dispatch),
-    /// Skip a message that does not match the browser's selector.
+    /// Skip a message that has expired or does not match the browser's selector.
     Skip,
     Load(Vec<(StoredId, EntryKey)>),
     /// The index entry of the next message is not in memory and must be read from the store first.
@@ -83,15 +83,19 @@ impl Browser {
 
     /// Returns the browser's next action, or `None` while it waits for credit or for a message to load.
     /// `backlog` is `None` if the queue was deleted.
-    pub(crate) fn poll(&mut self, backlog: Option<&Backlog>, budget: &mut WorkBudget) -> Option<BrowseStep> {
+    pub(crate) fn poll(
+        &mut self,
+        backlog: Option<&Backlog>,
+        budget: &mut WorkBudget,
+        now: Timestamp,
+    ) -> Option<BrowseStep> {
         let Some(backlog) = backlog else { return Some(self.finish()) };
         let has_credit = self.credit.available() > 0;
         while let Some((position, id, body)) = self.read_ahead.front() {
             // Only messages that have never been delivered are unloaded.
             let unloaded = || backlog.pages().contains(*position).then_some(1);
-            if let Some(delivery_count) =
-                backlog.find(*position, *id).map(Entry::delivery_count).or_else(unloaded)
-            {
+            let entry = backlog.find(*position, *id).filter(|entry| !entry.awaits_expiry(now));
+            if let Some(delivery_count) = entry.map(Entry::delivery_count).or_else(unloaded) {
                 let body = body.clone().filter(|_| has_credit)?;
                 self.read_ahead.pop_front();
                 return Some(self.deliver(body, delivery_count, budget));
@@ -100,6 +104,10 @@ impl Browser {
         }
         let Some((at, entry, next)) = self.peek(backlog) else { return Some(self.finish()) };
         let Some(entry) = entry else { return Some(BrowseStep::Scan(at)) };
+        if entry.awaits_expiry(now) {
+            self.cursor = Some((at.queue, next));
+            return Some(BrowseStep::Skip);
+        }
         if !has_credit {
             return None;
         }

@@ -397,7 +397,8 @@ impl Consumer {
             Flow::Window { .. } => SCAN_BUDGET,
         };
         match self.first_reserved() {
-            Some(at) => entry_in(queue, at).is_some_and(|entry| entry.is_due(now) && entry.is_paged_out()),
+            Some(at) => entry_in(queue, at)
+                .is_some_and(|entry| entry.awaits_expiry(now) || (entry.is_due(now) && entry.is_paged_out())),
             None => {
                 queue.dispatcher().scan_progress(self.key, queue.backlog()).is_some_and(|it| it < max_skipped)
             }

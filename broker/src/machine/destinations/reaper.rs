@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use corriere_core::Timestamp;
 
+use crate::machine::budget::{MESSAGE_COST, WorkBudget};
 use crate::machine::cache::MessageCache;
 use crate::machine::ids::QueueKey;
 use crate::machine::queue::Backlog;
@@ -30,15 +31,23 @@ impl Reaper {
     }
 
     /// Frees up to `MESSAGES_PER_BATCH` messages of deleted queues. If that limit is reached, schedules a
-    /// timer to free the next batch.
-    pub(crate) fn run(&mut self, cache: &mut MessageCache, timers: &mut Timers, now: Timestamp) {
+    /// timer to free the next batch. Does the same if `budget` runs out, which happens if one step deletes many
+    /// small queues.
+    pub(crate) fn run(
+        &mut self,
+        cache: &mut MessageCache,
+        timers: &mut Timers,
+        budget: &mut WorkBudget,
+        now: Timestamp,
+    ) {
         let mut freed = 0;
         while let Some((queue, backlog)) = self.backlogs.front_mut() {
             while let Some((position, entry)) = backlog.pop() {
                 entry.cancel_timers(queue.at(position), timers, now);
                 entry.release(cache);
                 freed += 1;
-                if freed == MESSAGES_PER_BATCH {
+                budget.charge(MESSAGE_COST);
+                if freed == MESSAGES_PER_BATCH || budget.is_spent() {
                     return timers.insert(now.saturating_add(BATCH_INTERVAL), Timer::Reap);
                 }
             }

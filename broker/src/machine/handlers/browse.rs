@@ -44,14 +44,15 @@ impl Machine {
     /// Dispatches messages to a browser. Stops at the end of the queue, when credit runs out, or when a
     /// message must be paged in.
     pub(super) fn poll_browser(&mut self, key: ConsumerKey) {
-        let mut skips = SCAN_BUDGET;
+        let (mut skips, now) = (SCAN_BUDGET, self.context.now());
         while let Some(browser) = self.clients.browser_mut(key).expected()
             && let Some(queue) = browser.queue()
         {
             if self.context.budget().is_spent() {
                 return self.timers.postpone(Timer::ResumeBrowse(key));
             }
-            let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget()) else {
+            let Some(step) = browser.poll(self.destinations.backlog(queue), self.context.budget(), now)
+            else {
                 return;
             };
             match step {

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, Confirmation};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
+use crate::machine::budget::{COPY_COST, TIMER_COST};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
@@ -44,8 +45,12 @@ impl Machine {
     /// Expires a message when its expiry timer fires. An in-flight message is left alone, so that its
     /// consumer can still acknowledge it. Such a message expires only if it is later requeued.
     pub(super) fn on_expiry(&mut self, at: EntryKey) {
-        let is_waiting = self.destinations.entry(at).is_some_and(Entry::is_waiting);
-        if is_waiting && !self.destinations.is_being_replaced(at.queue) {
+        self.context.budget().charge(TIMER_COST);
+        let Some(entry) = self.destinations.entry(at) else { return };
+        if entry.is_waiting() && !self.destinations.is_being_replaced(at.queue) {
+            // Dead-lettering copies the headers.
+            let header_size = entry.body().map_or(0, |it| it.header_size());
+            self.context.budget().charge(COPY_COST + header_size as u64);
             self.expire(at);
         }
     }

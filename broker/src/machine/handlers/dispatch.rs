@@ -3,8 +3,8 @@
 //! Command handlers do not dispatch directly. They add the affected queues and consumers to a work list. The
 //! list is processed after the handlers return, so the dispatcher never sees a partly applied operation.
 //!
-//! The dispatcher does not need to check for expired messages, because expiry timers fire at the start of
-//! each state machine step.
+//! Expiry timers fire at the start of each state machine step, but a mass expiry takes several steps. The
+//! dispatcher therefore checks the expiration of each message.
 
 use corriere_core::provider::{Cause, Confirmation, ProviderError};
 
@@ -115,6 +115,13 @@ impl Machine {
                 consumer.keep_waiting(queue);
                 continue;
             }
+            if entry.awaits_expiry(self.context.now()) {
+                if self.destinations.is_being_replaced(queue_key) {
+                    break;
+                }
+                self.on_expiry(queue_key.at(position));
+                continue;
+            }
             if consumer.policy(queue_key).is_some_and(|policy| entry.was_recovered_exhausted(policy)) {
                 let cause = Cause::failure("the consumer's process terminated while handling the message");
                 self.dead_letter(queue_key.at(position), &cause);
@@ -144,8 +151,8 @@ impl Machine {
         is_complete
     }
 
-    /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed or paged-out
-    /// message.
+    /// Dispatches a consumer's pending redeliveries in order. Stops at the first delayed, paged-out
+    /// or expired message. The timer of an expired message removes it and schedules the consumer again.
     fn dispatch_reserved(&mut self, key: ConsumerKey) {
         while let Some(consumer) = self.clients.consumer_mut(key)
             && consumer.can_receive()
@@ -153,6 +160,7 @@ impl Machine {
             && let Some(queue) = self.destinations.queue_mut(queue).expected()
             && let Some(entry) = queue.backlog().get(position).expected()
             && entry.is_due(self.context.now())
+            && !entry.awaits_expiry(self.context.now())
         {
             if entry.is_paged_out() {
                 // Each consumer loads one reserved message at a time, so the read-ahead limits do not apply.

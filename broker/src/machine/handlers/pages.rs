@@ -32,6 +32,10 @@ impl Machine {
             let Some(backlog) = backlog.filter(|it| !is_being_replaced && it.can_unload(at.position)) else {
                 continue;
             };
+            // A page gets no timer for an expiration that has passed, so the entry must keep its own.
+            if backlog.get(at.position).is_some_and(|entry| entry.awaits_expiry(self.context.now())) {
+                continue;
+            }
             if let Some(entry) = backlog.unload(at.position, self.pager.page_span()) {
                 entry.cancel_timers(at, &mut self.timers, self.context.now());
                 backlog.pages_mut().update_timer(at.queue, &mut self.timers, self.context.now());

@@ -4,6 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
+use crate::machine::budget::TIMER_COST;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, QueueKey};
 use crate::machine::queue::{Backlog, EntryState, Failure};
@@ -106,7 +107,12 @@ impl Machine {
     }
 
     pub(super) fn on_redelivery_due(&mut self, at: EntryKey) {
+        self.context.budget().charge(TIMER_COST);
         if self.wake_job(at, EntryState::Delayed) {
+            return;
+        }
+        // While this timer was held back, the message may have been redelivered and delayed again.
+        if self.destinations.entry(at).is_some_and(|entry| !entry.is_due(self.context.now())) {
             return;
         }
         let Some(backlog) = self.destinations.backlog_mut(at.queue) else { return };
@@ -186,7 +192,12 @@ impl Machine {
     pub(super) fn reap(&mut self, key: QueueKey, backlog: Backlog) {
         backlog.pages().cancel_timer(key, &mut self.timers);
         if self.reaper.add(key, backlog) {
-            self.reaper.run(&mut self.cache, &mut self.timers, self.context.now());
+            self.run_reaper();
         }
+    }
+
+    pub(super) fn run_reaper(&mut self) {
+        let now = self.context.now();
+        self.reaper.run(&mut self.cache, &mut self.timers, self.context.budget(), now);
     }
 }

@@ -128,10 +128,16 @@ impl Machine {
         distant
     }
 
-    /// Returns whether a scheduled delivery to `target` is waiting for a store read or write.
+    /// Returns whether a scheduled delivery to `target` is waiting for a store read or write, or may be waiting for
+    /// a later step's budget.
     pub(crate) fn is_firing(&self, target: &Destination) -> bool {
         let queue = internal::job_queue(target).ok().and_then(|queue| self.destinations.find_queue(&queue));
-        queue.is_some_and(|queue| queue.usage().consumers() > 0 || queue.backlog().is_reading())
+        queue.is_some_and(|queue| {
+            queue.usage().consumers() > 0
+                || queue.backlog().is_reading()
+                || self.timers.is_holding_back(self.context.now())
+                || self.timers.is_postponed(Timer::ResumeDispatch(queue.key()))
+        })
     }
 
     /// If `message` is scheduled for later delivery, readdresses it to an internal queue, where it waits as a
@@ -210,7 +216,7 @@ impl Machine {
             {
                 return self.scan_page(key.at(position), None);
             }
-            let Some((_, position)) = first else {
+            let Some((due, position)) = first else {
                 // Nothing is due, so use the time to index the ids of the recovered jobs.
                 if let Some(page) = queue.job_ids().and_then(JobIds::unread_page) {
                     self.scan_page(key.at(page), None);
@@ -220,7 +226,8 @@ impl Machine {
             let Some(job) = backlog.get(position).and_then(|entry| entry.body().cloned()) else {
                 return self.load_due_jobs(key);
             };
-            if self.context.budget().is_spent() {
+            // A timer that is being held back may belong to an earlier job.
+            if self.context.budget().is_spent() || self.timers.is_holding_back(due) {
                 return self.timers.postpone(Timer::ResumeDispatch(key));
             }
             if self.suspend_if_denied(key.at(position), &job, target) {

@@ -29,8 +29,8 @@ impl Machine {
     /// Processes one input and returns the effects that the caller must perform.
     ///
     /// Any timers that are due fire before the input is handled, whether or not the input is an
-    /// [`Input::Tick`]. If `now` is earlier than in a previous call, the state machine keeps using the later
-    /// time.
+    /// [`Input::Tick`]. If too many messages have a timer that is due, the rest fire on later ticks. If `now` is
+    /// earlier than in a previous call, the state machine keeps using the later time.
     pub fn step(&mut self, now: Timestamp, input: Input) -> Effects {
         self.step_all(now, [input])
     }
@@ -59,12 +59,16 @@ impl Machine {
         self.context.advance_to(now);
         self.context.renew_budget();
         let postponed = self.timers.postponed_count();
+        // Only a tick resumes postponed work. Otherwise one client's backlog of it would slow every command.
+        let mut inputs = inputs.into_iter().peekable();
+        let is_tick = matches!(inputs.peek(), Some(Input::Tick));
+        if is_tick {
+            self.timers.resume_message_timers();
+        }
         if self.fire_timers() || self.context.has_due_work() {
             self.run_until_idle();
         }
-        // Only a tick resumes postponed work. Otherwise one client's backlog of it would slow every command.
-        let mut inputs = inputs.into_iter().peekable();
-        if postponed > 0 && matches!(inputs.peek(), Some(Input::Tick)) {
+        if postponed > 0 && is_tick {
             self.context.renew_budget();
             self.resume_postponed(postponed);
         }
@@ -111,17 +115,20 @@ impl Machine {
         effects.load = self.pager.take_requests();
         effects.remove_spilled = self.cache.take_released_spills();
         effects.deliveries = self.clients.take_deliveries();
-        effects.wake_at =
-            if self.timers.postponed_count() > 0 { Some(self.context.now()) } else { self.timers.next_due() };
+        effects.wake_at = self.timers.wake_at(self.context.now());
         effects
     }
 
-    /// Fires the timers that are due. Returns `false` if there were none.
+    /// Fires the timers that are due, but those of single messages only until the budget is spent. Returns `false`
+    /// if no timer has fired.
     fn fire_timers(&mut self) -> bool {
         let mut has_fired = false;
         while let Some(timer) = self.timers.pop_due(self.context.now()) {
             has_fired = true;
             self.fire_timer(timer);
+            if self.context.budget().is_spent() {
+                self.timers.pause_message_timers(self.context.now());
+            }
         }
         has_fired
     }
@@ -155,7 +162,7 @@ impl Machine {
             Timer::Cleanup => self.clean_up(),
             Timer::ExpireDuplicateIds => self.expire_duplicate_ids(),
             Timer::ReviewSuspendedJobs => self.review_suspended_jobs(),
-            Timer::Reap => self.reaper.run(&mut self.cache, &mut self.timers, self.context.now()),
+            Timer::Reap => self.run_reaper(),
         }
     }
 

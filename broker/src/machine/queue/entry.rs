@@ -157,6 +157,11 @@ impl Entry {
         matches!(self.state, EntryState::Ready | EntryState::Delayed | EntryState::Reserved)
     }
 
+    /// Returns whether the message has expired, but is still waiting because its expiry timer is being held back.
+    pub(crate) fn awaits_expiry(&self, now: Timestamp) -> bool {
+        self.is_waiting() && self.message.is_expired(now)
+    }
+
     /// Returns whether the redelivery delay, if any, has ended.
     pub(crate) fn is_due(&self, now: Timestamp) -> bool {
         self.not_before <= now
