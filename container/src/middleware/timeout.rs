@@ -1,8 +1,11 @@
 //! Middleware that cancels a handler that runs for too long.
 
+use std::pin::pin;
 use std::time::Duration;
 
 use async_trait::async_trait;
+use corriere_core::Session;
+use tokio::time::{Instant, timeout_at};
 
 use super::layer::{Middleware, Next};
 use crate::listener::{Invocation, Outcome};
@@ -19,7 +22,19 @@ pub(crate) struct Timeout(pub(crate) Duration);
 #[async_trait]
 impl Middleware for Timeout {
     async fn handle(&self, invocation: &mut Invocation, next: Next<'_>) -> Outcome {
-        let result = tokio::time::timeout(self.0, next.run(invocation)).await;
-        result.unwrap_or_else(|_| Outcome::Failed(HandlerTimeout(self.0).into()))
+        let mut handler = pin!(next.run(invocation));
+        let start = Instant::now();
+        let Some(mut deadline) = start.checked_add(self.0) else { return handler.await };
+        loop {
+            if let Ok(outcome) = timeout_at(deadline, handler.as_mut()).await {
+                return outcome;
+            }
+            // A message must not fail because the reply or commit of an earlier message is blocked.
+            let used = Session::current().map_or(self.0, |session| session.handler_time(start));
+            if used >= self.0 {
+                return Outcome::Failed(HandlerTimeout(self.0).into());
+            }
+            deadline = Instant::now() + (self.0 - used);
+        }
     }
 }

@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere::core::{ConnectionFactory, DestinationPattern, SendOptions};
 use corriere::listener::{AckMode, ListenerDef};
@@ -465,4 +466,44 @@ async fn group_that_does_not_fit_its_destination_does_not_hold_back_the_outputs_
         fixture.wait_until_empty("in").await;
         assert_eq!((container.status().failed, fixture.log.all().len()), (0, 26));
     }
+}
+
+/// Moves the runtime's clock forward, and lets the tasks react to the timers that expire.
+async fn skip_time(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+    // Timers fire in order, so this one follows all the expired ones.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    run_other_tasks().await;
+}
+
+#[jms_listener(queue = "in", send_to = "out")]
+async fn sends_then_hangs(text: String, delivery: Delivery, log: Bean<Log>) -> String {
+    log.add(&text);
+    if text == "direct" {
+        delivery.session().send(&queue("out"), &json(&text), &SendOptions::default()).await.unwrap();
+        log.add("confirmed");
+        log.pass_gate().await;
+    }
+    text
+}
+
+#[tokio::test]
+async fn timeout_excludes_the_wait_for_earlier_replies() {
+    let fixture = fixture_with(&["a", "direct"]).await;
+    withhold_responses(true);
+    let configure = |settings: &mut ContainerSettings| settings.options.timeout = Some(secs(3600));
+    let _container = start_with(&fixture, sends_then_hangs::DEF, AckMode::Auto, configure).await;
+    fixture.log.wait_for(2).await;
+    run_other_tasks().await;
+    skip_time(secs(7200)).await;
+    withhold_responses(false);
+    assert_eq!(fixture.log.wait_for(3).await, ["a", "direct", "confirmed"]);
+
+    skip_time(secs(1800)).await;
+    assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled]);
+    skip_time(secs(1801)).await;
+    let reports = fixture.reports.wait_for(2).await;
+    assert!(reports[1].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
 }

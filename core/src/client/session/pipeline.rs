@@ -23,6 +23,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use tokio::sync::Notify;
+use tokio::time::Instant;
 
 use super::ack_policy::MAX_ACK_DELAY;
 use super::send::needs_scheduler;
@@ -73,6 +74,8 @@ pub(super) struct PipelineState {
     held: Option<Outputs>,
     /// The number of operations that wait for the inputs. No new input is accepted meanwhile.
     waiters: usize,
+    /// The latest wait of an operation for the inputs. A handler call has at most one, because it adds no inputs.
+    last_wait: Option<TurnWait>,
     /// Whether a message before the running handler's message has been released for redelivery.
     is_overtaken: bool,
     /// Whether a handler has blocked the listener's task, so that every further message settles alone.
@@ -86,6 +89,13 @@ impl PipelineState {
     pub(super) fn is_empty(&self) -> bool {
         self.inputs == 0
     }
+}
+
+/// The period from an operation's first wait for the inputs until the last input is gone.
+#[derive(Clone, Copy, Debug)]
+struct TurnWait {
+    began: Instant,
+    ended: Option<Instant>,
 }
 
 #[derive(Debug, Default)]
@@ -174,6 +184,9 @@ impl Drop for Input {
             state.pipeline.inputs -= 1;
             state.pipeline.input_bytes -= self.bytes;
             if state.pipeline.is_empty() {
+                if let Some(wait) = &mut state.pipeline.last_wait {
+                    wait.ended.get_or_insert_with(Instant::now);
+                }
                 for tracker in state.subscriptions.values() {
                     tracker.wake_receivers();
                 }
@@ -239,6 +252,21 @@ impl Session {
             return Ok(());
         }
         self.inner.take_turn("send", HeldSends::Submit).await
+    }
+
+    /// Returns the time since `start`, without the time that the running handler has waited for earlier messages.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn handler_time(&self, start: Instant) -> Duration {
+        let last_wait = self.inner.state.lock().pipeline.last_wait;
+        let now = Instant::now();
+        let waited = match last_wait {
+            Some(TurnWait { began, ended }) => {
+                ended.unwrap_or(now).saturating_duration_since(began.max(start))
+            }
+            None => Duration::ZERO,
+        };
+        now.saturating_duration_since(start).saturating_sub(waited)
     }
 }
 
@@ -476,7 +504,11 @@ struct Waiter<'a>(&'a SessionInner);
 
 impl<'a> Waiter<'a> {
     fn new(session: &'a SessionInner) -> Self {
-        session.state.lock().pipeline.waiters += 1;
+        let pipeline = &mut session.state.lock().pipeline;
+        pipeline.waiters += 1;
+        if !pipeline.is_empty() && pipeline.last_wait.is_none_or(|wait| wait.ended.is_some()) {
+            pipeline.last_wait = Some(TurnWait { began: Instant::now(), ended: None });
+        }
         Self(session)
     }
 }
