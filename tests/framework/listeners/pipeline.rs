@@ -13,7 +13,9 @@ use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerC
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
-use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
+use corriere_core::provider::{
+    Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
@@ -38,7 +40,11 @@ struct LinkState {
     is_withholding: watch::Sender<bool>,
     /// The text of the message whose sends are rejected.
     rejected: Option<&'static str>,
+    /// If set, sends never reach the broker or get a response, as if their destination were full.
+    blocked: Option<Vec<Confirmer>>,
     commits: usize,
+    /// The highest delivery number that has been reported with `MarkDelivered`.
+    marked_delivered: u64,
 }
 
 #[derive(Debug)]
@@ -51,6 +57,16 @@ impl Interceptor for SlowLink {
                 if LINK.with_borrow(|it| it.rejected == Some(text_of(&send.message).as_str())) =>
             {
                 return Receipt::ready(Err(ProviderError::Security { reason: "rejected".to_owned() }));
+            }
+            Command::Send(_) if LINK.with_borrow(|link| link.blocked.is_some()) => {
+                let (confirmer, receipt) = Receipt::pending();
+                LINK.with_borrow_mut(|link| link.blocked.get_or_insert_default().push(confirmer));
+                return receipt;
+            }
+            Command::MarkDelivered { number, .. } => {
+                let number = *number;
+                LINK.with_borrow_mut(|link| link.marked_delivered = number);
+                return broker.submit(command);
             }
             Command::Send(send) if send.transaction.is_none() => {}
             Command::Acknowledge(ack) if ack.transaction.is_none() => {}
@@ -70,6 +86,10 @@ impl Interceptor for SlowLink {
 
 fn withhold_responses(is_withholding: bool) {
     LINK.with_borrow(|link| link.is_withholding.send_replace(is_withholding));
+}
+
+fn block_sends() {
+    LINK.with_borrow_mut(|link| link.blocked = Some(Vec::new()));
 }
 
 fn reject(text: Option<&'static str>) {
@@ -506,4 +526,18 @@ async fn timeout_excludes_the_wait_for_earlier_replies() {
     skip_time(secs(1801)).await;
     let reports = fixture.reports.wait_for(2).await;
     assert!(reports[1].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
+}
+
+/// When a connection is lost, the broker counts an attempt for every message that was reported as delivered.
+#[tokio::test]
+async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
+    // A report is otherwise due after half the prefetch or, in every mode, after 512 KiB.
+    for (mode, size) in [(AckMode::Transacted, 1), (AckMode::Client, 1), (AckMode::Auto, 150_000)] {
+        let text = "x".repeat(size);
+        let fixture = fixture_with(&[text.as_str(); 4]).await;
+        block_sends();
+        let _container = start_with(&fixture, forward::DEF, mode, |it| it.prefetch = Some(4)).await;
+        fixture.log.wait_for(4).await;
+        assert_eq!(LINK.with_borrow(|link| link.marked_delivered), 0, "{mode:?}");
+    }
 }

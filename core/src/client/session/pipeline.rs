@@ -187,7 +187,8 @@ impl Drop for Input {
                 if let Some(wait) = &mut state.pipeline.last_wait {
                     wait.ended.get_or_insert_with(Instant::now);
                 }
-                for tracker in state.subscriptions.values() {
+                for tracker in state.subscriptions.values_mut() {
+                    tracker.has_inputs = false;
                     tracker.wake_receivers();
                 }
             }
@@ -299,7 +300,8 @@ impl Pipeline {
             || state.rollback_only.is_some()
             || state.captured.is_some()
             || state.unsettled.len() > 1;
-        let is_unsettled = state.subscriptions.get(&subscription)?.unsettled.contains(&number);
+        let tracker = state.subscriptions.get_mut(&subscription)?;
+        let is_unsettled = tracker.unsettled.contains(&number);
         if has_other_work || !is_unsettled || state.pipeline.waiters > 0 || state.pipeline.is_overtaken {
             return None;
         }
@@ -307,6 +309,7 @@ impl Pipeline {
             return None;
         }
         let mut outputs = state.pipeline.held.take()?;
+        tracker.has_inputs = true;
         if let Some((destination, message, options)) = reply {
             let (_, output) = session.prepare_output(state, destination, message, options);
             outputs.push(Output { is_reply: true, ..output });

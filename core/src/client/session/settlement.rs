@@ -41,6 +41,9 @@ pub(super) struct DeliveryTracker {
     /// Whether the consumer has received a redelivered message. While this flag is set, acks are flushed
     /// immediately instead of being batched.
     pub(super) has_redelivered: bool,
+    /// Whether the consumer has messages in the session's pipeline. `MarkDelivered` is cumulative, so sending it to
+    /// extend the window would make a lost connection cost each of them an attempt. Their acks free the window.
+    pub(super) has_inputs: bool,
     pub(super) last_flush: Duration,
     /// The timer that flushes batched acks, if `jms.optimizedAckScheduledAckInterval` applies.
     pub(super) timer: Option<FlushTimer>,
@@ -61,6 +64,7 @@ impl DeliveryTracker {
             unreported_bytes: 0,
             batched: Vec::new(),
             has_redelivered: false,
+            has_inputs: false,
             last_flush: now,
             timer: None,
             attempt: None,
@@ -115,7 +119,9 @@ impl DeliveryTracker {
         self.unreported_bytes += dispatch.message.size() as u64;
         let is_redelivered = dispatch.delivery_count > 1;
         self.has_redelivered |= is_redelivered;
-        let is_due = is_redelivered || self.is_report_due() || self.unreported_bytes >= PREFETCH_REPORT_BYTES;
+        let is_due = is_redelivered
+            || self.is_report_due()
+            || (self.unreported_bytes >= PREFETCH_REPORT_BYTES && !self.has_inputs);
         if is_due {
             self.unreported = 0;
         }
@@ -124,7 +130,7 @@ impl DeliveryTracker {
 
     fn is_report_due(&self) -> bool {
         let threshold = self.policy.report_threshold(self.buffer.prefetch());
-        threshold.is_some_and(|threshold| self.unreported >= threshold)
+        threshold.is_some_and(|threshold| self.unreported >= threshold) && !self.has_inputs
     }
 }
 
