@@ -85,6 +85,7 @@ pub(super) fn begin<'a>(shared: &'a Shared, worker: u64, delivery: &Delivery) ->
     let invocation = ActiveInvocation {
         delivery: delivery.clone(),
         started_at,
+        has_succeeded: false,
         finished: Arc::clone(&finished),
         thread: thread.clone(),
     };
@@ -125,7 +126,8 @@ pub(super) async fn handle(
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);
         // Pinning the future keeps each wrapper from storing and copying it.
-        let handled = pin!(call_and_settle(shared, chain, session, pipeline, deliveries, &mut invocation));
+        let handled =
+            pin!(call_and_settle(shared, busy.worker, chain, session, pipeline, deliveries, &mut invocation));
         shared.id.scope(session.run_handler(handled)).instrument(span.clone()).await
     };
     let session_state = match (progress, settler) {
@@ -142,6 +144,7 @@ pub(super) async fn handle(
             let activity = ActiveInvocation {
                 delivery: first.clone(),
                 started_at: busy.started_at,
+                has_succeeded: true,
                 finished: Arc::clone(&busy.finished),
                 thread: None,
             };
@@ -226,6 +229,7 @@ pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
 /// This future is moved once per message, so its rarely used branches are boxed to keep it small.
 async fn call_and_settle(
     shared: &Shared,
+    worker: u64,
     chain: &Chain,
     session: &Session,
     pipeline: Option<&Pipeline>,
@@ -245,16 +249,22 @@ async fn call_and_settle(
     };
     // A plain ack does not wait for the broker, and has no outputs to keep in order.
     let is_plain_ack = matches!(result, Ok(None)) && !session.is_transacted();
-    if let Some(pipeline) = pipeline
-        && !is_plain_ack
-    {
+    if !is_plain_ack {
         // Success actions must run between the reply and the ack, or right after the commit.
-        if let Ok(reply) = &mut result
+        if let Some(pipeline) = pipeline
+            && let Ok(reply) = &mut result
             && !invocation.has_success_actions()
             && let Some(input) = hand_over(pipeline, invocation.delivery(), reply.as_deref_mut())
         {
             return Progress::Pipelined(Box::new((input, reply.take().map(|reply| reply.observation))));
         }
+        if result.is_ok() {
+            shared.pool().start_settling_alone(worker);
+        }
+    }
+    if let Some(pipeline) = pipeline
+        && !is_plain_ack
+    {
         if let Some(requeued) = Box::pin(wait_for_earlier_messages(shared, pipeline)).await {
             return Progress::Done(requeued);
         }

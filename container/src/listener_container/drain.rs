@@ -92,12 +92,21 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
     let workers_stopped = tokio::time::timeout(STEP_TIMEOUT, wait_for_workers(shared));
     // Workers that outlast the timeout are reported below.
     let _ = workers_stopped.await;
-    let unfinished =
-        invocations.into_iter().filter(|(_, invocation)| !invocation.finished.load(Ordering::Acquire));
+    let unfinished: Vec<_> = invocations
+        .into_iter()
+        .filter(|(_, invocation)| !invocation.finished.load(Ordering::Acquire))
+        .collect();
+    // These workers were waiting for the broker, and a handler that runs behind a blocked reply may be waiting too.
+    let blocked: Vec<u64> = unfinished
+        .iter()
+        .filter(|(_, invocation)| invocation.has_succeeded)
+        .map(|(worker, _)| *worker)
+        .collect();
     let tasks: Vec<_> = unfinished
+        .into_iter()
         .map(|(worker, invocation)| {
-            let shared = Arc::clone(shared);
-            tokio::spawn(async move { release_abandoned(&shared, worker, &invocation).await })
+            let (shared, is_blocked) = (Arc::clone(shared), blocked.contains(&worker));
+            tokio::spawn(async move { release_abandoned(&shared, worker, &invocation, is_blocked).await })
         })
         .collect();
     let mut abandoned = Vec::with_capacity(tasks.len());
@@ -109,25 +118,38 @@ async fn abandon(shared: &Arc<Shared>) -> Vec<AbandonedInvocation> {
 }
 
 /// Releases a message for redelivery after its handler exceeded the shutdown timeout. Does nothing if the
-/// message is already settled.
+/// message is already settled. The release does not use up an attempt if the worker `is_blocked` by the broker.
 async fn release_abandoned(
     shared: &Shared,
     worker: u64,
     invocation: &ActiveInvocation,
+    is_blocked: bool,
 ) -> AbandonedInvocation {
-    const REASON: &str = "handler did not finish before the shutdown timeout";
+    let reason = if invocation.has_succeeded {
+        "the reply or commit was not confirmed before the shutdown timeout"
+    } else {
+        "handler did not finish before the shutdown timeout"
+    };
     let still_running = invocation.thread.as_ref().is_some_and(|thread| thread.is_running())
         || shared.pool().contains(worker);
     let running_for = invocation.started_at.elapsed();
     let was_settled = invocation.delivery.is_settled();
-    let release =
-        Release::Redeliver { delay: None, cause: cause(shared.listener.id, CauseKind::Failure, REASON) };
-    let released = tokio::time::timeout(STEP_TIMEOUT, invocation.delivery.release(release)).await;
-    let outcome = match released {
-        // If a commit is still in flight, its outcome is unknown.
-        Ok(Ok(())) if was_settled => DeliveryOutcome::FailedAfterSettling,
-        Ok(Ok(())) => DeliveryOutcome::Redelivered,
-        Ok(Err(_)) | Err(_) => DeliveryOutcome::Unsettled,
+    let outcome = if was_settled && invocation.has_succeeded {
+        // The aborted worker has requeued the message or submitted its commit, and neither is confirmed.
+        DeliveryOutcome::Unsettled
+    } else {
+        let (delay, kind) = if is_blocked {
+            (Some(Duration::ZERO), CauseKind::Overtaken)
+        } else {
+            (None, CauseKind::Failure)
+        };
+        let release = Release::Redeliver { delay, cause: cause(shared.listener.id, kind, reason) };
+        match tokio::time::timeout(STEP_TIMEOUT, invocation.delivery.release(release)).await {
+            // If a commit is still in flight, its outcome is unknown.
+            Ok(Ok(())) if was_settled => DeliveryOutcome::FailedAfterSettling,
+            Ok(Ok(())) => DeliveryOutcome::Redelivered,
+            Ok(Err(_)) | Err(_) => DeliveryOutcome::Unsettled,
+        }
     };
     let headers = invocation.delivery.headers();
     let display_id = headers.jms_message_id().unwrap_or_else(|| "a message without an id".to_owned());
@@ -139,7 +161,7 @@ async fn release_abandoned(
             preserved_id: headers.preserved_id.clone(),
             delivery_count: invocation.delivery.delivery_count(),
             outcome,
-            failure: Some(REASON.to_owned()),
+            failure: Some(reason.to_owned()),
             panicked: false,
             elapsed: invocation.started_at.elapsed(),
         },

@@ -46,6 +46,8 @@ impl Entry {
 pub(super) struct ActiveInvocation {
     pub(super) delivery: Delivery,
     pub(super) started_at: Instant,
+    /// Whether the handler has succeeded, so that the message only waits for its reply or commit.
+    pub(super) has_succeeded: bool,
     /// Set once the delivery has an outcome.
     pub(super) finished: Arc<AtomicBool>,
     /// Tracks whether a blocking handler is still running. `None` for an asynchronous handler.
@@ -132,8 +134,15 @@ impl Pool {
         if let Some(worker) = self.workers.get_mut(&id) {
             let invocation = worker.invocation.take();
             if worker.settling.is_none() {
-                worker.settling = invocation;
+                worker.settling = invocation.map(|it| ActiveInvocation { has_succeeded: true, ..it });
             }
+        }
+    }
+
+    /// Records that the worker's handler has succeeded, and that the worker itself waits for the reply or commit.
+    pub(super) fn start_settling_alone(&mut self, id: u64) {
+        if let Some(invocation) = self.workers.get_mut(&id).and_then(|worker| worker.invocation.as_mut()) {
+            invocation.has_succeeded = true;
         }
     }
 

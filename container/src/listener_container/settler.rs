@@ -56,6 +56,26 @@ struct State {
     is_broken: bool,
 }
 
+/// The group that is being settled. If the worker is aborted, the group returns to the waiting messages.
+struct InFlight<'a> {
+    settler: &'a Settler,
+    group: Vec<Finished>,
+}
+
+impl InFlight<'_> {
+    fn finish(mut self) -> Vec<Finished> {
+        std::mem::take(&mut self.group)
+    }
+}
+
+impl Drop for InFlight<'_> {
+    fn drop(&mut self) {
+        if !self.group.is_empty() {
+            self.settler.put_back(std::mem::take(&mut self.group));
+        }
+    }
+}
+
 impl Settler {
     /// Creates a settler for `session`. Returns `None` if the listener's messages have nothing to wait for, or
     /// always settle alone.
@@ -121,14 +141,15 @@ impl Settler {
         loop {
             // No waker is needed, because `run_with` polls this future after every call to `submit`.
             let group = poll_fn(|_| self.next_group().map_or(Poll::Pending, Poll::Ready)).await;
-            let inputs: Vec<&Input> = group.iter().map(|finished| &finished.input).collect();
+            let in_flight = InFlight { settler: self, group };
+            let inputs: Vec<&Input> = in_flight.group.iter().map(|finished| &finished.input).collect();
             if self.has_atomic_commits {
                 let result = self.pipeline.settle(&inputs).await;
-                self.conclude(group, result).await;
+                self.conclude(in_flight.finish(), result).await;
             } else {
                 let each: Vec<_> = inputs.chunks(1).map(|input| self.pipeline.settle(input)).collect();
                 let results = join_all(each).await;
-                for (finished, result) in group.into_iter().zip(results) {
+                for (finished, result) in in_flight.finish().into_iter().zip(results) {
                     self.conclude(vec![finished], result).await;
                 }
             }
@@ -162,10 +183,7 @@ impl Settler {
             Box::pin(self.fail(group.remove(0), rejection)).await;
         } else if rejection.can_retry {
             tracing::debug!(listener = self.shared.listener.id, error = %rejection.error, "settling messages one at a time");
-            let waiting = &mut self.state.lock().waiting;
-            for finished in group.into_iter().rev() {
-                waiting.push_front(finished);
-            }
+            self.put_back(group);
         } else {
             // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
             group.extend(self.take_waiting());
@@ -240,6 +258,13 @@ impl Settler {
         tokio::task::yield_now().await;
     }
 
+    fn put_back(&self, group: Vec<Finished>) {
+        let waiting = &mut self.state.lock().waiting;
+        for finished in group.into_iter().rev() {
+            waiting.push_front(finished);
+        }
+    }
+
     fn take_waiting(&self) -> Vec<Finished> {
         self.state.lock().waiting.drain(..).collect()
     }
@@ -264,8 +289,12 @@ impl Drop for Settler {
     /// Requeues the waiting messages of an aborted worker. Closing the session would cost each of them an attempt.
     fn drop(&mut self) {
         let waiting = self.take_waiting();
-        if !waiting.is_empty() {
-            self.pipeline.requeue(&waiting.iter().map(|finished| &finished.input).collect::<Vec<_>>());
+        let inputs: Vec<&Input> = waiting.iter().map(|finished| &finished.input).collect();
+        // A message that is part of a submitted commit counts as settled, and that commit decides its outcome.
+        for unsettled in inputs.split(|input| input.delivery().is_settled()) {
+            if !unsettled.is_empty() {
+                self.pipeline.requeue(unsettled);
+            }
         }
     }
 }

@@ -541,3 +541,23 @@ async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
         assert_eq!(LINK.with_borrow(|link| link.marked_delivered), 0, "{mode:?}");
     }
 }
+
+#[tokio::test]
+async fn shutdown_timeout_costs_no_attempt_while_an_output_is_blocked() {
+    // With a prefetch of 1, the message settles alone.
+    let cases: [(u32, &[&str]); 2] = [(100, &["a", "b", "c", "slow"]), (1, &["a"])];
+    for (mode, (prefetch, texts)) in MODES.into_iter().flat_map(|mode| cases.map(|case| (mode, case))) {
+        let fixture = fixture_with(texts).await;
+        block_sends();
+        let configure = |settings: &mut ContainerSettings| {
+            (settings.prefetch, settings.shutdown_timeout) = (Some(prefetch), Duration::ZERO);
+            settings.options.redelivery.maximum_redeliveries = Some(Some(0));
+        };
+        let container = start_with(&fixture, forward::DEF, mode, configure).await;
+        fixture.log.wait_for(texts.len()).await;
+        run_other_tasks().await;
+        assert!(!with_timeout("the stop", container.stop()).await.is_clean());
+        let flagged: Vec<(String, u32)> = texts.iter().map(|&text| (text.to_owned(), 2)).collect();
+        assert_eq!(fixture.drain_texts("in").await, flagged, "{mode:?} {prefetch}");
+    }
+}
