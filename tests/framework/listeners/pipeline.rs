@@ -536,9 +536,14 @@ async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
         let text = "x".repeat(size);
         let fixture = fixture_with(&[text.as_str(); 4]).await;
         block_sends();
-        let _container = start_with(&fixture, forward::DEF, mode, |it| it.prefetch = Some(4)).await;
+        let configure = |settings: &mut ContainerSettings| {
+            (settings.prefetch, settings.shutdown_timeout) = (Some(4), Duration::ZERO);
+        };
+        let container = start_with(&fixture, forward::DEF, mode, configure).await;
         fixture.log.wait_for(4).await;
         assert_eq!(LINK.with_borrow(|link| link.marked_delivered), 0, "{mode:?}");
+        // The next case uses the same link.
+        with_timeout("the stop", container.stop()).await;
     }
 }
 
