@@ -5,6 +5,7 @@
 
 use std::cell::RefCell;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere::core::{ConnectionFactory, DestinationPattern, SendOptions};
 use corriere::listener::{AckMode, ListenerDef};
@@ -12,7 +13,9 @@ use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerC
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
-use corriere_core::provider::{Command, ProviderConnection, ProviderError, ProviderScheme, Receipt};
+use corriere_core::provider::{
+    Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
@@ -37,7 +40,11 @@ struct LinkState {
     is_withholding: watch::Sender<bool>,
     /// The text of the message whose sends are rejected.
     rejected: Option<&'static str>,
+    /// If set, sends never reach the broker or get a response, as if their destination were full.
+    blocked: Option<Vec<Confirmer>>,
     commits: usize,
+    /// The highest delivery number that has been reported with `MarkDelivered`.
+    marked_delivered: u64,
 }
 
 #[derive(Debug)]
@@ -50,6 +57,16 @@ impl Interceptor for SlowLink {
                 if LINK.with_borrow(|it| it.rejected == Some(text_of(&send.message).as_str())) =>
             {
                 return Receipt::ready(Err(ProviderError::Security { reason: "rejected".to_owned() }));
+            }
+            Command::Send(_) if LINK.with_borrow(|link| link.blocked.is_some()) => {
+                let (confirmer, receipt) = Receipt::pending();
+                LINK.with_borrow_mut(|link| link.blocked.get_or_insert_default().push(confirmer));
+                return receipt;
+            }
+            Command::MarkDelivered { number, .. } => {
+                let number = *number;
+                LINK.with_borrow_mut(|link| link.marked_delivered = number);
+                return broker.submit(command);
             }
             Command::Send(send) if send.transaction.is_none() => {}
             Command::Acknowledge(ack) if ack.transaction.is_none() => {}
@@ -69,6 +86,10 @@ impl Interceptor for SlowLink {
 
 fn withhold_responses(is_withholding: bool) {
     LINK.with_borrow(|link| link.is_withholding.send_replace(is_withholding));
+}
+
+fn block_sends() {
+    LINK.with_borrow_mut(|link| link.blocked = Some(Vec::new()));
 }
 
 fn reject(text: Option<&'static str>) {
@@ -464,5 +485,84 @@ async fn group_that_does_not_fit_its_destination_does_not_hold_back_the_outputs_
         }
         fixture.wait_until_empty("in").await;
         assert_eq!((container.status().failed, fixture.log.all().len()), (0, 26));
+    }
+}
+
+/// Moves the runtime's clock forward, and lets the tasks react to the timers that expire.
+async fn skip_time(duration: Duration) {
+    tokio::time::pause();
+    tokio::time::advance(duration).await;
+    tokio::time::resume();
+    // Timers fire in order, so this one follows all the expired ones.
+    tokio::time::sleep(Duration::from_millis(1)).await;
+    run_other_tasks().await;
+}
+
+#[jms_listener(queue = "in", send_to = "out")]
+async fn sends_then_hangs(text: String, delivery: Delivery, log: Bean<Log>) -> String {
+    log.add(&text);
+    if text == "direct" {
+        delivery.session().send(&queue("out"), &json(&text), &SendOptions::default()).await.unwrap();
+        log.add("confirmed");
+        log.pass_gate().await;
+    }
+    text
+}
+
+#[tokio::test]
+async fn timeout_excludes_the_wait_for_earlier_replies() {
+    let fixture = fixture_with(&["a", "direct"]).await;
+    withhold_responses(true);
+    let configure = |settings: &mut ContainerSettings| settings.options.timeout = Some(secs(3600));
+    let _container = start_with(&fixture, sends_then_hangs::DEF, AckMode::Auto, configure).await;
+    fixture.log.wait_for(2).await;
+    run_other_tasks().await;
+    skip_time(secs(7200)).await;
+    withhold_responses(false);
+    assert_eq!(fixture.log.wait_for(3).await, ["a", "direct", "confirmed"]);
+
+    skip_time(secs(1800)).await;
+    assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled]);
+    skip_time(secs(1801)).await;
+    let reports = fixture.reports.wait_for(2).await;
+    assert!(reports[1].failure.as_ref().unwrap().contains("exceeded its `timeout`"), "{reports:?}");
+}
+
+/// When a connection is lost, the broker counts an attempt for every message that was reported as delivered.
+#[tokio::test]
+async fn messages_that_wait_for_their_outputs_are_not_reported_as_delivered() {
+    // A report is otherwise due after half the prefetch or, in every mode, after 512 KiB.
+    for (mode, size) in [(AckMode::Transacted, 1), (AckMode::Client, 1), (AckMode::Auto, 150_000)] {
+        let text = "x".repeat(size);
+        let fixture = fixture_with(&[text.as_str(); 4]).await;
+        block_sends();
+        let configure = |settings: &mut ContainerSettings| {
+            (settings.prefetch, settings.shutdown_timeout) = (Some(4), Duration::ZERO);
+        };
+        let container = start_with(&fixture, forward::DEF, mode, configure).await;
+        fixture.log.wait_for(4).await;
+        assert_eq!(LINK.with_borrow(|link| link.marked_delivered), 0, "{mode:?}");
+        // The next case uses the same link.
+        with_timeout("the stop", container.stop()).await;
+    }
+}
+
+#[tokio::test]
+async fn shutdown_timeout_costs_no_attempt_while_an_output_is_blocked() {
+    // With a prefetch of 1, the message settles alone.
+    let cases: [(u32, &[&str]); 2] = [(100, &["a", "b", "c", "slow"]), (1, &["a"])];
+    for (mode, (prefetch, texts)) in MODES.into_iter().flat_map(|mode| cases.map(|case| (mode, case))) {
+        let fixture = fixture_with(texts).await;
+        block_sends();
+        let configure = |settings: &mut ContainerSettings| {
+            (settings.prefetch, settings.shutdown_timeout) = (Some(prefetch), Duration::ZERO);
+            settings.options.redelivery.maximum_redeliveries = Some(Some(0));
+        };
+        let container = start_with(&fixture, forward::DEF, mode, configure).await;
+        fixture.log.wait_for(texts.len()).await;
+        run_other_tasks().await;
+        assert!(!with_timeout("the stop", container.stop()).await.is_clean());
+        let flagged: Vec<(String, u32)> = texts.iter().map(|&text| (text.to_owned(), 2)).collect();
+        assert_eq!(fixture.drain_texts("in").await, flagged, "{mode:?} {prefetch}");
     }
 }
