@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_core::provider::{
-    AcknowledgeMode, Command, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
+    AcknowledgeMode, Command, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
 };
 use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
@@ -16,29 +16,41 @@ use corriere_core::{
 use crate::harness::*;
 
 const EVE: ConnectionKey = ConnectionKey(100);
+const ADA: ConnectionKey = ConnectionKey(101);
 const MINUTE: Duration = Duration::from_secs(60);
 
 /// Connects `eve`, with one session and one producer. `resource` is limited to `limit`.
 fn start(resource: Resource, limit: u64) -> (Harness, Account) {
-    let account =
-        Ledger::new(Quotas { limits: [(resource, limit)].into(), ..Quotas::default() }).account("eve");
     let mut harness = Harness::new();
+    let account = connect_user(&mut harness, EVE, "eve", resource, limit);
+    (harness, account)
+}
+
+fn connect_user(
+    harness: &mut Harness,
+    connection: ConnectionKey,
+    user: &str,
+    resource: Resource,
+    limit: u64,
+) -> Account {
+    let account =
+        Ledger::new(Quotas { limits: [(resource, limit)].into(), ..Quotas::default() }).account(user);
     let peer = RemotePeer {
         address: ([127, 0, 0, 1], 1).into(),
         protocol: "test",
         is_tls: false,
-        verified_user: Some("eve".into()),
+        verified_user: Some(user.into()),
         account: Some(account.clone()),
     };
     harness.step(Input::Connect {
-        connection: EVE,
-        identity: ConnectionId::from_peer("ID:connection-100"),
-        client_id: Some("eve/app".into()),
+        connection,
+        identity: ConnectionId::from_peer(&format!("ID:connection-{}", connection.0)),
+        client_id: Some(format!("{user}/app").into()),
         peer: Some(Box::new(peer)),
     });
-    harness.call_ok(EVE, open_session(1));
-    harness.call_ok(EVE, open_producer(1));
-    (harness, account)
+    harness.call_ok(connection, open_session(1));
+    harness.call_ok(connection, open_producer(1));
+    account
 }
 
 fn open_session(number: u64) -> Command {
@@ -116,9 +128,49 @@ fn consumers_and_browsers_are_charged_by_size() {
 }
 
 #[test]
-fn wildcard_consumer_is_closed_when_new_queues_take_it_over_its_quota() {
+fn creator_of_a_queue_pays_for_the_wildcard_consumers_of_other_users() {
+    let (mut harness, eve) = start(Resource::Consumers, 8);
+    let ada = connect_user(&mut harness, ADA, "ada", Resource::Destinations, 40);
+    for number in 1..=8 {
+        harness.call_ok(EVE, open_consumer(number, ">", |it| it.credit = window(100)));
+    }
+    let create = |number: u64| send(message(&queue(&format!("q{number}")), number), None);
+    for number in 1..=20 {
+        harness.call_ok(ADA, create(number));
+    }
+    assert!(matches!(harness.call(ADA, create(21)), Err(ProviderError::QuotaExceeded { .. })));
+    assert_eq!((eve.used(Resource::Consumers), ada.used(Resource::Destinations)), (8, 40));
+    assert_eq!(harness.stats(&queue(">")).in_flight, 20);
+}
+
+#[test]
+fn creator_of_a_queue_pays_for_a_limited_number_of_wildcard_consumers() {
+    let (mut harness, _) = start(Resource::Consumers, 100);
+    let ada = connect_user(&mut harness, ADA, "ada", Resource::Destinations, 5);
+    for number in 1..=100 {
+        harness.call_ok(EVE, open_consumer(number, ">", |_| ()));
+    }
+    harness.call_ok(ADA, send(message(&queue("q"), 1), None));
+    assert_eq!(ada.used(Resource::Destinations), 5);
+}
+
+#[test]
+fn creator_of_a_virtual_topic_pays_for_the_queue_of_another_users_group() {
+    let (mut harness, eve) = start(Resource::Destinations, 0);
+    let ada = connect_user(&mut harness, ADA, "ada", Resource::Destinations, 6);
+    harness.call_ok(EVE, open_consumer(1, "Consumer.g.VirtualTopic.>", |it| it.credit = window(100)));
+    for number in 1..=3 {
+        let topic = Destination::topic(&format!("VirtualTopic.t{number}")).unwrap();
+        harness.call_ok(ADA, send(message(&topic, number), None));
+    }
+    assert_eq!((eve.used(Resource::Destinations), ada.used(Resource::Destinations)), (0, 6));
+    assert_eq!(harness.stats(&queue("Consumer.g.VirtualTopic.>")).in_flight, 3);
+}
+
+#[test]
+fn wildcard_consumer_stays_open_but_stops_growing_at_its_quota() {
     let (mut harness, eve) = start(Resource::Consumers, 2);
-    harness.call_ok(EVE, open_consumer(1, ">", |_| ()));
+    harness.call_ok(EVE, open_consumer(1, ">", |it| it.credit = window(100)));
     let other = harness.connect();
     for number in 1..=20 {
         harness.call_ok(other, send(message(&queue(&format!("q{number}")), number), None));
@@ -126,15 +178,10 @@ fn wildcard_consumer_is_closed_when_new_queues_take_it_over_its_quota() {
             assert_eq!(eve.used(Resource::Consumers), 2);
         }
     }
-    assert!(
-        matches!(
-            harness.events[..],
-            [(EVE, Event::SubscriptionEnded { error: ProviderError::QuotaExceeded { .. }, .. })]
-        ),
-        "{:?}",
-        harness.events
-    );
-    assert_eq!((eve.used(Resource::Consumers), harness.stats(&queue(">")).pending), (0, 20));
+    assert!(harness.events.is_empty(), "{:?}", harness.events);
+    assert!(harness.warnings.iter().any(|it| it.text.contains("`broker.quotas.consumers`")));
+    let stats = harness.stats(&queue(">"));
+    assert_eq!((eve.used(Resource::Consumers), stats.in_flight, stats.pending), (2, 15, 20));
     assert_exceeds(&mut harness, open_consumer(2, ">", |_| ()), Resource::Consumers);
 }
 
@@ -148,7 +195,7 @@ fn queues_of_a_wildcard_consumer_group_are_charged_to_its_consumer() {
         let topic = Destination::topic(&format!("VirtualTopic.t{number}")).unwrap();
         harness.call_ok(other, send(message(&topic, number), None));
     }
-    assert_eq!((eve.used(Resource::Destinations), eve.used(Resource::Consumers)), (2, 0));
+    assert_eq!((eve.used(Resource::Destinations), eve.used(Resource::Consumers)), (2, 1));
     assert_exceeds(&mut harness, group(2), Resource::Destinations);
 }
 

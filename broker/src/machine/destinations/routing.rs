@@ -21,16 +21,26 @@ impl Destinations {
         if source.is_topic() {
             self.bindings.for_each_match(source, |binding| match binding {
                 Binding::Forward(to) => forwards.push(to.clone()),
-                Binding::Group(group, _) => {
-                    let queue = Destination::queue(&format!("Consumer.{group}.{}", source.name()));
-                    forwards.extend(queue.ok().filter(|queue| queue.virtual_topic().is_some()));
-                }
+                Binding::Group(group, _) => forwards.extend(group_queue(group, source)),
                 Binding::Consumer(_) => {}
             });
             forwards.sort_unstable();
             forwards.dedup();
         }
         forwards
+    }
+
+    /// Returns the wildcard consumers whose groups get a copy of the messages of `topic`, each with its group's queue.
+    pub(crate) fn group_queues(&self, topic: &Destination) -> Vec<(ConsumerKey, Destination)> {
+        let mut queues = Vec::new();
+        self.bindings.for_each_match(topic, |binding| {
+            if let Binding::Group(group, key) = binding
+                && let Some(queue) = group_queue(group, topic)
+            {
+                queues.push((*key, queue));
+            }
+        });
+        queues
     }
 
     /// Returns every destination that receives a message sent to `destination`, even if not yet created.
@@ -82,6 +92,11 @@ impl Destinations {
         });
         consumers
     }
+}
+
+fn group_queue(group: &str, topic: &Destination) -> Option<Destination> {
+    let queue = Destination::queue(&format!("Consumer.{group}.{}", topic.name()));
+    queue.ok().filter(|queue| queue.virtual_topic().is_some())
 }
 
 /// Returns the routing table entries, as `(pattern, binding)`, that a consumer needs for the wildcard queues

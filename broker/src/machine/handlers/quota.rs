@@ -3,7 +3,9 @@
 //! Each object owns its [`Charge`], so nothing here releases one. Something large counts several times: see
 //! [`weight`].
 
-use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
+use std::collections::{BTreeMap, BTreeSet};
+
+use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
 
@@ -14,7 +16,12 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target
 use crate::machine::queue::Queue;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
+use crate::machine::warnings::WarningKind;
 use crate::store::SubscriptionName;
+
+/// The number of each other user's wildcard consumers for which the creator of a destination pays. Their owner pays
+/// for the rest, because a user could otherwise drain the creator's quota by opening consumers.
+const MAX_SPONSORED_CONSUMERS: usize = 32;
 
 impl Machine {
     /// Creates and charges the destinations that a send to `destination` needs.
@@ -29,7 +36,41 @@ impl Machine {
         }
         // The delivery of a scheduled message has no sender who could pay for its target.
         let target = internal::job_target(destination);
-        self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
+        let group_queues = self.sponsored_group_queues(connection, destination);
+        let members = target.iter().chain([destination]).flat_map(Destination::members);
+        self.create_charged(connection, members.chain(group_queues))
+    }
+
+    /// Returns the queues that other users' consumer groups need for the new virtual topics in `destination`.
+    fn sponsored_group_queues(
+        &self,
+        sender: ConnectionKey,
+        destination: &Destination,
+    ) -> BTreeSet<Destination> {
+        let mut queues = BTreeSet::new();
+        let Some(account) = self.clients.account(sender) else { return queues };
+        for topic in destination.members().filter(|it| self.destinations.find(it).is_none()) {
+            let groups = self.destinations.group_queues(&topic);
+            let sponsored = self.sponsored(account, groups.iter().map(|(key, _)| *key).collect());
+            queues.extend(
+                groups.into_iter().filter(|(key, _)| sponsored.contains(key)).map(|(_, queue)| queue),
+            );
+        }
+        queues
+    }
+
+    /// Returns those of the wildcard `consumers` of a new destination for which its `creator` pays.
+    fn sponsored(&self, creator: &Account, mut consumers: BTreeSet<ConsumerKey>) -> BTreeSet<ConsumerKey> {
+        let mut counts = BTreeMap::new();
+        consumers.retain(|key| match self.clients.account(key.0) {
+            Some(owner) if owner != creator => {
+                let count = counts.entry(owner.user()).or_insert(0_usize);
+                *count += 1;
+                *count <= MAX_SPONSORED_CONSUMERS
+            }
+            _ => false,
+        });
+        consumers
     }
 
     /// Creates and charges those of `destinations` that do not exist: all of them or none.
@@ -49,14 +90,19 @@ impl Machine {
     ) -> Result<(), ProviderError> {
         let missing: Vec<_> = destinations
             .filter(|it| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none())
+            .map(|it| {
+                let matches = self.sponsored(account, self.destinations.bound_consumers(&it)).len();
+                (it, weight(matches * MATCH_BYTES))
+            })
             .collect();
         if missing.is_empty() {
             return Ok(());
         }
-        account.check(Resource::Destinations, missing.len() as u64)?;
-        for destination in &missing {
-            if let Some(target) = self.destinations.find_or_create(destination).expected() {
-                self.destinations.set_charge(target, account.charge_unchecked(Resource::Destinations, 1));
+        account.check(Resource::Destinations, missing.iter().map(|(_, amount)| *amount).sum())?;
+        for (destination, amount) in missing {
+            if let Some(target) = self.destinations.find_or_create(&destination).expected() {
+                self.destinations
+                    .set_charge(target, account.charge_unchecked(Resource::Destinations, amount));
             }
         }
         Ok(())
@@ -121,15 +167,34 @@ impl Machine {
         Ok(Some((charge, bytes)))
     }
 
-    /// Charges a wildcard consumer for a new queue that matches it. Returns `false` after closing a consumer that
-    /// exceeds its quota. Refusing the queue instead would let the consumer obstruct other users.
-    pub(super) fn charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> bool {
-        let Err(error) = self.try_charge_match(key, queue) else { return true };
-        let cause = Cause::failure(error.to_string());
-        let event = Event::SubscriptionEnded { subscription: key.1, error };
-        self.context.effects().notifications.push((key.0, event));
-        self.abort_consumer(key, &cause);
-        false
+    /// Attaches the wildcard consumers that match a new queue, and charges those for which its creator has not paid.
+    pub(super) fn attach_wildcard_consumers(&mut self, queue: QueueKey, name: &Destination) {
+        let consumers = self.destinations.bound_consumers(name);
+        let sponsored = match self.destinations.queue(queue).and_then(|it| it.usage().charge()) {
+            Some(charge) => self.sponsored(charge.account(), consumers.clone()),
+            None => BTreeSet::new(),
+        };
+        for key in consumers {
+            if !sponsored.contains(&key)
+                && let Err(error) = self.try_charge_match(key, queue)
+            {
+                self.stop_matching(key, &error);
+            }
+            self.attach(key, queue);
+        }
+    }
+
+    /// Keeps a wildcard consumer that has reached a quota from growing. It stays open, because other users may have
+    /// caused its growth.
+    fn stop_matching(&mut self, key: ConsumerKey, error: &ProviderError) {
+        let Some(consumer) = self.clients.consumer(key).expected() else { return };
+        let pattern = consumer.destination().clone();
+        self.destinations.unbind_consumer(key, &pattern);
+        if self.warnings.is_due(&pattern, WarningKind::Quota, self.context.now()) {
+            let connection = self.clients.describe(key.0);
+            let text = format!("a wildcard consumer of {connection} gets no more new queues: {error}");
+            self.warn(pattern, None, text);
+        }
     }
 
     fn try_charge_match(&mut self, key: ConsumerKey, queue: QueueKey) -> Result<(), ProviderError> {

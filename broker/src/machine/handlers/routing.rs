@@ -103,11 +103,7 @@ impl Machine {
         let mut is_storing = false;
         while let Some(key) = self.destinations.pop_new_queue() {
             let Some(queue) = self.destinations.name(Target::Queue(key)).cloned() else { continue };
-            for consumer in self.destinations.bound_consumers(&queue) {
-                if self.charge_match(consumer, key) {
-                    self.attach(consumer, key);
-                }
-            }
+            self.attach_wildcard_consumers(key, &queue);
             if let Some(topic) = queue.virtual_topic() {
                 self.writes.record(StoreOperation::CreateSubscription {
                     subscription: SubscriptionName::for_virtual_queue(&queue),
