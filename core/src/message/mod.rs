@@ -28,6 +28,10 @@ pub use properties::Properties;
 pub use stream::{StreamBody, StreamReader};
 pub use value::Value;
 
+/// The broker's limit on [`Message::header_size`]. It bounds the cost of evaluating one selector.
+#[doc(hidden)]
+pub const MAX_HEADER_BYTES: usize = 128 * 1024;
+
 pub(crate) const DELIVERY_COUNT: &str = "JMSXDeliveryCount";
 /// Name of the string property that assigns a message to a message group. A queue delivers all messages of a
 /// group to the same consumer, in order.

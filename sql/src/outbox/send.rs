@@ -1,14 +1,19 @@
 //! Writes messages to the outbox in the caller's transaction.
 
 use corriere_broker::journal::encode_message;
+use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
-use corriere_core::{Message, MessageId, Schedule};
+use corriere_core::{Message, MessageError, MessageId, Schedule};
 use corriere_templates::{Carries, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;
 
 use super::driver::Driver;
 use super::keys::{self, MESSAGE_KEY};
+
+/// The limit on a row's headers and properties. It leaves room for the message id and the `JMSXUserID` that the
+/// message gets when it is published.
+const MAX_ROW_HEADER_BYTES: usize = MAX_HEADER_BYTES - 1024;
 
 /// Sends messages as part of a database transaction.
 ///
@@ -108,6 +113,11 @@ pub(super) async fn insert<DB: Driver>(
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
     message.set_property(MESSAGE_KEY, stable_key).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let size = message.header_size();
+    if size > MAX_ROW_HEADER_BYTES {
+        let error = MessageError::HeadersTooLarge { size, limit: MAX_ROW_HEADER_BYTES };
+        return Err(sqlx::Error::Encode(error.into()));
+    }
     let mut encoded = Vec::new();
     encode_message(&mut encoded, &message)
         .ok_or_else(|| sqlx::Error::Encode("the message is too large".into()))?;

@@ -2,6 +2,7 @@
 //!
 //! Only new messages and subscriptions are checked, so recovery loads everything that was stored.
 
+use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::provider::{ProviderError, Subscribe};
 use corriere_core::{Message, MessageError};
 
@@ -10,8 +11,6 @@ use crate::machine::budget::MAX_ATOMIC_COST;
 use crate::machine::errors::invalid_destination;
 use crate::machine::state::Machine;
 
-/// The limit on a message's headers and properties. It bounds the cost of evaluating one selector.
-const MAX_HEADER_BYTES: usize = 128 * 1024;
 /// The size of headers and properties up to which no selector can make a send to a single topic fail.
 const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
 /// The cost up to which a selector is always accepted, whatever other subscribers have asked for.
