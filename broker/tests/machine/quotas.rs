@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
+use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::provider::{
     AcknowledgeMode, Command, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
 };
@@ -214,6 +215,29 @@ fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_th
     assert_eq!(eve.used(Resource::Consumers), 0);
     harness.call_ok(EVE, Command::Unsubscribe { name: "first".into() });
     harness.call_ok(EVE, durable(4, "topic://a", "second"));
+}
+
+#[test]
+fn durable_selectors_of_one_user_obstruct_neither_publishers_nor_other_subscribers() {
+    let schedule_guard = Some(ScheduleGuard::new(|_, _| true));
+    let mut harness = Harness::with_config(BrokerConfig { schedule_guard, ..BrokerConfig::default() });
+    connect_user(&mut harness, EVE, "eve", Resource::Consumers, 1_000);
+    connect_user(&mut harness, ADA, "ada", Resource::Consumers, 1_000);
+    let durable = |number: u64, selector: &str| {
+        open_consumer(number, "topic://t", |it| {
+            it.kind = SubscriptionKind::Durable(number.to_string().into());
+            it.selector = Some(Selector::parse(selector).unwrap());
+        })
+    };
+    let accepted = (1..=200).filter(|n| harness.call(EVE, durable(*n, "p LIKE '%b%'")).is_ok()).count();
+    assert!((100..130).contains(&accepted), "{accepted}");
+    harness.call_ok(ADA, durable(1, "p LIKE '%a%'"));
+
+    let topic = Destination::topic("t").unwrap();
+    let mut large = message(&topic, 1);
+    large.set_property("p", "a".repeat(127 * 1024)).unwrap();
+    harness.call_ok(ADA, send(large, None));
+    assert_eq!(harness.stats(&topic).pending, 1);
 }
 
 #[test]

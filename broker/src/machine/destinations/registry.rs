@@ -5,7 +5,7 @@ use std::ops::{Bound, RangeInclusive};
 use std::sync::{Arc, Weak};
 
 use corriere_core::provider::{Subscribe, SubscriptionKind};
-use corriere_core::quota::Charge;
+use corriere_core::quota::{Account, Charge};
 use corriere_core::{Destination, Message, Selector, Timestamp};
 use hashlink::{DefaultHashBuilder, LinkedHashMap};
 
@@ -436,7 +436,13 @@ impl Destinations {
     }
 
     /// Returns the cost of the durable subscriptions that can receive a message together with one to `destination`.
-    pub(crate) fn overlapping_durable_cost(&self, destination: &Destination, header_bytes: usize) -> u64 {
+    /// With an `owner`, counts only the subscriptions that are charged to that account.
+    pub(crate) fn overlapping_durable_cost(
+        &self,
+        destination: &Destination,
+        header_bytes: usize,
+        owner: Option<&Account>,
+    ) -> u64 {
         let members: Vec<_> = destination.members().collect();
         let overlaps = |other: &Destination| {
             // Comparing two composites member by member would itself be expensive.
@@ -445,7 +451,14 @@ impl Destinations {
         };
         let has_selector = |topic: &Topic| topic.durable.values().any(|filter| filter.selector.is_some());
         let topics = self.topics.values().filter(|topic| has_selector(topic) && overlaps(&topic.destination));
-        topics.flat_map(|topic| topic.durable.values()).map(|filter| filter.cost(header_bytes)).sum()
+        let mut cost = 0;
+        for (key, filter) in topics.flat_map(|topic| &topic.durable) {
+            let payer = self.queue(*key).and_then(|queue| queue.usage().charge()).map(Charge::account);
+            if owner.is_none() || payer == owner {
+                cost += filter.cost(header_bytes);
+            }
+        }
+        cost
     }
 
     /// Returns whether a message with `header_bytes` of headers can be routed to `destination` in one step.

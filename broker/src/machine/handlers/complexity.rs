@@ -9,12 +9,15 @@ use corriere_core::{Message, MessageError};
 use crate::machine::advisories::subscribed_topics;
 use crate::machine::budget::MAX_ATOMIC_COST;
 use crate::machine::errors::invalid_destination;
+use crate::machine::ids::ConnectionKey;
 use crate::machine::state::Machine;
 
 /// The size of headers and properties up to which no selector can make a send to a single topic fail.
 const ORDINARY_HEADER_BYTES: usize = 4 * 1024;
 /// The cost up to which a selector is always accepted, whatever other subscribers have asked for.
 const SIMPLE_SELECTOR_COST: u64 = 10_000;
+/// The most that one user's durable selectors may cost for a message with the largest headers. It is about 120 scans.
+const MAX_USER_SELECTOR_COST: u64 = 2 * MAX_ATOMIC_COST;
 
 impl Machine {
     pub(super) fn check_send_cost(&self, message: &Message) -> Result<(), ProviderError> {
@@ -30,7 +33,10 @@ impl Machine {
     pub(super) fn check_routing_cost(&self, message: &Message) -> Result<(), ProviderError> {
         let Some(to) = &message.headers().destination else { return Ok(()) };
         let size = message.header_size();
-        let needs_check = to.is_composite() || (to.is_topic() && size > ORDINARY_HEADER_BYTES);
+        // A broker has a guard if it has users. `check_user_selectors` has then limited each of them, and a subscriber
+        // must not be able to make another user's send fail.
+        let has_users = self.destinations.config().schedule_guard.is_some();
+        let needs_check = to.is_composite() || (to.is_topic() && size > ORDINARY_HEADER_BYTES && !has_users);
         if !needs_check || self.destinations.is_routing_affordable(to, size) {
             return Ok(());
         }
@@ -44,6 +50,28 @@ impl Machine {
             )
         };
         Err(invalid_destination(to, reason))
+    }
+
+    /// Checks that a new durable subscription keeps its user's selectors affordable for the largest headers.
+    pub(super) fn check_user_selectors(
+        &self,
+        connection: ConnectionKey,
+        subscribe: &Subscribe,
+    ) -> Result<(), ProviderError> {
+        let (Some(selector), topic) = (&subscribe.selector, &subscribe.destination) else { return Ok(()) };
+        let Some(account) = self.clients.account(connection) else { return Ok(()) };
+        let cost = selector.cost(MAX_HEADER_BYTES);
+        let depends_on_size = cost > selector.cost(0);
+        if account.user().is_none() || !depends_on_size {
+            return Ok(());
+        }
+        let existing = self.destinations.overlapping_durable_cost(topic, MAX_HEADER_BYTES, Some(account));
+        if existing + cost <= MAX_USER_SELECTOR_COST {
+            return Ok(());
+        }
+        let reason = "the selector is too expensive together with the user's other durable selectors on this \
+                      topic; use fewer `LIKE '%text%'` patterns";
+        Err(invalid_destination(topic, reason))
     }
 
     /// Checks the selector of a topic subscription that is about to be created.
@@ -62,7 +90,7 @@ impl Machine {
         } else if subscribe.is_retroactive && replay_cost() > MAX_ATOMIC_COST {
             "so many retained messages"
         } else if subscribe.kind.is_durable()
-            && cost + self.destinations.overlapping_durable_cost(topic, ORDINARY_HEADER_BYTES)
+            && cost + self.destinations.overlapping_durable_cost(topic, ORDINARY_HEADER_BYTES, None)
                 > MAX_ATOMIC_COST
         {
             "a topic whose durable subscriptions already have many expensive selectors"

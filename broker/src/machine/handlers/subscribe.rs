@@ -159,6 +159,7 @@ impl Machine {
                     .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
                 self.check_subscription_cost(subscribe)?;
+                self.check_user_selectors(consumer.0, subscribe)?;
                 let charge = self.charge_durable(consumer.0, &name, subscribe)?;
                 let queue = self.durables.create(
                     &name,
