@@ -60,6 +60,11 @@ impl DurableSubscriptions {
         self.renames.begin(names)
     }
 
+    /// Returns whether `public` is the old or the new name of a rename that is being stored.
+    pub(crate) fn is_being_renamed(&self, public: &SubscriptionName) -> bool {
+        self.renames.is_pending(public)
+    }
+
     pub(crate) fn end_rename(&mut self, swap: &Swap, is_stored: bool, destinations: &mut Destinations) {
         self.renames.end();
         if !is_stored {

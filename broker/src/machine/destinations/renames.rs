@@ -58,8 +58,8 @@ pub(super) struct Renames {
     stored: BTreeMap<SubscriptionName, SubscriptionName>,
     public: BTreeMap<SubscriptionName, SubscriptionName>,
     next_number: u64,
-    /// Whether a swap is waiting for the store.
-    is_pending: bool,
+    /// The public names of the swap that is waiting for the store.
+    pending: Option<[SubscriptionName; 2]>,
 }
 
 impl Renames {
@@ -80,12 +80,19 @@ impl Renames {
 
     /// Returns the next swap, or `None` while another is being stored. A repeated request would undo the first.
     pub(super) fn begin(&mut self, names: [SubscriptionName; 2]) -> Option<Swap> {
-        let was_pending = std::mem::replace(&mut self.is_pending, true);
-        (!was_pending).then_some(Swap { number: self.next_number, names })
+        if self.pending.is_some() {
+            return None;
+        }
+        self.pending = Some(names.clone());
+        Some(Swap { number: self.next_number, names })
+    }
+
+    pub(super) fn is_pending(&self, public: &SubscriptionName) -> bool {
+        self.pending.as_ref().is_some_and(|names| names.contains(public))
     }
 
     pub(super) fn end(&mut self) {
-        self.is_pending = false;
+        self.pending = None;
     }
 
     pub(super) fn apply(&mut self, Swap { number, names: [first, second] }: &Swap) {

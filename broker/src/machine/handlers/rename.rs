@@ -30,4 +30,13 @@ impl Machine {
         self.writes.on_complete(OnStored::Rename(Box::new(swap)));
         Ok(())
     }
+
+    /// Fails while a rename from or to `public` is being stored. A client that used either name in that time would
+    /// reach a subscription that is about to belong to somebody else.
+    pub(super) fn check_not_being_renamed(&self, public: &SubscriptionName) -> Result<(), ProviderError> {
+        if self.durables.is_being_renamed(public) {
+            return Err(in_use(public, "a rename; try again".to_owned()));
+        }
+        Ok(())
+    }
 }

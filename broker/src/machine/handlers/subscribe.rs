@@ -44,6 +44,7 @@ impl Machine {
         let charge = self.charge_consumer(connection, subscribe)?;
         let queues = match durable_name {
             Some(name) => {
+                self.check_not_being_renamed(&name)?;
                 let name = self.durables.stored_name(&name).clone();
                 BTreeSet::from([self.activate_durable(key, request, subscribe, name)?])
             }
@@ -221,6 +222,7 @@ impl Machine {
 
     /// Deletes a durable subscription and its messages.
     pub(super) fn unsubscribe(&mut self, public: &SubscriptionName) -> Result<(), ProviderError> {
+        self.check_not_being_renamed(public)?;
         let name = self.durables.stored_name(public).clone();
         self.durables.get(&name).ok_or_else(|| self.durables.not_found(&name))?;
         self.check_inactive(&name)?;

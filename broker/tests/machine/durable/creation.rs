@@ -1,7 +1,7 @@
 //! Tests of creating and recreating durable subscriptions.
 
-use corriere_broker::machine::{Input, RequestId};
-use corriere_broker::store::StoreError;
+use corriere_broker::machine::{AdminRequest, Input, RequestId};
+use corriere_broker::store::{StoreError, SubscriptionName};
 use corriere_core::provider::{Command, Confirmation, ProviderError, Subscribe, SubscriptionKind};
 use corriere_core::{Destination, SubscriptionId};
 
@@ -140,4 +140,26 @@ fn reopening_a_durable_subscription_waits_until_its_creation_is_persisted() {
     assert_eq!(harness.outcome(again), None);
     harness.complete_batch(Ok(()));
     assert_eq!(harness.outcome(again), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
+fn neither_name_can_be_used_while_a_rename_is_being_stored() {
+    let mut harness = Harness::new();
+    harness.create_offline_durable("old", "d");
+    let [sender, old, new] = [None, Some("old"), Some("new")].map(|id| harness.connect_as(id));
+    harness.publish(sender, 1..=2);
+    let [from, to] = ["old", "new"].map(|id| SubscriptionName { client_id: id.into(), name: "d".into() });
+    harness.store_paused = true;
+    let request = AdminRequest::RenameSubscription(from, to);
+    harness.step(Input::Admin { request_id: RequestId(1_000), request });
+    for client in [old, new] {
+        let subscribed = harness.try_durable(client, "d", |_| {}).1;
+        for outcome in [subscribed, harness.call(client, super::unsubscribe("d"))] {
+            assert!(matches!(outcome, Err(ProviderError::SubscriptionInUse { .. })), "{outcome:?}");
+        }
+    }
+    harness.store_paused = false;
+    harness.step(Input::Tick);
+    let consumer = harness.durable(new, "d");
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
 }
