@@ -9,6 +9,7 @@ use axum::http::StatusCode;
 use axum::http::request::Parts;
 use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueHandle};
 use corriere_core::provider::Provider;
+use corriere_core::quota::Account;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
 use corriere_net::Network;
 use corriere_net::security::{AccessDenied, Permission, Principal};
@@ -107,10 +108,14 @@ impl Caller {
         &self.context.broker
     }
 
-    /// Creates `destination` at the expense of the user's quota, unless it exists. Members of `admins` do not pay.
+    /// Returns the account that pays for the destinations that the request creates. Members of `admins` do not pay.
+    pub(crate) fn payer(&self) -> Option<Account> {
+        if self.principal.is_admin() { None } else { Some(self.context.network.account_of(&self.principal)) }
+    }
+
+    /// Creates `destination` at the expense of the user's quota, unless it exists.
     pub(crate) async fn pay_for(&self, destination: &Destination) -> ApiResult<()> {
-        if !self.principal.is_admin() {
-            let account = self.context.network.account_of(&self.principal);
+        if let Some(account) = self.payer() {
             self.broker().create_charged(destination, account).await?;
         }
         Ok(())

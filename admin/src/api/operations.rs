@@ -98,7 +98,7 @@ pub(super) async fn retry(
     let queue = caller.queue(&name, &[Permission::Admin])?;
     let (filter, _turn) = body.read(&caller).await?;
     caller.audit.add("filter", &filter);
-    let queue = queue.with_limit(limit(&filter));
+    let queue = queue.with_limit(limit(&filter)).with_payer(caller.payer());
     authorize_filter(&caller, &queue, &filter)?;
     let (matches, denied) = (compile_filter(filter)?, AtomicU64::new(0));
     // The original destination is a message property, which any sender can set.

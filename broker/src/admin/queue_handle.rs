@@ -1,10 +1,11 @@
 //! Admin operations on a queue of the embedded broker.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::ProviderError;
+use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
 
 use super::browse::{PendingMessage, QueueCursor};
@@ -46,6 +47,7 @@ pub struct QueueHandle {
     destination: Destination,
     limit: u64,
     ids: Option<HashSet<String>>,
+    payer: Option<Account>,
 }
 
 /// A filter that matches every message: `queue.purge(all)`.
@@ -56,7 +58,7 @@ pub fn all(_: &Message) -> bool {
 
 impl QueueHandle {
     pub(crate) fn new(runtime: Arc<BrokerRuntime>, source: Recipient, destination: Destination) -> Self {
-        Self { runtime, source, destination, limit: u64::MAX, ids: None }
+        Self { runtime, source, destination, limit: u64::MAX, ids: None, payer: None }
     }
 
     pub(crate) fn scheduled(runtime: Arc<BrokerRuntime>, target: Destination) -> Result<Self, ProviderError> {
@@ -76,6 +78,13 @@ impl QueueHandle {
     #[must_use]
     pub fn with_ids(self, ids: impl IntoIterator<Item = String>) -> Self {
         Self { ids: Some(ids.into_iter().collect()), ..self }
+    }
+
+    /// Returns a handle that charges `payer` for the destinations that [`QueueHandle::retry`] creates.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn with_payer(self, payer: Option<Account>) -> Self {
+        Self { payer, ..self }
     }
 
     /// Returns the `Destination` that identifies this queue, or the topic of a durable subscription.
@@ -254,6 +263,16 @@ impl QueueHandle {
                     }
                     Some(Err(_)) => outcome.unreadable += 1,
                     None => exhausted = true,
+                }
+            }
+            if let (AdminAction::Retry, Some(payer)) = (&action, &self.payer) {
+                let mut origins: BTreeSet<_> =
+                    messages.iter().filter_map(|(_, it)| it.original_destination()).collect();
+                origins.retain(|origin| !internal::is_internal(origin));
+                for origin in origins {
+                    self.runtime
+                        .run_admin_request(AdminRequest::CreateCharged(origin, payer.clone()))
+                        .await?;
                 }
             }
             if !messages.is_empty() {

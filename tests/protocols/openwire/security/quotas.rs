@@ -124,3 +124,21 @@ async fn durable_subscriptions_and_schedules_still_count_after_a_restart() {
     schedule(&eve, &orders).await.unwrap();
     assert_exceeds(schedule(&eve, &orders).await, "schedules");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn retry_pays_for_the_queues_that_it_creates() {
+    let keys = format!(
+        "{USERS}admin = '127.0.0.1:0'\nquotas.destinations = 2
+         permissions.dead = {{ queue = 'dead', write = ['tenants'], admin = ['tenants'] }}"
+    );
+    let app = start("retry-quota", &keys).await;
+    let eve = session_of(&app, "eve").await;
+    let admin = AdminClient::new(&app).as_user("eve", PASSWORD);
+    for (origin, status) in [("first", 200), ("second", 429)] {
+        let mut message = Message::text("x");
+        message.set_property("dlqOriginalDestination", origin).unwrap();
+        eve.send(&queue("dead"), &message, &SendOptions::default()).await.unwrap();
+        assert_eq!(admin.call("POST queues/dead/retry", "{}").0, status);
+        assert_eq!(app.broker().unwrap().counts(&queue(origin)).is_some(), status == 200);
+    }
+}
