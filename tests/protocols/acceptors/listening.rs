@@ -130,6 +130,13 @@ async fn credentials_and_permissions_apply_to_stomp_and_to_each_http_request() {
         ))
         .await;
     large.read().await.expect("403", "denied");
+    for (target, status, text) in [("/q?type=queue", "403", "denied"), ("", "400", "destination in the URL")]
+    {
+        let headers = "content-type: application/x-www-form-urlencoded\r\ncontent-length: 90000000";
+        let mut form = Peer::open(url).await;
+        form.write(format!("POST /api/message{target} HTTP/1.1\r\n{BOB}\r\n{headers}\r\n\r\n")).await;
+        form.read().await.expect(status, text);
+    }
     http.http(receive, &[BOB], "").await.expect("403", "denied");
     let leased = http.http(receive, &[ANN], "").await.expect("200", "order");
     assert_eq!(leased.header("jmsxuserid"), "ann");

@@ -92,16 +92,28 @@ async fn send(
     let mut parameters = Parameters::from_query(query.as_deref())?;
     let content_type = headers.get(header::CONTENT_TYPE).and_then(|value| value.to_str().ok());
     let name = name.as_ref().map(|it| it.as_str());
-    // The fields of a form can name the destination, so its permission is known only after the body.
-    let mut destination = None;
+    let may_be_large = body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_FRAME_BYTES as u64);
+    let (mut destination, mut denial) = (None, None);
     if !message::is_form(content_type) {
         let destination = destination.insert(parameters.take_destination(name, &headers)?);
-        if body.size_hint().upper().is_none_or(|bytes| bytes > SMALL_FRAME_BYTES as u64) {
+        if may_be_large {
             caller.check_write(destination).await?;
         }
+    } else if may_be_large {
+        // The fields of a form can name another destination, so a denial only limits how much is read.
+        denial = match parameters.clone().take_destination(name, &headers) {
+            Ok(named) => caller.check_write(&named).await.err(),
+            Err(_) => Some(Error::bad_request(format!(
+                "a form of more than {SMALL_FRAME_BYTES} bytes needs a valid destination in the URL"
+            ))),
+        };
+    }
+    let mut max_bytes = options.max_body_bytes;
+    if denial.is_some() {
+        max_bytes = max_bytes.min(SMALL_FRAME_BYTES);
     }
     let mut meter = caller.meter();
-    let content = body::read(body, options.max_body_bytes, &mut meter).await?;
+    let content = body::read(body, max_bytes, &mut meter).await.map_err(|error| denial.unwrap_or(error))?;
     let destination = match destination {
         Some(destination) => destination,
         None => {

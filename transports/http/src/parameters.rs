@@ -14,7 +14,7 @@ use crate::error::{Error, Result};
 const MAX_MILLISECONDS: u64 = 12 * 60 * 60 * 1_000;
 
 /// The query and form parameters of a request. Each parameter is removed when the request handler reads it.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(crate) struct Parameters(BTreeMap<String, String>);
 
 impl Parameters {
