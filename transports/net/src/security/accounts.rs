@@ -89,6 +89,8 @@ pub struct Security {
     /// Allows only one login per IP address at a time to wait for the `hashing` semaphore, so that a single
     /// machine cannot starve other clients.
     sources: Throttle<IpAddr>,
+    /// Limits the log lines about rejected tokens and certificates, whose logins are not throttled.
+    logged_rejections: Throttle<IpAddr>,
     hashing: Arc<Semaphore>,
 }
 
@@ -121,6 +123,7 @@ impl Security {
             ownership: Arc::default(),
             attempts: Throttle::new(),
             sources: Throttle::new(),
+            logged_rejections: Throttle::new(),
             hashing: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
         };
         let users = security.with_fixed_users(file_users.unwrap_or_default())?;
@@ -279,7 +282,9 @@ impl Security {
         peer: IpAddr,
     ) -> Result<Login, AuthenticationError> {
         let verified = verified.inspect_err(|reason| {
-            tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
+            if user.is_some() || self.logged_rejections.charge(source(peer), Instant::now()) {
+                tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
+            }
         })?;
         let groups = self.external.groups_of(&verified);
         let principal = Principal::new(Some(&verified.name), &groups, &self.rules);

@@ -54,8 +54,17 @@ impl<K: Eq + Hash> Throttle<K> {
     /// Waits for earlier login attempts with the same `key` to finish, then returns a lock guard for that
     /// key's failure record.
     pub(super) fn lock(&self, key: K) -> impl Future<Output = OwnedMutexGuard<Failures>> + use<K> {
-        let now = Instant::now();
+        Self::failures(&mut self.0.lock(), key, Instant::now()).lock_owned()
+    }
+
+    /// Records a failure for `key`, unless the failure limit has been reached. Returns whether it has done so. Do not
+    /// use this method and [`Self::lock`] on the same throttle.
+    pub(super) fn charge(&self, key: K, now: Instant) -> bool {
         let mut keys = self.0.lock();
+        Self::failures(&mut keys, key, now).try_lock_owned().is_ok_and(|mut failures| failures.charge(now))
+    }
+
+    fn failures(keys: &mut HashMap<K, Arc<Mutex<Failures>>>, key: K, now: Instant) -> Arc<Mutex<Failures>> {
         if keys.len() == keys.capacity() {
             keys.retain(|_, failures| {
                 Arc::strong_count(failures) > 1
@@ -66,7 +75,6 @@ impl<K: Eq + Hash> Throttle<K> {
             keys.reserve(retained);
         }
         Arc::clone(keys.entry(key).or_insert_with(|| Arc::new(Mutex::new(Failures { until: now }))))
-            .lock_owned()
     }
 }
 
@@ -82,6 +90,14 @@ pub(super) fn source(address: IpAddr) -> IpAddr {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn flood_of_failures_is_limited_for_its_own_key_only() {
+        let (throttle, start) = (Throttle::new(), Instant::now());
+        assert_eq!((0..100).filter(|_| throttle.charge("flood", start)).count(), 10);
+        assert!(throttle.charge("other", start));
+        assert!(throttle.charge("flood", start + FAILURE_DECAY));
+    }
 
     #[test]
     fn failed_login_count_decays_over_time_and_is_not_reset_by_a_successful_login() {
