@@ -328,6 +328,15 @@ impl Network {
         }
     }
 
+    /// Looks up the LDAP users about whom [`Self::may_send`] has been asked, unless their entries are recent. Returns
+    /// whether a user has changed, in which case the broker must resume its schedules.
+    #[cfg(feature = "ldap")]
+    #[doc(hidden)]
+    pub async fn recheck_schedule_owners(&self) -> bool {
+        let Some(security) = self.security() else { return false };
+        security.recheck_schedule_owners().await
+    }
+
     /// Returns the user who can resume a durable subscription, or `None` if only an in-process client can. That is
     /// the case if the subscription was created before the broker had users, or if its user has been removed.
     #[must_use]

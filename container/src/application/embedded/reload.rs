@@ -43,6 +43,11 @@ impl Reloader {
         #[cfg(unix)]
         let mut hangups = tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()).ok();
         AbortOnDropHandle::new(tokio::spawn(async move {
+            // This is a separate task, so that a slow directory does not delay reloads.
+            #[cfg(feature = "ldap")]
+            let _watcher = self.network.has_users().then(|| {
+                AbortOnDropHandle::new(tokio::spawn(watch_directory(self.network.clone(), broker.clone())))
+            });
             let mut logged = Vec::new();
             loop {
                 #[cfg(unix)]
@@ -116,6 +121,17 @@ impl Reloader {
         (self.document, self.has_rules) = (document, !rules.is_empty());
         self.has_changed |= self.network.set_rules(rules);
         Ok(())
+    }
+}
+
+/// Keeps the directory entries of the owners of schedules current, and resumes the schedules that they permit again.
+#[cfg(feature = "ldap")]
+async fn watch_directory(network: Network, broker: Broker) {
+    loop {
+        tokio::time::sleep(POLL_INTERVAL).await;
+        if network.recheck_schedule_owners().await {
+            broker.resume_schedules();
+        }
     }
 }
 

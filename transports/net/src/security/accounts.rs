@@ -204,12 +204,17 @@ impl Security {
         let account = self.accounts.lock().get(user).cloned();
         match account {
             Some(account) => account.principal.may(Permission::Write, destination),
-            // The groups of an external user are known only while the user is logged in.
             None => {
-                let principal = self.external.most_privileged(user, &self.rules);
+                let principal = self.external.schedule_owner(user, &self.rules);
                 principal.is_some_and(|principal| principal.may(Permission::Write, destination))
             }
         }
+    }
+
+    #[cfg(feature = "ldap")]
+    pub(crate) async fn recheck_schedule_owners(&self) -> bool {
+        let Some(ldap) = &self.external.ldap else { return false };
+        ldap.recheck_schedule_owners().await
     }
 
     pub(crate) fn anonymous(&self) -> Principal {

@@ -1,10 +1,11 @@
 //! Verifies passwords against an LDAP directory: searches for the user and their groups, then binds as the user.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::fmt::Display;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use corriere_core::provider::{Password, TlsFiles};
@@ -65,6 +66,12 @@ struct Directory {
     logins: Mutex<HashMap<String, Cached<(Hash, Entry)>>>,
     /// The recent search results, by user name. Only users who have logged in are added.
     entries: Mutex<HashMap<String, Cached<Option<Entry>>>>,
+    /// The latest search result for each user, however old. The size of the directory limits their number.
+    last_known: Mutex<HashMap<String, Option<Entry>>>,
+    /// Whether a result in `last_known` has changed since the owners of schedules were last rechecked.
+    has_changed: AtomicBool,
+    /// The users who own schedules. They are looked up even while they are not connected.
+    schedule_owners: Mutex<BTreeSet<String>>,
 }
 
 #[derive(Debug)]
@@ -111,6 +118,9 @@ impl Ldap {
             rechecks: tokio::sync::Mutex::default(),
             logins: Mutex::default(),
             entries: Mutex::default(),
+            last_known: Mutex::default(),
+            has_changed: AtomicBool::new(false),
+            schedule_owners: Mutex::default(),
         })))
     }
 
@@ -132,6 +142,29 @@ impl Ldap {
             Some(_) => self.0.log_in(name, password, peer).await.map_err(|_| AuthenticationError::Invalid)?,
             None => self.0.log_in(name, password, peer).await?,
         };
+        self.user(name, &entry)
+    }
+
+    /// Returns what the directory last said about the owner of a schedule, or `None` if it has not been asked yet. The
+    /// error means that the user was removed. From now on, [`Self::recheck_schedule_owners`] includes the user.
+    pub(super) fn schedule_owner(&self, name: &str) -> Option<Result<ExternalUser, AuthenticationError>> {
+        self.0.schedule_owners.lock().insert(name.to_owned());
+        let entry = self.0.last_known.lock().get(name).cloned()?;
+        Some(entry.ok_or(AuthenticationError::Invalid).and_then(|entry| self.user(name, &entry)))
+    }
+
+    /// Looks up the owners of schedules, each at most once per refresh interval. Returns whether any user has changed
+    /// since the previous call. An outage of the directory changes nothing.
+    pub(in crate::security) async fn recheck_schedule_owners(&self) -> bool {
+        let owners = self.0.schedule_owners.lock().clone();
+        for name in owners {
+            // The failure has been logged.
+            _ = Box::pin(self.0.recheck(&name)).await;
+        }
+        self.0.has_changed.swap(false, Ordering::Relaxed)
+    }
+
+    fn user(&self, name: &str, entry: &Entry) -> Result<ExternalUser, AuthenticationError> {
         let listing = Listing { directory: Arc::clone(&self.0), name: name.to_owned(), entry: entry.clone() };
         let groups: Vec<_> = entry.groups.iter().map(String::as_str).collect();
         ExternalUser::new(LDAP_PREFIX, name, &groups, Validity::Listed(Arc::new(listing)))
@@ -145,7 +178,7 @@ impl Directory {
             Box::pin(self.query(name, Some(password))).await
         };
         let entry = self.within_timeout(query).await?.ok_or(AuthenticationError::Invalid)?;
-        self.store(&self.entries, name, Some(entry.clone()));
+        self.record(name, Some(&entry));
         if let Ok(hash) = Hash::for_cache(password) {
             self.store(&self.logins, name, (hash, entry.clone()));
         }
@@ -164,13 +197,21 @@ impl Directory {
         let result = self.within_timeout(Box::pin(self.query(name, None))).await;
         match &result {
             Ok(entry) => {
-                self.store(&self.entries, name, entry.clone());
+                self.record(name, entry.as_ref());
                 // A client that this result disconnects must not return on the strength of an earlier login.
                 self.logins.lock().remove(name);
             }
             Err(_) => *failed_at = Some(Instant::now()),
         }
         result
+    }
+
+    fn record(&self, name: &str, entry: Option<&Entry>) {
+        self.store(&self.entries, name, entry.cloned());
+        let previous = self.last_known.lock().insert(name.to_owned(), entry.cloned());
+        if previous.is_some_and(|previous| previous.as_ref() != entry) {
+            self.has_changed.store(true, Ordering::Relaxed);
+        }
     }
 
     async fn within_timeout(
@@ -323,7 +364,44 @@ fn host(url: &str) -> Option<&str> {
 
 #[cfg(test)]
 mod tests {
+    use corriere_core::{Destination, DestinationPattern};
+
     use super::*;
+    use crate::security::rules::Rules;
+    use crate::security::{ExternalLogin, Permission, Rule};
+
+    #[tokio::test]
+    async fn owner_of_a_schedule_may_send_only_while_the_directory_grants_it() {
+        let ldap = Ldap::new(LdapOptions {
+            url: "ldap://127.0.0.1:1".to_owned(),
+            bind: None,
+            user_base: String::new(),
+            user_filter: "(uid={user})".to_owned(),
+            group_base: None,
+            refresh_interval: Duration::from_secs(3_600),
+            ca: None,
+        });
+        let login = ExternalLogin { ldap: Some(ldap.unwrap()), ..ExternalLogin::default() };
+        let rules = Rules::new(vec![Rule {
+            name: "q".to_owned(),
+            pattern: DestinationPattern::queue("q").unwrap(),
+            read: Vec::new(),
+            write: vec!["ldap:shop".to_owned()],
+            admin: Vec::new(),
+        }]);
+        let may_send = || {
+            let principal = login.schedule_owner("ldap:eve", &rules);
+            principal.is_some_and(|it| it.may(Permission::Write, &Destination::queue("q").unwrap()))
+        };
+        assert!(may_send(), "nothing is known yet");
+        let ldap = login.ldap.as_ref().unwrap();
+        for (index, group) in [Some("shop"), Some("guests"), None, Some("shop")].into_iter().enumerate() {
+            let entry = group.map(|it| Entry { dn: "uid=eve".to_owned(), groups: vec![it.to_owned()] });
+            ldap.0.record("eve", entry.as_ref());
+            assert_eq!(ldap.recheck_schedule_owners().await, index > 0);
+            assert_eq!(may_send(), group == Some("shop"));
+        }
+    }
 
     #[test]
     fn values_are_escaped_in_filters() {

@@ -86,9 +86,22 @@ impl ExternalLogin {
         self.prefixes().iter().any(|prefix| name.starts_with(prefix))
     }
 
+    /// Returns the principal under which the schedules of `user` run, or `None` if the user is known to be gone.
+    pub(super) fn schedule_owner(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
+        #[cfg(feature = "ldap")]
+        if let Some(ldap) = &self.ldap
+            && let Some(name) = user.strip_prefix(LDAP_PREFIX)
+            && let Some(known) = ldap.schedule_owner(name)
+        {
+            return Some(Principal::new(Some(user), &self.groups_of(&known.ok()?), rules));
+        }
+        // A token or a certificate says nothing about the user's other tokens or certificates.
+        self.most_privileged(user, rules)
+    }
+
     /// Returns the principal that `user` would have as a member of every group of its method, or `None` if that
     /// method is not enabled.
-    pub(super) fn most_privileged(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
+    fn most_privileged(&self, user: &str, rules: &Arc<Rules>) -> Option<Principal> {
         let prefix = self.prefixes().into_iter().find(|prefix| user.starts_with(*prefix))?;
         let mut groups = Vec::new();
         for (built_in, members) in [(ADMINS, &self.admin_groups), (MONITORS, &self.monitor_groups)] {
