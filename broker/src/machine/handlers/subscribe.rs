@@ -44,6 +44,7 @@ impl Machine {
         let charge = self.charge_consumer(connection, subscribe)?;
         let queues = match durable_name {
             Some(name) => {
+                self.check_not_being_renamed(&name)?;
                 let name = self.durables.stored_name(&name).clone();
                 BTreeSet::from([self.activate_durable(key, request, subscribe, name)?])
             }
@@ -159,6 +160,7 @@ impl Machine {
                     .map_err(|_| in_use(self.durables.public_name(&name), CONFLICTING_CONSUMER.to_owned()))?;
                 self.check_settled(&name)?;
                 self.check_subscription_cost(subscribe)?;
+                self.check_user_selectors(consumer.0, subscribe)?;
                 let charge = self.charge_durable(consumer.0, &name, subscribe)?;
                 let queue = self.durables.create(
                     &name,
@@ -220,6 +222,7 @@ impl Machine {
 
     /// Deletes a durable subscription and its messages.
     pub(super) fn unsubscribe(&mut self, public: &SubscriptionName) -> Result<(), ProviderError> {
+        self.check_not_being_renamed(public)?;
         let name = self.durables.stored_name(public).clone();
         self.durables.get(&name).ok_or_else(|| self.durables.not_found(&name))?;
         self.check_inactive(&name)?;

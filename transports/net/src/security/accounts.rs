@@ -89,6 +89,8 @@ pub struct Security {
     /// Allows only one login per IP address at a time to wait for the `hashing` semaphore, so that a single
     /// machine cannot starve other clients.
     sources: Throttle<IpAddr>,
+    /// Limits the log lines about rejected tokens and certificates, whose logins are not throttled.
+    logged_rejections: Throttle<IpAddr>,
     hashing: Arc<Semaphore>,
 }
 
@@ -121,6 +123,7 @@ impl Security {
             ownership: Arc::default(),
             attempts: Throttle::new(),
             sources: Throttle::new(),
+            logged_rejections: Throttle::new(),
             hashing: Arc::new(Semaphore::new(MAX_CONCURRENT_HASHES)),
         };
         let users = security.with_fixed_users(file_users.unwrap_or_default())?;
@@ -201,12 +204,17 @@ impl Security {
         let account = self.accounts.lock().get(user).cloned();
         match account {
             Some(account) => account.principal.may(Permission::Write, destination),
-            // The groups of an external user are known only while the user is logged in.
             None => {
-                let principal = self.external.most_privileged(user, &self.rules);
+                let principal = self.external.schedule_owner(user, &self.rules);
                 principal.is_some_and(|principal| principal.may(Permission::Write, destination))
             }
         }
+    }
+
+    #[cfg(feature = "ldap")]
+    pub(crate) async fn recheck_schedule_owners(&self) -> bool {
+        let Some(ldap) = &self.external.ldap else { return false };
+        ldap.recheck_schedule_owners().await
     }
 
     pub(crate) fn anonymous(&self) -> Principal {
@@ -279,7 +287,9 @@ impl Security {
         peer: IpAddr,
     ) -> Result<Login, AuthenticationError> {
         let verified = verified.inspect_err(|reason| {
-            tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
+            if user.is_some() || self.logged_rejections.charge(source(peer), Instant::now()) {
+                tracing::warn!(target: "corriere::audit", user, %peer, %reason, "authentication failed");
+            }
         })?;
         let groups = self.external.groups_of(&verified);
         let principal = Principal::new(Some(&verified.name), &groups, &self.rules);
