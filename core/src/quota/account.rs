@@ -7,7 +7,7 @@ use std::sync::{Arc, Weak};
 
 use parking_lot::Mutex;
 
-use super::limits::{Limits, Quotas, Resource};
+use super::limits::{Limits, Quotas, RESERVE_DIVISOR, Resource};
 use crate::provider::ProviderError;
 use crate::text::sanitize;
 
@@ -105,7 +105,8 @@ impl Account {
     /// lowered.
     #[must_use]
     pub fn used(&self, resource: Resource) -> u64 {
-        self.counter(resource).load(Ordering::Relaxed)
+        let objects = if resource == Resource::BufferedBytes { self.object_bytes() } else { 0 };
+        self.counter(resource).load(Ordering::Relaxed) + objects
     }
 
     /// Returns the limit of `resource`.
@@ -117,19 +118,19 @@ impl Account {
     /// Checks that `amount` could be charged now.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit.
+    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's memory budget.
     pub fn check(&self, resource: Resource, amount: u64) -> Result<(), ProviderError> {
         let used = self.used(resource);
         if used.saturating_add(amount) > self.limit(resource) {
             return Err(self.exceeded(resource, used, amount));
         }
-        Ok(())
+        self.check_memory(resource, amount)
     }
 
     /// Adds `amount` to the usage until the returned charge is dropped.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit.
+    /// Returns [`ProviderError::QuotaExceeded`] if the usage would exceed the limit or the user's memory budget.
     pub fn charge(&self, resource: Resource, amount: u64) -> Result<Charge, ProviderError> {
         let mut charge = Charge { account: self.clone(), resource, amount: 0 };
         charge.grow(amount)?;
@@ -144,6 +145,33 @@ impl Account {
 
     fn counter(&self, resource: Resource) -> &AtomicU64 {
         &self.0.used[resource as usize]
+    }
+
+    /// Returns the size of the counted objects. It is derived from the counts, so it needs no release of its own.
+    fn object_bytes(&self) -> u64 {
+        let bytes =
+            |resource: Resource| self.counter(resource).load(Ordering::Relaxed) * resource.unit_bytes();
+        Resource::ALL.into_iter().map(bytes).sum()
+    }
+
+    /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers can each exceed the
+    /// budget by one charge.
+    fn check_memory(&self, resource: Resource, amount: u64) -> Result<(), ProviderError> {
+        // Without users, the budget belongs to all clients together and limits only their buffers.
+        if self.user().is_none() || resource == Resource::BufferedBytes {
+            return Ok(());
+        }
+        let limit = self.limit(Resource::BufferedBytes);
+        let (reserve, bytes) = (limit / RESERVE_DIVISOR, amount.saturating_mul(resource.unit_bytes()));
+        // Buffers fill the budget in ordinary flow control, which must leave room for new objects.
+        let buffers = self.counter(Resource::BufferedBytes).load(Ordering::Relaxed);
+        let held = self.object_bytes() + buffers.min(limit).saturating_sub(reserve);
+        // A user whose queues fill the budget must still be able to connect and drain them.
+        let max_bytes = if resource.outlives_connection() { limit } else { limit.saturating_add(reserve) };
+        if held.saturating_add(bytes) > max_bytes {
+            return Err(self.exceeded(Resource::BufferedBytes, self.used(Resource::BufferedBytes), bytes));
+        }
+        Ok(())
     }
 
     #[cold]
@@ -212,8 +240,12 @@ impl Charge {
     /// Adds `amount` to the charge.
     ///
     /// # Errors
-    /// Returns [`ProviderError::QuotaExceeded`] and changes nothing if the usage would exceed the limit.
+    /// Returns [`ProviderError::QuotaExceeded`] and changes nothing if the usage would exceed the limit or the
+    /// user's memory budget.
     pub fn grow(&mut self, amount: u64) -> Result<(), ProviderError> {
+        if amount > 0 {
+            self.account.check(self.resource, amount)?;
+        }
         let (counter, limit) = (self.account.counter(self.resource), self.account.limit(self.resource));
         let mut used = counter.load(Ordering::Relaxed);
         while used.saturating_add(amount) <= limit {
@@ -261,6 +293,63 @@ mod tests {
             "quota exceeded: user `eve` uses 2 of 3 consumers and needs 2 more \
              (`broker.quotas.groups.staff.consumers`)"
         );
+    }
+
+    const MIB: u64 = 1024 * 1024;
+
+    fn ledger_with_budget(bytes: u64) -> Ledger {
+        Ledger::new(Quotas { limits: [(Resource::BufferedBytes, bytes)].into(), ..Quotas::default() })
+    }
+
+    /// Charges units of `resource` until the account refuses one.
+    fn exhaust(account: &Account, resource: Resource) -> Charge {
+        let mut charge = account.charge_unchecked(resource, 0);
+        while charge.grow(1).is_ok() {}
+        charge
+    }
+
+    #[test]
+    fn objects_of_all_kinds_share_one_memory_budget() {
+        let eve = ledger_with_budget(MIB).account("eve");
+        let consumers = eve.charge(Resource::Consumers, 128).unwrap();
+        let queues = exhaust(&eve, Resource::Destinations);
+        assert_eq!(queues.amount(), 128);
+        assert_eq!(
+            eve.check(Resource::Schedules, 1).unwrap_err().to_string(),
+            "quota exceeded: user `eve` uses 1048576 of 1048576 bytes of memory and needs 32 more \
+             (`broker.quotas.buffered_bytes`)"
+        );
+        let others = Resource::ALL.map(|resource| match resource {
+            Resource::BufferedBytes => None,
+            _ => Some(exhaust(&eve, resource)),
+        });
+        assert_eq!(eve.used(Resource::BufferedBytes), MIB + MIB / RESERVE_DIVISOR);
+        drop((consumers, queues, others));
+        assert_eq!(eve.used(Resource::BufferedBytes), 0);
+    }
+
+    #[test]
+    fn user_can_connect_and_consume_while_queues_or_buffers_fill_the_budget() {
+        for (resource, amount) in [(Resource::Destinations, 256), (Resource::BufferedBytes, 3 * MIB)] {
+            let eve = ledger_with_budget(MIB).account("eve");
+            let _full = eve.charge_unchecked(resource, amount);
+            let _client = [Resource::Connections, Resource::Sessions, Resource::Consumers]
+                .map(|resource| eve.charge(resource, 1).unwrap());
+            assert!(eve.check(Resource::Consumers, 32).is_err());
+        }
+    }
+
+    #[test]
+    fn default_budget_fits_large_applications() {
+        let ada = Ledger::new(Quotas::default()).account("ada");
+        let listeners = [
+            (Resource::Connections, 10_000),
+            (Resource::Sessions, 20_000),
+            (Resource::Consumers, 10_000),
+            (Resource::Destinations, 10_000),
+        ];
+        drop(listeners.map(|(resource, amount)| ada.charge(resource, amount).unwrap()));
+        ada.check(Resource::Schedules, Resource::Schedules.default_limit()).unwrap();
     }
 
     #[test]

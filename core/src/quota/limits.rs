@@ -2,6 +2,10 @@
 
 use std::collections::BTreeMap;
 
+/// The *reserve* of a user's memory budget is its limit divided by this number. Buffers can always use that much,
+/// and so can the objects that a user needs to connect and consume. See [`Resource::BufferedBytes`].
+pub const RESERVE_DIVISOR: u64 = 16;
+
 /// Something that a client can make the broker hold.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Resource {
@@ -19,7 +23,8 @@ pub enum Resource {
     TemporaryDestinations,
     /// Scheduled messages.
     Schedules,
-    /// The bytes that acceptors buffer for the client.
+    /// The user's memory budget: the bytes that acceptors buffer for the user, and the size of everything that the
+    /// other resources count.
     BufferedBytes,
 }
 
@@ -64,6 +69,29 @@ impl Resource {
         }
     }
 
+    /// Returns the bytes that each counted unit takes from the user's memory budget. An object with a large name or
+    /// selector is several units.
+    pub(super) const fn unit_bytes(self) -> u64 {
+        match self {
+            // The task and the protocol state of an idle connection.
+            Self::Connections => 14 * 1024,
+            // A transaction is the largest of the three. The maps that hold them are about half empty.
+            Self::Sessions => 1024,
+            // A queue or a consumer, the first node of each of its maps, and its name.
+            Self::Consumers
+            | Self::DurableSubscriptions
+            | Self::Destinations
+            | Self::TemporaryDestinations => 4 * 1024,
+            // Only the index entry. The message counts towards the broker's memory limit, or is on disk.
+            Self::Schedules => 32,
+            Self::BufferedBytes => 0,
+        }
+    }
+
+    pub(super) const fn outlives_connection(self) -> bool {
+        matches!(self, Self::DurableSubscriptions | Self::Destinations | Self::Schedules)
+    }
+
     pub(super) fn plural_noun(self) -> &'static str {
         match self {
             Self::Connections => "connections",
@@ -73,7 +101,7 @@ impl Resource {
             Self::Destinations => "created destinations",
             Self::TemporaryDestinations => "temporary destinations",
             Self::Schedules => "scheduled messages",
-            Self::BufferedBytes => "buffered bytes",
+            Self::BufferedBytes => "bytes of memory",
         }
     }
 }

@@ -5,6 +5,9 @@
 //! [`Charge`] from the account and stores it in the created object. Dropping the object releases the charge, so
 //! no path that closes or deletes it can leak quota.
 //!
+//! Each counted object also takes its size from the user's memory budget, [`Resource::BufferedBytes`], so that a
+//! user cannot exhaust all quotas at once.
+//!
 //! ```
 //! use corriere_core::quota::{Ledger, Quotas, Resource};
 //!
@@ -21,4 +24,4 @@ mod account;
 mod limits;
 
 pub use account::{Account, Charge, Ledger};
-pub use limits::{Quotas, Resource};
+pub use limits::{Quotas, RESERVE_DIVISOR, Resource};

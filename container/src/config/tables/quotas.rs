@@ -27,7 +27,7 @@ const LIMITS: [KeySchema; Resource::ALL.len()] = [
     KeySchema::new(
         Resource::BufferedBytes.key(),
         Kind::Size { min: MIN_BUFFERED_BYTES, max: None },
-        "Maximum total size of the data that the broker buffers for a user's sockets.",
+        "Maximum memory for a user's socket buffers and for everything that the other quotas count.",
     )
     .default("\"256MiB\""),
 ];

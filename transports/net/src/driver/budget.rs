@@ -12,12 +12,13 @@ use super::meter::{Meter, Pool};
 /// The memory budget that all connections of one user share. Its limit is the quota
 /// [`Resource::BufferedBytes`]. Users never wait for each other.
 ///
-/// The limit applies separately to input (partial frames, inflated bodies, pending commands and their
-/// responses) and to output (encoded copies of large messages). Blocked sends therefore cannot prevent the
-/// deliveries that would unblock them. [`Meter`] describes what happens at the limit.
+/// Input (partial frames, inflated bodies, pending commands and their responses) and output (encoded copies of
+/// large messages) share the limit with each other and with the user's objects. Each direction can always use
+/// a [reserve](corriere_core::quota::RESERVE_DIVISOR), so blocked sends cannot prevent the deliveries that would
+/// unblock them. [`Meter`] describes what happens at the limit.
 ///
 /// Anonymous clients share one budget. On a broker without users that is every client, so each connection is
-/// also guaranteed an equal share of the limit.
+/// also guaranteed an equal share of the limit, and each direction has the whole limit.
 #[derive(Clone, Debug)]
 pub struct Budget(Arc<Pools>);
 

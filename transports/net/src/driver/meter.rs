@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::task::{Context, Poll, Waker};
 
-use corriere_core::quota::Charge;
+use corriere_core::quota::{Charge, RESERVE_DIVISOR, Resource};
 use parking_lot::Mutex;
 
 use super::budget::{Budget, Direction};
@@ -77,7 +77,9 @@ impl Meter {
     #[must_use]
     pub fn is_full(&self, bytes: usize, is_consumer: bool) -> bool {
         let request = Request { total: self.buffered + self.reserved.max(bytes), growth: 0, is_consumer };
-        self.pool().0.lock().decide(request, 0) == Decision::Wait
+        let mut state = self.pool().0.lock();
+        state.read_account();
+        state.decide(request, 0) == Decision::Wait
     }
 
     /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
@@ -116,6 +118,7 @@ impl Meter {
         let held = self.buffered + self.reserved;
         let request = Request { total: held + growth, growth, is_consumer };
         let mut state = self.budget.pool(self.direction).0.lock();
+        state.read_account();
         let mut decision = if self.has_overflow_slot { Decision::Grant } else { state.decide(request, 0) };
         if decision != Decision::Grant {
             let ticket = *self.ticket.get_or_insert_with(|| state.next_ticket());
@@ -175,6 +178,7 @@ impl Meter {
             (state.is_overflow_slot_taken, self.has_overflow_slot) = (false, false);
         }
         if is_freeing {
+            state.read_account();
             state.wake_waiters();
         }
     }
@@ -226,8 +230,11 @@ struct State {
     has_shares: bool,
     buffered: usize,
     reserved: usize,
-    /// Mirrors the totals in the user's quota account, from which the metrics are read.
+    /// Mirrors the totals in the user's quota account.
     charge: Option<Charge>,
+    /// The bytes of the user's objects and of the pool for the other direction, when the account was last read.
+    /// Freeing them wakes no waiter. A waiter always waits for memory in this pool too, whose release wakes it.
+    held_elsewhere: usize,
     /// The number of meters that hold memory.
     holders: usize,
     is_overflow_slot_taken: bool,
@@ -256,17 +263,23 @@ impl State {
         if self.has_shares && request.total < self.limit / (self.holders + 1) {
             return Decision::Grant;
         }
-        let max_buffered = if request.is_consumer { self.limit.saturating_mul(2) } else { self.limit };
+        let limit = self.limit.saturating_sub(self.held_elsewhere).max(self.limit / RESERVE_DIVISOR as usize);
+        let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
         if self.buffered > max_buffered {
             Decision::Wait
-        } else if request.growth == 0
-            || self.buffered + self.reserved + promised + request.growth <= self.limit
-        {
+        } else if request.growth == 0 || self.buffered + self.reserved + promised + request.growth <= limit {
             Decision::Grant
         } else if self.is_overflow_slot_taken {
             Decision::Wait
         } else {
             Decision::Overflow
+        }
+    }
+
+    fn read_account(&mut self) {
+        if let Some(charge) = &self.charge {
+            let bytes = charge.account().used(Resource::BufferedBytes).saturating_sub(charge.amount());
+            self.held_elsewhere = usize::try_from(bytes).unwrap_or(usize::MAX);
         }
     }
 

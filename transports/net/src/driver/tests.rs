@@ -152,6 +152,19 @@ async fn parked_frames_of_one_user_are_bounded_and_do_not_delay_another_user() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn objects_that_fill_the_budget_leave_room_for_one_large_frame_at_a_time() {
+    let account = ledger_with_limit(4 * MIB).account("eve");
+    let _queues = account.charge(Resource::Destinations, 1_024).unwrap();
+    let budget = Budgets::new(0).get(&account);
+    let (mut first, mut second) = (Connection::parked(&budget, MIB).await, Connection::new(&budget));
+    second.send(MIB).await;
+    assert!(!second.receives(MIB).await);
+    first.send(2 * MIB).await;
+    assert!(first.receives(3 * MIB).await);
+    assert!(second.receives(MIB).await);
+}
+
+#[tokio::test(start_paused = true)]
 async fn each_connection_gets_a_share_of_the_budget_if_there_are_no_users() {
     let budget = Budgets::new(0).get(&ledger_with_limit(4 * MIB).connection_account());
     let _parked = (Connection::parked(&budget, 3 * MIB).await, Connection::parked(&budget, 3 * MIB).await);
