@@ -34,7 +34,7 @@ pub struct BrokerConfig {
     pub temp_directory: Option<PathBuf>,
     /// Maximum size of the spill file, in bytes. 0 disables spilling. Default: 1 GiB.
     ///
-    /// The broker spills at most one message per KiB of this limit, and counts each further recipient of a
+    /// The broker spills at most one message per 4 KiB of this limit, and counts each further recipient of a
     /// message as two. Each spilled message keeps about 400 bytes in memory, in addition to `memory_limit`.
     pub temp_limit: u64,
     /// Maximum time a send may block on flow control. Default: 30 s.

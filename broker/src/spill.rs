@@ -18,9 +18,11 @@ use crate::machine::SpillRequest;
 use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";
-/// The allocation unit of the spill file. `Index` is capped at `temp_limit / BLOCK_BYTES` entries, so
-/// `temp_limit` also bounds the memory that spilled messages use.
+/// The allocation unit of the spill file.
 const BLOCK_BYTES: u64 = 1024;
+/// The part of `temp_limit` that allows one entry in `Index`. A spilled message keeps about 400 bytes in memory,
+/// which no quota counts, so this bounds that memory to a tenth of `temp_limit`.
+const LIMIT_BYTES_PER_ENTRY: u64 = 4096;
 
 type Job = Box<dyn FnOnce(&mut SpillFile) + Send>;
 /// Maps each spilled message to its record in the spill file and its `JMSDestination`. A message is written
@@ -129,7 +131,7 @@ impl SpillFile {
     ///
     /// An entry that shares its record counts twice, because a few small sends can create a million of them.
     fn check_entry_limit(&self) -> io::Result<()> {
-        let (limit, max_entries) = (self.limit, self.limit / BLOCK_BYTES);
+        let (limit, max_entries) = (self.limit, self.limit / LIMIT_BYTES_PER_ENTRY);
         let entries = self.index.lock().len() as u64;
         if entries + entries.saturating_sub(self.record_count) >= max_entries {
             let reason = format!("`broker.temp_limit` reached ({limit} bytes allow {max_entries} messages)");
@@ -289,7 +291,7 @@ mod tests {
     #[test]
     fn each_spilled_copy_of_a_shared_message_counts_towards_the_temp_limit() {
         let directory = tempfile::tempdir().unwrap();
-        let store = SpillStore::start(directory.path(), 7 * BLOCK_BYTES).unwrap();
+        let store = SpillStore::start(directory.path(), 7 * LIMIT_BYTES_PER_ENTRY).unwrap();
         let message = Arc::new(Message::bytes(vec![7]));
         let (written, error) = write(&store, (0..9).map(|id| (StoredId(id), Arc::clone(&message))).collect());
         assert_eq!(written, 4);
@@ -299,8 +301,8 @@ mod tests {
     #[test]
     fn recipients_that_are_spilled_separately_share_one_record() {
         let directory = tempfile::tempdir().unwrap();
-        let store = SpillStore::start(directory.path(), 8 * BLOCK_BYTES).unwrap();
-        let shared = Arc::new(Message::bytes(vec![7; 5_000]));
+        let store = SpillStore::start(directory.path(), 8 * LIMIT_BYTES_PER_ENTRY).unwrap();
+        let shared = Arc::new(Message::bytes(vec![7; 20_000]));
         let copy = |id| crate::store::readdress(&shared, Destination::queue(&format!("q{id}")).ok().as_ref());
         for id in 0..3 {
             let (sender, result) = mpsc::channel();
