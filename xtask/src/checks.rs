@@ -5,7 +5,7 @@ use std::time::Instant;
 use anyhow::{Context, Result};
 use clap::{Args, ValueEnum};
 
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_tests};
 use crate::{dependencies, soak, source};
 
 #[derive(Debug, Args)]
@@ -102,9 +102,11 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
         Check::Tests if quick => {
             let slow = workspace.test_group_flags("slow")?;
             let fast = workspace.test_flags().filter(|flag| !slow.contains(flag));
-            workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16").run()?;
+            run_tests(
+                workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16"),
+            )?;
         }
-        Check::Tests => workspace.cargo_test().arg("--tests").run()?,
+        Check::Tests => run_tests(workspace.cargo_test().arg("--tests"))?,
         Check::Loom => {
             workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
         }

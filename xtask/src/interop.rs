@@ -8,7 +8,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
-use crate::workspace::Workspace;
+use crate::workspace::{Workspace, run_tests};
 use crate::{deny, soak};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
@@ -72,14 +72,11 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     build_connection_pool(workspace)?;
     let rabbitmq4 = find_or_install_rabbitmq4(workspace)?;
     // The chaos tests are short here. `cargo xtask soak` runs them for longer.
-    workspace
-        .cargo_test()
-        .args(["--tests", "--", "--ignored"])
-        .env(soak::CHAOS_SECONDS_VAR, "10")
-        .env_remove(RABBITMQ4_VARIABLE)
-        .run()?;
+    let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
+    run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
     let provider_suite = workspace.cargo_test().args(["--test=remote", "--", "--ignored", "rabbitmq"]);
-    provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4).run().context("the provider suite failed on RabbitMQ 4")
+    run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
+        .context("the provider suite failed on RabbitMQ 4")
 }
 
 /// Installs the JDK, ActiveMQ, Spring, PostgreSQL and RabbitMQ if they are missing.

@@ -1,8 +1,10 @@
 //! Helpers for reading workspace metadata and running Cargo.
 
+use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
+use std::process::{Command, Stdio};
 
-use anyhow::{Result, ensure};
+use anyhow::{Context, Result, ensure};
 use cargo_metadata::{Metadata, MetadataCommand, Package, Target};
 use xshell::{Cmd, Shell};
 
@@ -87,6 +89,46 @@ impl Workspace {
     }
 }
 
+/// Runs a `cargo test` command. If it fails, the error repeats the failed tests and their panic messages, which
+/// would otherwise be thousands of lines from the end of the log.
+pub(crate) fn run_tests(command: Cmd<'_>) -> Result<()> {
+    let description = command.to_string();
+    eprintln!("$ {description}");
+    let mut child = Command::from(command).stdout(Stdio::piped()).spawn()?;
+    let mut failures = Failures::default();
+    for line in BufReader::new(child.stdout.take().context("the output is not piped")?).split(b'\n') {
+        let line = line?;
+        let line = String::from_utf8_lossy(&line);
+        println!("{line}");
+        failures.read(&line);
+    }
+    let status = child.wait()?;
+    ensure!(status.success(), "`{description}` failed with {status}\n{}", failures.lines.join("\n"));
+    Ok(())
+}
+
+/// The lines of the test harness's output that explain a failure.
+#[derive(Default)]
+struct Failures {
+    lines: Vec<String>,
+    /// How many more lines of the current panic message to keep.
+    remaining: usize,
+}
+
+impl Failures {
+    fn read(&mut self, line: &str) {
+        if line.starts_with("---- ") {
+            self.remaining = 1;
+        } else if line.contains(" panicked at ") {
+            self.remaining = 5;
+        }
+        if self.remaining > 0 {
+            self.remaining -= 1;
+            self.lines.push(line.chars().take(300).collect());
+        }
+    }
+}
+
 fn test_targets(package: &Package) -> impl Iterator<Item = &Target> {
     package.targets.iter().filter(|target| target.is_test())
 }
@@ -111,6 +153,15 @@ mod tests {
         workspace.metadata.packages[0].metadata["xtask"]["slow"] = vec!["typo"].into();
         let error = workspace.test_group_flags("slow").unwrap_err().to_string();
         assert!(error.contains("unknown test binary `typo`"), "{error}");
+    }
+
+    #[test]
+    fn error_of_a_test_run_repeats_the_failed_test_and_its_panic() {
+        let output = "test a ... ok\n---- b stdout ----\nnoise\nthread 'b' panicked at b.rs:1:\nwhy";
+        let shell = Shell::new().unwrap();
+        let command = shell.cmd("sh").args(["-c", "echo \"$OUTPUT\"; exit 1"]).env("OUTPUT", output);
+        let error = run_tests(command).unwrap_err().to_string();
+        assert!(error.ends_with("\n---- b stdout ----\nthread 'b' panicked at b.rs:1:\nwhy"), "{error}");
     }
 
     #[test]
