@@ -243,6 +243,7 @@ async fn attack_every_protocol(app: &Application, random: &mut Random, duration:
         let attackers = join_all(attacks.iter().map(|it| attack(app, kind, it, duration)));
         let (held, ()) = tokio::join!(attackers, bystander.work(app, kind));
         bystander.work(app, kind).await;
+        println!("    {} MiB in use, peak {} MiB", MEMORY.current_usage() / MIB, MEMORY.peak_usage() / MIB);
         drop(held);
     }
     bystander.work(app, protocols[0]).await;

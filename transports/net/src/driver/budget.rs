@@ -93,13 +93,13 @@ impl Budgets {
         if by_user.len() == by_user.capacity() {
             by_user.retain(|_, pools| pools.strong_count() > 0);
         }
-        let pool = || match user {
-            Some(_) => Pool::for_user(limit, account.charge_unchecked(Resource::BufferedBytes, 0)),
+        let pool = |direction| match user {
+            Some(_) => Pool::for_user(limit, account.charge_unchecked(Resource::BufferedBytes, 0), direction),
             None => Pool::with_shares(limit),
         };
         let pools = Arc::new(Pools {
-            input: pool(),
-            output: pool(),
+            input: pool(Direction::Input),
+            output: pool(Direction::Output),
             max_orphaned_send_bytes: self.max_orphaned_send_bytes,
             orphaned_send_bytes: Arc::new(Semaphore::new(self.max_orphaned_send_bytes)),
         });

@@ -151,6 +151,17 @@ async fn parked_frames_of_one_user_are_bounded_and_do_not_delay_another_user() {
     assert!(bystander.receives(3 * MIB).await);
 }
 
+#[tokio::test]
+async fn partial_frames_of_a_user_grow_one_at_a_time_long_before_they_fill_the_budget() {
+    let budget = Budget::new(256 * MIB);
+    let [mut first, mut second, mut third] = [(); 3].map(|()| budget.input_meter());
+    assert!(first.reserve(60 * MIB).now_or_never().is_some());
+    assert!(second.reserve(60 * MIB).now_or_never().is_some());
+    assert!(third.reserve(MIB).now_or_never().is_none());
+    drop(second);
+    assert!(third.reserve(MIB).now_or_never().is_some());
+}
+
 #[tokio::test(start_paused = true)]
 async fn objects_that_fill_the_budget_leave_room_for_one_large_frame_at_a_time() {
     let account = ledger_with_limit(4 * MIB).account("eve");
