@@ -169,6 +169,27 @@ fn creator_of_a_virtual_topic_pays_for_the_queue_of_another_users_group() {
 }
 
 #[test]
+fn user_who_creates_a_virtual_topic_by_subscribing_pays_for_the_queue_of_another_users_group() {
+    let (mut harness, eve) = start(Resource::Destinations, 0);
+    let ada = connect_user(&mut harness, ADA, "ada", Resource::Destinations, 2);
+    harness.call_ok(EVE, open_consumer(1, "Consumer.g.VirtualTopic.>", |_| ()));
+    harness.call_ok(ADA, open_consumer(1, "topic://VirtualTopic.t", |_| ()));
+    harness.call_ok(ADA, send(message(&Destination::topic("VirtualTopic.t").unwrap(), 1), None));
+    assert_eq!((eve.used(Resource::Destinations), ada.used(Resource::Destinations)), (0, 2));
+    assert_eq!(harness.stats(&queue("Consumer.g.VirtualTopic.t")).in_flight, 1);
+}
+
+#[test]
+fn creator_of_a_virtual_topic_pays_for_only_one_group_of_a_composite_consumer() {
+    let (mut harness, eve) = start(Resource::Destinations, 10);
+    let ada = connect_user(&mut harness, ADA, "ada", Resource::Destinations, 2);
+    let groups = ["a", "b", "c"].map(|group| format!("Consumer.{group}.VirtualTopic.>")).join(",");
+    harness.call_ok(EVE, open_consumer(1, &groups, |_| ()));
+    harness.call_ok(ADA, send(message(&Destination::topic("VirtualTopic.t").unwrap(), 1), None));
+    assert_eq!((eve.used(Resource::Destinations), ada.used(Resource::Destinations)), (2, 2));
+}
+
+#[test]
 fn wildcard_consumer_stays_open_but_stops_growing_at_its_quota() {
     let (mut harness, eve) = start(Resource::Consumers, 2);
     harness.call_ok(EVE, open_consumer(1, ">", |it| it.credit = window(100)));

@@ -36,25 +36,21 @@ impl Machine {
         }
         // The delivery of a scheduled message has no sender who could pay for its target.
         let target = internal::job_target(destination);
-        let group_queues = self.sponsored_group_queues(connection, destination);
-        let members = target.iter().chain([destination]).flat_map(Destination::members);
-        self.create_charged(connection, members.chain(group_queues))
+        self.create_charged(connection, target.iter().chain([destination]).flat_map(Destination::members))
     }
 
-    /// Returns the queues that other users' consumer groups need for the new virtual topics in `destination`.
-    fn sponsored_group_queues(
-        &self,
-        sender: ConnectionKey,
-        destination: &Destination,
-    ) -> BTreeSet<Destination> {
+    /// Returns the queues that other users' consumer groups need for the virtual topics among the `new` destinations.
+    fn sponsored_group_queues(&self, creator: &Account, new: &[Destination]) -> BTreeSet<Destination> {
         let mut queues = BTreeSet::new();
-        let Some(account) = self.clients.account(sender) else { return queues };
-        for topic in destination.members().filter(|it| self.destinations.find(it).is_none()) {
-            let groups = self.destinations.group_queues(&topic);
-            let sponsored = self.sponsored(account, groups.iter().map(|(key, _)| *key).collect());
-            queues.extend(
-                groups.into_iter().filter(|(key, _)| sponsored.contains(key)).map(|(_, queue)| queue),
-            );
+        for topic in new {
+            let groups = self.destinations.group_queues(topic);
+            let mut sponsored = self.sponsored(creator, groups.iter().map(|(key, _)| *key).collect());
+            for (key, queue) in groups {
+                // The creator pays for one queue per consumer, because a composite consumer can name many groups.
+                if sponsored.remove(&key) {
+                    queues.insert(queue);
+                }
+            }
         }
         queues
     }
@@ -88,15 +84,17 @@ impl Machine {
         account: &Account,
         destinations: impl Iterator<Item = Destination>,
     ) -> Result<(), ProviderError> {
-        let missing: Vec<_> = destinations
-            .filter(|it| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none())
-            .map(|it| {
-                let matches = self.sponsored(account, self.destinations.bound_consumers(&it)).len();
-                (it, weight(matches * MATCH_BYTES))
-            })
-            .collect();
-        if missing.is_empty() {
+        let is_missing =
+            |it: &Destination| it.is_physical() && !it.is_temporary() && self.destinations.find(it).is_none();
+        let named: Vec<_> = destinations.filter(is_missing).collect();
+        if named.is_empty() {
             return Ok(());
+        }
+        let group_queues = self.sponsored_group_queues(account, &named);
+        let mut missing = Vec::new();
+        for destination in named.into_iter().chain(group_queues.into_iter().filter(is_missing)) {
+            let matches = self.sponsored(account, self.destinations.bound_consumers(&destination)).len();
+            missing.push((destination, weight(matches * MATCH_BYTES)));
         }
         account.check(Resource::Destinations, missing.iter().map(|(_, amount)| *amount).sum())?;
         for (destination, amount) in missing {
