@@ -105,7 +105,7 @@ impl Account {
     /// lowered.
     #[must_use]
     pub fn used(&self, resource: Resource) -> u64 {
-        let objects = if resource == Resource::BufferedBytes { self.object_bytes() } else { 0 };
+        let objects = if resource == Resource::BufferedBytes { self.object_bytes(|_| true) } else { 0 };
         self.counter(resource).load(Ordering::Relaxed) + objects
     }
 
@@ -147,11 +147,12 @@ impl Account {
         &self.0.used[resource as usize]
     }
 
-    /// Returns the size of the counted objects. It is derived from the counts, so it needs no release of its own.
-    fn object_bytes(&self) -> u64 {
+    /// Returns the size of the objects of the resources that `is_included` selects. It is derived from the counts, so
+    /// it needs no release of its own.
+    fn object_bytes(&self, is_included: impl Fn(Resource) -> bool) -> u64 {
         let bytes =
             |resource: Resource| self.counter(resource).load(Ordering::Relaxed) * resource.unit_bytes();
-        Resource::ALL.into_iter().map(bytes).sum()
+        Resource::ALL.into_iter().filter(|resource| is_included(*resource)).map(bytes).sum()
     }
 
     /// Checks that `amount` more of `resource` fits the user's memory budget. Concurrent callers can each exceed the
@@ -165,9 +166,15 @@ impl Account {
         let (reserve, bytes) = (limit / RESERVE_DIVISOR, amount.saturating_mul(resource.unit_bytes()));
         // Buffers fill the budget in ordinary flow control, which must leave room for new objects.
         let buffers = self.counter(Resource::BufferedBytes).load(Ordering::Relaxed);
-        let held = self.object_bytes() + buffers.min(limit).saturating_sub(reserve);
-        // A user whose queues fill the budget must still be able to connect and drain them.
-        let max_bytes = if resource.outlives_connection() { limit } else { limit.saturating_add(reserve) };
+        let buffers = buffers.min(limit).saturating_sub(reserve);
+        let held = self.object_bytes(|_| true) + buffers;
+        let max_bytes = if resource.outlives_connection() {
+            limit
+        } else {
+            // A user whose queues fill the budget must still be able to connect and drain them. They can also exceed
+            // it, for example after a restart with a lower limit.
+            limit.max(self.object_bytes(Resource::outlives_connection) + buffers).saturating_add(reserve)
+        };
         if held.saturating_add(bytes) > max_bytes {
             return Err(self.exceeded(Resource::BufferedBytes, self.used(Resource::BufferedBytes), bytes));
         }
@@ -337,6 +344,16 @@ mod tests {
                 .map(|resource| eve.charge(resource, 1).unwrap());
             assert!(eve.check(Resource::Consumers, 32).is_err());
         }
+    }
+
+    #[test]
+    fn user_can_connect_and_consume_while_recovered_subscriptions_exceed_the_budget() {
+        let eve = ledger_with_budget(MIB).account("eve");
+        let _recovered = eve.charge_unchecked(Resource::DurableSubscriptions, 1_024);
+        let _client = [Resource::Connections, Resource::Sessions, Resource::Consumers]
+            .map(|resource| eve.charge(resource, 1).unwrap());
+        assert!(eve.check(Resource::Consumers, 32).is_err());
+        assert!(eve.check(Resource::DurableSubscriptions, 1).is_err());
     }
 
     #[test]
