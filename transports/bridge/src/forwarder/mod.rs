@@ -387,7 +387,8 @@ impl<'a> Forwarder<'a> {
     fn report_conflict(&mut self, topic: &Destination) -> ProviderError {
         let reason = format!(
             "cannot forward messages with a `JMSType` to the subscribers of {topic}, because ActiveMQ would \
-             duplicate them in its consumer queues; add `Consumer.*.{}` to `excluded_destinations`",
+             duplicate them in its consumer queues; add `Consumer.*.{}` to `excluded_destinations`, and remove \
+             those queues from `static_destinations`",
             topic.name()
         );
         self.conflict = Some(reason.clone());
