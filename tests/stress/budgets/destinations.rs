@@ -1,6 +1,7 @@
 //! Limits the memory that a destination keeps after it has been used, in the broker and its store together.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::fs::Disk;
@@ -23,6 +24,8 @@ async fn bytes_per_destination(kind: DestinationKind) -> usize {
     let directory = tempfile::tempdir().unwrap();
     let mut options = JournalOptions::new(directory.path());
     options.max_file_length = 4 << 20;
+    // On a slow machine, a periodic checkpoint would fill its cache between the two measurements.
+    options.cleanup_interval = Duration::from_hours(1);
     let store = Arc::new(JournalStore::open(Arc::new(Disk), options).unwrap());
     let clock = Clock::manual(Timestamp(1_000_000));
     let broker = start_unique_broker(BrokerConfig::default(), Arc::clone(&store) as _, clock);
