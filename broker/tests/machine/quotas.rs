@@ -6,7 +6,7 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::provider::{
-    AcknowledgeMode, Command, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
+    AcknowledgeMode, Command, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
 };
 use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
@@ -190,9 +190,9 @@ fn creator_of_a_virtual_topic_pays_for_only_one_group_of_a_composite_consumer() 
 }
 
 #[test]
-fn wildcard_consumer_stays_open_but_stops_growing_at_its_quota() {
+fn wildcard_consumer_is_closed_when_queues_that_nobody_pays_for_take_it_over_its_quota() {
     let (mut harness, eve) = start(Resource::Consumers, 2);
-    harness.call_ok(EVE, open_consumer(1, ">", |it| it.credit = window(100)));
+    harness.call_ok(EVE, open_consumer(1, ">", |_| ()));
     let other = harness.connect();
     for number in 1..=20 {
         harness.call_ok(other, send(message(&queue(&format!("q{number}")), number), None));
@@ -200,10 +200,15 @@ fn wildcard_consumer_stays_open_but_stops_growing_at_its_quota() {
             assert_eq!(eve.used(Resource::Consumers), 2);
         }
     }
-    assert!(harness.events.is_empty(), "{:?}", harness.events);
-    assert!(harness.warnings.iter().any(|it| it.text.contains("`broker.quotas.consumers`")));
-    let stats = harness.stats(&queue(">"));
-    assert_eq!((eve.used(Resource::Consumers), stats.in_flight, stats.pending), (2, 15, 20));
+    assert!(
+        matches!(
+            harness.events[..],
+            [(EVE, Event::SubscriptionEnded { error: ProviderError::QuotaExceeded { .. }, .. })]
+        ),
+        "{:?}",
+        harness.events
+    );
+    assert_eq!((eve.used(Resource::Consumers), harness.stats(&queue(">")).pending), (0, 20));
     assert_exceeds(&mut harness, open_consumer(2, ">", |_| ()), Resource::Consumers);
 }
 
@@ -217,7 +222,7 @@ fn queues_of_a_wildcard_consumer_group_are_charged_to_its_consumer() {
         let topic = Destination::topic(&format!("VirtualTopic.t{number}")).unwrap();
         harness.call_ok(other, send(message(&topic, number), None));
     }
-    assert_eq!((eve.used(Resource::Destinations), eve.used(Resource::Consumers)), (2, 1));
+    assert_eq!((eve.used(Resource::Destinations), eve.used(Resource::Consumers)), (2, 0));
     assert_exceeds(&mut harness, group(2), Resource::Destinations);
 }
 

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use corriere_core::provider::{ProviderError, SHARED_CLIENT_ID, Subscribe};
+use corriere_core::provider::{Cause, Event, ProviderError, SHARED_CLIENT_ID, Subscribe};
 use corriere_core::quota::{Account, Charge, Ledger, Resource};
 use corriere_core::{Destination, Message};
 
@@ -16,7 +16,6 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, Location, QueueKey, Target
 use crate::machine::queue::Queue;
 use crate::machine::scheduler::job;
 use crate::machine::state::Machine;
-use crate::machine::warnings::WarningKind;
 use crate::store::SubscriptionName;
 
 /// The number of each other user's wildcard consumers for which the creator of a destination pays. Their owner pays
@@ -176,22 +175,14 @@ impl Machine {
             if !sponsored.contains(&key)
                 && let Err(error) = self.try_charge_match(key, queue)
             {
-                self.stop_matching(key, &error);
+                // A consumer that stayed open without the new queue would miss messages unnoticed.
+                let cause = Cause::failure(error.to_string());
+                let event = Event::SubscriptionEnded { subscription: key.1, error };
+                self.context.effects().notifications.push((key.0, event));
+                self.abort_consumer(key, &cause);
+            } else {
+                self.attach(key, queue);
             }
-            self.attach(key, queue);
-        }
-    }
-
-    /// Keeps a wildcard consumer that has reached a quota from growing. It stays open, because other users may have
-    /// caused its growth.
-    fn stop_matching(&mut self, key: ConsumerKey, error: &ProviderError) {
-        let Some(consumer) = self.clients.consumer(key).expected() else { return };
-        let pattern = consumer.destination().clone();
-        self.destinations.unbind_consumer(key, &pattern);
-        if self.warnings.is_due(&pattern, WarningKind::Quota, self.context.now()) {
-            let connection = self.clients.describe(key.0);
-            let text = format!("a wildcard consumer of {connection} gets no more new queues: {error}");
-            self.warn(pattern, None, text);
         }
     }
 
