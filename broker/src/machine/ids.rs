@@ -108,6 +108,18 @@ impl Position {
     }
 }
 
+impl From<u64> for Position {
+    fn from(bits: u64) -> Self {
+        Self(bits)
+    }
+}
+
+impl From<Position> for u64 {
+    fn from(position: Position) -> Self {
+        position.0
+    }
+}
+
 /// Broker-wide key of a queued message.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct EntryKey {

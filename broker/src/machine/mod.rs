@@ -24,6 +24,7 @@ mod io;
 mod paging;
 mod queue;
 mod scheduler;
+mod sequence_map;
 mod state;
 mod store_writes;
 mod timers;
