@@ -20,6 +20,7 @@ use super::pages::Pages;
 use crate::machine::cache::{MessageCache, MessageRef};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Location, Position};
+use crate::machine::sequence_map::SequenceMap;
 use crate::store::{DeliveryState, PageSummary, Recipient, ScanRange, StoredId, group_key};
 
 /// The maximum number of messages that a queue reads ahead at a time.
@@ -60,9 +61,9 @@ pub(crate) struct Backlog {
     has_groups: bool,
     pub(super) groups: Groups,
     next_sequence: u64,
-    entries: BTreeMap<Position, Entry>,
+    entries: SequenceMap<Position, Entry>,
     pages: Pages,
-    ready: BTreeSet<Position>,
+    ready: SequenceMap<Position, ()>,
     /// The ready messages whose bodies are in memory. `None` unless the queue's policy is to drop its oldest
     /// messages when it is full.
     evictable: Option<BTreeSet<Position>>,
@@ -151,7 +152,7 @@ impl Backlog {
 
     fn update_evictable(&mut self, position: Position) {
         let Some(evictable) = &mut self.evictable else { return };
-        if self.entries.get(&position).is_some_and(|it| it.state == EntryState::Ready && !it.is_paged_out()) {
+        if self.entries.get(position).is_some_and(|it| it.state == EntryState::Ready && !it.is_paged_out()) {
             evictable.insert(position);
         } else {
             evictable.remove(&position);
@@ -189,11 +190,11 @@ impl Backlog {
     }
 
     pub(crate) fn get(&self, position: Position) -> Option<&Entry> {
-        self.entries.get(&position)
+        self.entries.get(position)
     }
 
     pub(crate) fn get_mut(&mut self, position: Position) -> Option<&mut Entry> {
-        self.entries.get_mut(&position)
+        self.entries.get_mut(position)
     }
 
     /// Returns the entry at `position` if it has the given store id.
@@ -202,20 +203,20 @@ impl Backlog {
     }
 
     pub(crate) fn iter(&self) -> impl Iterator<Item = (Position, &Entry)> {
-        self.entries.iter().map(|(position, entry)| (*position, entry))
+        self.entries.iter()
     }
 
     pub(crate) fn first_ready(&self) -> Option<Position> {
-        self.pages.first_before(Position::MIN, self.ready.first().copied())
+        self.next_ready(Position::MIN)
     }
 
     /// Returns the position of the first message at or after `from` that is ready for dispatch.
     pub(super) fn next_ready(&self, from: Position) -> Option<Position> {
-        self.pages.first_before(from, self.ready.range(from..).next().copied())
+        self.pages.first_before(from, self.ready.next_key(from))
     }
 
     pub(super) fn is_ready(&self, position: Position) -> bool {
-        self.ready.contains(&position) || self.pages.contains(position)
+        self.ready.contains_key(position) || self.pages.contains(position)
     }
 
     /// Returns `true` if the dispatcher must re-examine messages that it has already scanned, because a
@@ -245,8 +246,7 @@ impl Backlog {
     pub(crate) fn advance(&self, cursor: &mut BrowseCursor) -> Option<(Position, Option<&Entry>)> {
         loop {
             let from = cursor.after.map_or(Position::MIN, Position::successor);
-            let position =
-                self.pages.first_before(from, self.entries.range(from..).next().map(|(it, _)| *it))?;
+            let position = self.pages.first_before(from, self.entries.next_key(from))?;
             if position.sequence() < cursor.end {
                 let entry = self.get(position).inspect(|_| cursor.after = Some(position));
                 return Some((position, entry));
@@ -302,7 +302,7 @@ impl Backlog {
     /// the evicted entry. Does nothing and returns `None` if that page is currently being read from the
     /// store.
     pub(crate) fn unload(&mut self, position: Position, page_span: u64) -> Option<Entry> {
-        let Entry { message, store_sequence, .. } = self.entries.get(&position)?;
+        let Entry { message, store_sequence, .. } = self.entries.get(position)?;
         if self.pages.insert(position, message.id(), *store_sequence, message.expiration(), page_span) {
             self.remove(position)
         } else {
@@ -316,7 +316,7 @@ impl Backlog {
     }
 
     pub(super) fn remove(&mut self, position: Position) -> Option<Entry> {
-        let mut entry = self.entries.remove(&position)?;
+        let mut entry = self.entries.remove(position)?;
         self.unindex(position, entry.state, entry.not_before);
         if let Some(index) = &mut self.last_values {
             index.remove(position);
@@ -331,10 +331,13 @@ impl Backlog {
         Some(entry)
     }
 
-    /// Frees the collections of a backlog that has no messages.
-    pub(super) fn shrink(&mut self) {
-        self.entries.clear();
-        self.ready.clear();
+    /// Frees the collections of a backlog that has no messages. If the queue has consumers, room for a few
+    /// entries remains, because such a queue is typically empty after every message.
+    pub(super) fn shrink(&mut self, has_consumers: bool) {
+        if !has_consumers {
+            self.entries.clear();
+            self.ready.clear();
+        }
         self.reserved.clear();
         self.scheduled.clear();
         self.due_jobs.clear();
@@ -360,7 +363,7 @@ impl Backlog {
             index.insert(position, entry.body());
         }
         self.entries.insert(position, entry);
-        self.ready.insert(position);
+        self.ready.insert(position, ());
         self.update_evictable(position);
     }
 
@@ -372,7 +375,11 @@ impl Backlog {
             ..Self::new(self.is_prioritized, self.has_groups, false)
         };
         let mut waiting = replace(self, empty);
-        self.entries.extend(in_flight.filter_map(|it| Some((it, waiting.remove(it).expected()?))));
+        for position in in_flight {
+            if let Some(entry) = waiting.remove(position).expected() {
+                self.entries.insert(position, entry);
+            }
+        }
         self.in_flight = self.len();
         self.paged_out = self.entries.values().filter(|entry| entry.is_paged_out()).count() as u64;
         waiting
@@ -381,12 +388,12 @@ impl Backlog {
     /// Removes the first entry and returns it with its position. Used to empty the backlog of a deleted
     /// queue.
     pub(crate) fn pop(&mut self) -> Option<(Position, Entry)> {
-        let position = *self.entries.first_key_value()?.0;
+        let position = self.entries.next_key(Position::MIN)?;
         Some((position, self.remove(position)?))
     }
 
     pub(crate) fn set_state(&mut self, position: Position, state: EntryState) {
-        let Some(entry) = self.entries.get_mut(&position).expected() else { return };
+        let Some(entry) = self.entries.get_mut(position).expected() else { return };
         let previous_hold = entry.group_hold();
         let (previous, not_before) = (replace(&mut entry.state, state), entry.not_before);
         // Add before removing, so that the group is not released in between.
@@ -396,7 +403,7 @@ impl Backlog {
         self.update_evictable(position);
         match state {
             EntryState::Ready => {
-                self.ready.insert(position);
+                self.ready.insert(position, ());
                 self.requeued.push(position);
             }
             EntryState::Delayed | EntryState::Reserved => _ = self.scheduled.insert((not_before, position)),
@@ -409,7 +416,7 @@ impl Backlog {
 
     fn unindex(&mut self, position: Position, state: EntryState, not_before: Timestamp) {
         match state {
-            EntryState::Ready => _ = self.ready.remove(&position),
+            EntryState::Ready => _ = self.ready.remove(position),
             EntryState::Delayed | EntryState::Reserved => {
                 self.scheduled.remove(&(not_before, position));
                 self.reserved.remove(&position);
@@ -458,7 +465,7 @@ impl Backlog {
 
     /// Pages out a message. Returns `false` if it has been dispatched, removed or paged out already.
     pub(crate) fn page_out(&mut self, position: Position, cache: &mut MessageCache) -> bool {
-        let entry = self.entries.get_mut(&position).filter(|entry| entry.can_page_out());
+        let entry = self.entries.get_mut(position).filter(|entry| entry.can_page_out());
         let is_paged_out = entry.is_some_and(|entry| cache.page_out(&mut entry.message));
         self.paged_out += u64::from(is_paged_out);
         self.update_evictable(position);
@@ -484,7 +491,7 @@ impl Backlog {
         mut candidates: Vec<Position>,
         max_bytes: u64,
     ) -> Vec<(Position, StoredId)> {
-        candidates.retain(|position| self.entries.contains_key(position));
+        candidates.retain(|position| self.entries.contains_key(*position));
         let mut started = Vec::new();
         for position in candidates {
             if !self.can_load(position, max_bytes) {
@@ -514,7 +521,7 @@ impl Backlog {
 
     /// Marks a message as loading and returns its store id. Returns `None` if it is already loading.
     pub(crate) fn begin_load(&mut self, position: Position) -> Option<StoredId> {
-        let entry = self.entries.get_mut(&position).expected().filter(|entry| !entry.is_loading)?;
+        let entry = self.entries.get_mut(position).expected().filter(|entry| !entry.is_loading)?;
         entry.is_loading = true;
         self.loading += 1;
         self.loading_bytes += entry.message.size();
@@ -529,7 +536,7 @@ impl Backlog {
         body: Option<Arc<Message>>,
         cache: &mut MessageCache,
     ) {
-        let Some(entry) = self.entries.get_mut(&position).filter(|it| it.is_loading).expected() else {
+        let Some(entry) = self.entries.get_mut(position).filter(|it| it.is_loading).expected() else {
             return;
         };
         entry.is_loading = false;

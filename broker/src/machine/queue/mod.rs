@@ -428,7 +428,8 @@ impl Queue {
     /// emptied, and these allocations add up to several times the size of the queue.
     pub(crate) fn shrink_if_empty(&mut self) {
         if self.backlog.len() == 0 {
-            self.backlog.shrink();
+            let has_consumers = self.dispatcher.consumers().next().is_some();
+            self.backlog.shrink(has_consumers);
             self.dispatcher.shrink();
         }
     }
