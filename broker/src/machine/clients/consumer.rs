@@ -25,6 +25,7 @@ use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
+use crate::machine::sequence_map::SequenceMap;
 use crate::machine::usage::UsageToken;
 use crate::status::ConsumerStatus;
 use crate::store::StoredId;
@@ -64,7 +65,7 @@ pub(crate) struct Consumer {
     /// messages as failed just before it closes, and later messages must not overtake them.
     pub(crate) ends_delays_on_close: bool,
     /// Unsettled deliveries, keyed by delivery number.
-    unacked: BTreeMap<u64, Unacked>,
+    unacked: SequenceMap<u64, Unacked>,
     last_number: u64,
     delivered_through: u64,
     /// The number of `unacked` deliveries that reached the application.
@@ -146,7 +147,7 @@ impl Consumer {
             epoch: 0,
             reserved: BTreeSet::new(),
             ends_delays_on_close: false,
-            unacked: BTreeMap::new(),
+            unacked: SequenceMap::default(),
             last_number: 0,
             delivered_through: 0,
             delivered_unacked: 0,
@@ -495,30 +496,29 @@ impl Consumer {
     pub(crate) fn mark_delivered_through(&mut self, number: u64) {
         let number = number.min(self.last_number);
         if number > self.delivered_through {
-            for (_, unacked) in self.unacked.range_mut(self.delivered_through + 1..=number) {
+            self.unacked.update_range(self.delivered_through + 1, number, |_, unacked| {
                 self.delivered_unacked += u64::from(!unacked.is_delivered);
                 self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-            }
+            });
             self.delivered_through = number;
         }
     }
 
     /// Records that all deliveries up to `number` were written to the network.
     pub(crate) fn mark_written(&mut self, number: u64) {
-        for (written, unacked) in
-            self.unacked.range_mut(self.written_through + 1..).take_while(|(it, _)| **it <= number)
-        {
-            self.written_through = *written;
+        let first = self.written_through + 1;
+        self.unacked.update_range(first, number, |written, unacked| {
+            self.written_through = written;
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-        }
+        });
     }
 
     /// Calls `release` for each unsettled delivery up to `number` that no earlier call has covered.
     pub(crate) fn release_bodies(&mut self, number: u64, mut release: impl FnMut(EntryKey)) {
         for (released, unacked) in
-            self.unacked.range(self.released_through + 1..).take_while(|(it, _)| **it <= number)
+            self.unacked.iter_from(self.released_through + 1).take_while(|(it, _)| *it <= number)
         {
-            self.released_through = *released;
+            self.released_through = released;
             release(unacked.at);
         }
     }
@@ -527,27 +527,27 @@ impl Consumer {
     /// are not affected.
     fn mark_delivered(&mut self, first: u64, last: u64) {
         let first = first.max(self.delivered_through + 1);
-        for (_, unacked) in self.unacked.range_mut(first..).take_while(|(number, _)| **number <= last) {
+        self.unacked.update_range(first, last, |_, unacked| {
             self.delivered_unacked += u64::from(!std::mem::replace(&mut unacked.is_delivered, true));
             self.buffered_bytes -= std::mem::take(&mut unacked.buffered_bytes);
-        }
+        });
     }
 
     /// Returns the last delivery that the application received, or `None` if that delivery is already
     /// settled.
     pub(crate) fn latest_delivered(&self) -> Option<(u64, &Unacked)> {
-        self.unacked.get(&self.delivered_through).map(|unacked| (self.delivered_through, unacked))
+        self.unacked.get(self.delivered_through).map(|unacked| (self.delivered_through, unacked))
     }
 
     /// Returns the oldest unsettled delivery and its sequence number. Returns `None` if there is no such
     /// delivery or the application has not received it yet.
     pub(crate) fn oldest_delivered(&self) -> Option<(u64, &Unacked)> {
-        let (&number, unacked) = self.unacked.first_key_value()?;
+        let (number, unacked) = self.unacked.iter().next()?;
         (number <= self.delivered_through || unacked.is_delivered).then_some((number, unacked))
     }
 
     pub(crate) fn is_unacked(&self, number: u64) -> bool {
-        self.unacked.contains_key(&number)
+        self.unacked.contains_key(number)
     }
 
     pub(super) fn has_unacked(&self) -> bool {
@@ -565,23 +565,26 @@ impl Consumer {
     /// Returns the delivery number and queue entry of the first unsettled delivery in `first..=last`. Skips
     /// deliveries that have been acknowledged in a transaction.
     pub(crate) fn next_unacked(&self, first: u64, last: u64) -> Option<(u64, EntryKey)> {
-        let mut range = (first <= last).then(|| self.unacked.range(first..=last))?;
-        let (&number, unacked) = range.find(|(_, unacked)| unacked.transaction.is_none())?;
+        if first > last {
+            return None;
+        }
+        let mut range = self.unacked.iter_from(first).take_while(|(number, _)| *number <= last);
+        let (number, unacked) = range.find(|(_, unacked)| unacked.transaction.is_none())?;
         Some((number, unacked.at))
     }
 
     /// Returns the delivery number and queue entry of the first message after delivery `after` that is still in
     /// the client's prefetch buffer.
     pub(crate) fn next_prefetched(&self, after: u64) -> Option<(u64, EntryKey)> {
-        let mut range = self.unacked.range(self.delivered_through.max(after) + 1..);
-        let (&number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
+        let mut range = self.unacked.iter_from(self.delivered_through.max(after) + 1);
+        let (number, unacked) = range.find(|(_, it)| it.transaction.is_none() && !it.is_delivered)?;
         Some((number, unacked.at))
     }
 
     /// Removes delivery `number` from the unacknowledged deliveries. Returns `true` if the application had
     /// received the message.
     pub(crate) fn settle(&mut self, number: u64) -> bool {
-        let Some(unacked) = self.unacked.remove(&number).expected() else { return false };
+        let Some(unacked) = self.unacked.remove(number).expected() else { return false };
         let was_delivered = number <= self.delivered_through || unacked.is_delivered;
         self.delivered_unacked -= u64::from(was_delivered);
         self.buffered_bytes -= unacked.buffered_bytes;
@@ -594,7 +597,7 @@ impl Consumer {
     /// Returns `true` if the message was reserved for redelivery to this consumer and the consumer is still
     /// open. The caller must then put the message back in the consumer's `reserved` set.
     pub(crate) fn recall(&mut self, number: u64) -> bool {
-        let was_reserved = self.unacked.get(&number).is_some_and(|unacked| unacked.was_reserved);
+        let was_reserved = self.unacked.get(number).is_some_and(|unacked| unacked.was_reserved);
         self.settle(number);
         self.update_credit(|credit| credit.grant(1));
         was_reserved && !self.is_closed
@@ -603,7 +606,7 @@ impl Consumer {
     /// Records that the delivery with sequence number `number` was acknowledged in `transaction`. Pass `None`
     /// to undo the transacted acknowledgement.
     pub(crate) fn set_transaction(&mut self, number: u64, transaction: Option<TransactionId>) {
-        if let Some(unacked) = self.unacked.get_mut(&number).expected() {
+        if let Some(unacked) = self.unacked.get_mut(number).expected() {
             unacked.transaction = transaction;
         }
     }
