@@ -13,6 +13,7 @@
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::mem::{replace, take};
+use std::ops::Range;
 
 use corriere_core::Selector;
 
@@ -22,6 +23,7 @@ use super::groups::{Access, GroupKey, LaneMask};
 use crate::machine::budget::{VISIT_COST, WorkBudget};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, Position};
+use crate::machine::sequence_map::SequenceMap;
 
 /// The number of messages that a queue or browser may skip in one dispatch pass, for example because they do
 /// not match a selector. It then yields to other work.
@@ -91,9 +93,9 @@ enum Action {
 
 #[derive(Debug, Default)]
 pub(crate) struct Dispatcher {
-    // The values are boxed because a map allocates room for eleven of them, and most queues have one consumer.
+    // The values are boxed because a map allocates room for several of them, and most queues have one consumer.
     members: BTreeMap<ConsumerKey, Box<Member>>,
-    lanes: BTreeMap<LaneId, Box<Lane>>,
+    lanes: SequenceMap<LaneId, Box<Lane>>,
     last_lane: LaneId,
     /// The lanes (per-selector cursors) that have no consumers and are kept for reuse, least recently used
     /// first.
@@ -127,14 +129,16 @@ impl Dispatcher {
         let shared =
             self.lanes.iter().find(|(_, it)| it.private_to.is_none() && it.selector.as_ref() == selector);
         let id = match shared {
-            Some((id, _)) => *id,
+            Some((id, _)) => id,
             None => {
                 let used = self.lanes.values().fold(0, |used: LaneMask, lane| used | lane.mask);
                 let mask = 1 << (used.trailing_ones() % LaneMask::BITS);
                 self.add_lane(Lane { selector: selector.cloned(), mask, ..Lane::default() })
             }
         };
-        self.lanes.entry(id).and_modify(|lane| lane.members += 1);
+        if let Some(lane) = self.lanes.get_mut(id).expected() {
+            lane.members += 1;
+        }
         self.unused_lanes.retain(|unused| *unused != id);
         let rank = Rank { priority: Reverse(priority), last_dispatch: 0, key };
         self.members.insert(key, Box::new(Member { rank, shared_lane: id, lane: id, has_demand: false }));
@@ -160,16 +164,16 @@ impl Dispatcher {
         self.stalled.remove(&key);
         let Some(member) = self.members.remove(&key).expected() else { return false };
         if member.lane != member.shared_lane {
-            self.lanes.remove(&member.lane);
+            self.lanes.remove(member.lane);
         }
-        if let Some(lane) = self.lanes.get_mut(&member.shared_lane).expected() {
+        if let Some(lane) = self.lanes.get_mut(member.shared_lane).expected() {
             lane.members -= 1;
             self.unused_lanes.extend((lane.members == 0).then_some(member.shared_lane));
         }
         if self.unused_lanes.len() > MAX_UNUSED_LANES
             && let Some(oldest) = self.unused_lanes.pop_front()
         {
-            self.lanes.remove(&oldest);
+            self.lanes.remove(oldest);
         }
         let was_active = self.exclusive_consumer() == Some(key);
         self.exclusive.retain(|rank| rank.key != key);
@@ -212,14 +216,14 @@ impl Dispatcher {
         let is_locked_out = self.is_locked_out(key);
         let Some(member) = self.members.get_mut(&key).expected() else { return };
         if member.has_demand
-            && let Some(lane) = self.lanes.get_mut(&member.lane).expected()
+            && let Some(lane) = self.lanes.get_mut(member.lane).expected()
         {
             lane.eligible.remove(&member.rank);
         }
         change(member);
         if member.has_demand
             && !is_locked_out
-            && let Some(lane) = self.lanes.get_mut(&member.lane).expected()
+            && let Some(lane) = self.lanes.get_mut(member.lane).expected()
         {
             lane.eligible.insert(member.rank);
         }
@@ -252,17 +256,17 @@ impl Dispatcher {
         loop {
             if backlog.needs_rescan() {
                 let (rewinds, requeued) = backlog.take_rescan();
-                for Lane { cursor, mask, .. } in self.lanes.values_mut().map(Box::as_mut) {
+                self.lanes.update_all(|lane| {
+                    let Lane { cursor, mask, .. } = &mut **lane;
                     rewinds.iter().filter(|it| it.lanes & *mask != 0).for_each(|it| cursor.rewind(it.from));
                     requeued.iter().for_each(|position| cursor.revisit(*position, backlog));
-                }
+                });
             }
             let (mut best, mut is_stale) = (None, false);
             for mut ids in [self.first_lane..LaneId::MAX, 0..self.first_lane] {
                 while !ids.is_empty()
                     && !work.is_spent()
-                    && let Some((&id, _)) =
-                        self.lanes.range(ids.clone()).find(|(_, it)| !it.eligible.is_empty())
+                    && let Some(id) = self.next_eligible_lane(&ids)
                 {
                     best = self.seek(id, backlog, work, &mut is_stale).into_iter().chain(best).min();
                     ids.start = id + 1;
@@ -275,6 +279,12 @@ impl Dispatcher {
                 return best.map(|(position, rank)| (position, rank.key));
             }
         }
+    }
+
+    /// Returns the first lane in `ids` that has a consumer with credit.
+    fn next_eligible_lane(&self, ids: &Range<LaneId>) -> Option<LaneId> {
+        let mut lanes = self.lanes.iter_from(ids.start).take_while(|(id, _)| *id < ids.end);
+        lanes.find(|(_, lane)| !lane.eligible.is_empty()).map(|(id, _)| id)
     }
 
     /// Advances a lane's cursor to the first deliverable message, and returns the message's position and
@@ -290,17 +300,17 @@ impl Dispatcher {
         let budget = self.lane_budget();
         while !work.is_spent() {
             work.charge(VISIT_COST);
-            let lane = self.lanes.get_mut(&id)?;
+            let lane = self.lanes.get_mut(id)?;
             let Some(position) = lane.cursor.head(backlog) else {
                 (lane.skipped_in_row, lane.skipped_in_scan) = (0, 0);
                 let key = lane.private_to?;
                 self.update(key, |member| member.lane = member.shared_lane);
-                self.lanes.remove(&id);
+                self.lanes.remove(id);
                 *is_stale = true;
                 return None;
             };
             let action = self.examine(id, position, backlog, work)?;
-            let lane = self.lanes.get_mut(&id)?;
+            let lane = self.lanes.get_mut(id)?;
             match action {
                 Action::Dispatch(rank) => {
                     lane.skipped_in_row = 0;
@@ -354,7 +364,7 @@ impl Dispatcher {
         backlog: &Backlog,
         work: &mut WorkBudget,
     ) -> Option<Action> {
-        let (lane, entry) = (self.lanes.get(&id)?, backlog.get(position)?);
+        let (lane, entry) = (self.lanes.get(id)?, backlog.get(position)?);
         let mut matches = |lane: &Lane| {
             let body = entry.body()?;
             if let Some(selector) = &lane.selector {
@@ -370,7 +380,7 @@ impl Dispatcher {
             Access::Paused => return Some(skip_group(matches(lane))),
             Access::Owner(key) => {
                 let owner = self.members.get(&key).expected()?;
-                let owners_lane = self.lanes.get(&owner.lane).expected()?;
+                let owners_lane = self.lanes.get(owner.lane).expected()?;
                 if lane.eligible.contains(&owner.rank) {
                     Action::Dispatch(owner.rank)
                 } else if owner.lane == id {
@@ -388,13 +398,16 @@ impl Dispatcher {
     /// Ends a dispatch pass. Returns `true` if another pass is needed, because a `Lane` reached the limit on
     /// the number of messages that it may skip in one pass.
     pub(crate) fn end_pass(&mut self) -> bool {
-        self.lanes.values_mut().for_each(|lane| lane.skipped_in_pass = 0);
+        self.lanes.update_all(|lane| lane.skipped_in_pass = 0);
         take(&mut self.has_yielded)
     }
 
     /// Clears the `unmatched` list and returns those of its messages that no consumer wants, because every
     /// lane in use has skipped them.
     pub(crate) fn take_unwanted(&mut self) -> Vec<Position> {
+        if self.unmatched.is_empty() {
+            return Vec::new();
+        }
         let in_use = || self.lanes.values().filter(|lane| lane.members > 0 || lane.private_to.is_some());
         self.unmatched.sort_unstable();
         self.unmatched.dedup();
@@ -421,7 +434,7 @@ impl Dispatcher {
             // No selector is evaluated, because these messages have no body.
             let work = &mut WorkBudget::default();
             let next =
-                next.filter(|it| backlog.needs_load(*it) && self.examine(*id, *it, backlog, work).is_none());
+                next.filter(|it| backlog.needs_load(*it) && self.examine(id, *it, backlog, work).is_none());
             wanted.extend(next.enumerate().map(|(index, position)| (index, lane.skipped_in_row, position)));
         }
         wanted.sort_unstable();
@@ -431,7 +444,7 @@ impl Dispatcher {
     /// Returns the consumer's `Lane` (its selector and backlog cursor) if the cursor still has ready messages
     /// to examine. Returns `None` otherwise, or if another consumer has exclusive access to the queue.
     fn unfinished_lane(&self, key: ConsumerKey, backlog: &Backlog) -> Option<&Lane> {
-        let lane: &Lane = self.lanes.get(&self.members.get(&key)?.lane)?;
+        let lane: &Lane = self.lanes.get(self.members.get(&key)?.lane)?;
         (!self.is_locked_out(key) && lane.cursor.remaining(backlog).next().is_some()).then_some(lane)
     }
 
@@ -444,7 +457,7 @@ impl Dispatcher {
     /// Returns whether the selector of every eligible consumer has rejected the message at `position`.
     pub(crate) fn is_unmatched(&self, position: Position) -> bool {
         let members = self.members.iter().filter(|(key, _)| !self.is_locked_out(**key));
-        let mut lanes = members.filter_map(|(_, member)| self.lanes.get(&member.lane));
+        let mut lanes = members.filter_map(|(_, member)| self.lanes.get(member.lane));
         lanes.all(|lane| lane.selector.is_some() && lane.cursor.has_skipped(position))
     }
 
