@@ -231,22 +231,31 @@ impl State {
         if !effects.load.is_empty() {
             self.work.pending.push_back(Work::Load(effects.load));
         }
-        self.work.pending.extend(effects.scan.into_iter().map(|(page, range)| Work::Scan(page, range)));
-        self.work.pending.extend(
-            effects.quarantined_pages.into_iter().map(|(queue, error)| Work::QuarantinePage(queue, error)),
-        );
+        // These lists are almost always empty, and `extend` is slow even then.
+        for (page, range) in effects.scan {
+            self.work.pending.push_back(Work::Scan(page, range));
+        }
+        for (queue, error) in effects.quarantined_pages {
+            self.work.pending.push_back(Work::QuarantinePage(queue, error));
+        }
         if !effects.spill.is_empty() {
             self.work.pending.push_back(Work::Spill(effects.spill));
         }
         if !effects.remove_spilled.is_empty() {
             self.work.pending.push_back(Work::RemoveSpilled(effects.remove_spilled));
         }
-        self.work.pending.extend(effects.flow_warnings.into_iter().map(Work::FlowWarning));
+        for warning in effects.flow_warnings {
+            self.work.pending.push_back(Work::FlowWarning(warning));
+        }
         if !effects.discards.is_empty() {
             self.work.pending.push_back(Work::Discards(effects.discards));
         }
-        self.work.pending.extend(effects.dead_letters.into_iter().map(Work::LogDeadLetter));
-        self.work.pending.extend(effects.quarantined.into_iter().map(Work::Quarantine));
+        for message in effects.dead_letters {
+            self.work.pending.push_back(Work::LogDeadLetter(message));
+        }
+        for message in effects.quarantined {
+            self.work.pending.push_back(Work::Quarantine(message));
+        }
         for (connection, event) in effects.notifications {
             self.queue_event(connection, event);
         }
