@@ -31,6 +31,8 @@ use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 #[derive(Debug, Default)]
 pub(crate) struct Destinations {
     config: BrokerConfig,
+    /// Whether any policy has a limit that can block or reject a send.
+    has_send_limits: bool,
     queues: LinkedHashMap<QueueKey, Queue>,
     /// The topics are boxed because the nodes of a map with ascending keys are half empty.
     topics: BTreeMap<TopicKey, Box<Topic>>,
@@ -55,7 +57,11 @@ pub(crate) struct Destinations {
 
 impl Destinations {
     pub(crate) fn new(config: BrokerConfig) -> Self {
-        Self { config, ..Self::default() }
+        let has_send_limits = config
+            .policies
+            .iter()
+            .any(|policy| policy.limits.memory_limit.is_some() || policy.limits.max_messages.is_some());
+        Self { config, has_send_limits, ..Self::default() }
     }
 
     pub(crate) fn queue(&self, key: QueueKey) -> Option<&Queue> {
@@ -565,6 +571,10 @@ impl Destinations {
         if let Some(source) = forwarded_from(destination) {
             self.bindings.remove(&source, &Binding::Forward(destination.clone()));
         }
+    }
+
+    pub(crate) fn has_send_limits(&self) -> bool {
+        self.has_send_limits
     }
 
     pub(crate) fn has_policies(&self) -> bool {

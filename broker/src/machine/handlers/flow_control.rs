@@ -34,7 +34,7 @@ impl Machine {
     /// policy allows. Returns `true` if the send must still block.
     fn must_wait_for_memory(&mut self, request: &SendRequest, send: &SendMessage) -> bool {
         if self.admission.memory_waiters().is_empty()
-            && !self.destinations.has_policies()
+            && !self.destinations.has_send_limits()
             && self.cache.fits(send.message.size() as u64)
         {
             return false;
