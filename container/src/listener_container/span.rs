@@ -6,6 +6,7 @@ use corriere_core::Delivery;
 use corriere_templates::telemetry::propagation;
 use corriere_templates::telemetry::{SPAN_TARGET, record_error, span_destination};
 use tracing::field::{Empty, debug};
+use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
 
 use super::{ContainerSettings, DeliveryOutcome};
@@ -14,8 +15,11 @@ use super::{ContainerSettings, DeliveryOutcome};
 /// trace context. For a batch, the span links to each message's trace context instead, because a span can
 /// have only one parent.
 pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[Delivery]) -> Span {
+    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
+    if LevelFilter::current() < LevelFilter::INFO {
+        return Span::none();
+    }
     let single = deliveries.first().filter(|_| deliveries.len() == 1);
-    // The macro evaluates the fields only if a subscriber has enabled the span.
     let span = info_span!(
         target: SPAN_TARGET,
         parent: None,
