@@ -181,6 +181,12 @@ pub(super) fn report(
         shared.pool().await_redelivery(worker);
         shared.grow();
     }
+    let is_observed = cfg!(feature = "metrics") || shared.settings.observer.is_some();
+    if !is_observed && settlement.failure.is_none() {
+        // Nothing would read the reports, which cost a clock read and a copy of each message's ids.
+        shared.counters.handled.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
+        return;
+    }
     let elapsed = started_at.elapsed();
     for (index, delivery) in deliveries.iter().enumerate() {
         let report = DeliveryReport {
