@@ -345,7 +345,7 @@ async fn succeed(
     deliveries: &[Delivery],
     invocation: &mut Invocation,
 ) -> Settlement {
-    if !session.is_transacted() {
+    if !session.is_transacted() && invocation.has_success_actions() {
         run_success_actions(invocation).await;
     }
     let (settled, outcome) = match shared.settings.acknowledge {
@@ -360,7 +360,9 @@ async fn succeed(
         }
     };
     let Err(error) = settled else {
-        run_success_actions(invocation).await;
+        if invocation.has_success_actions() {
+            run_success_actions(invocation).await;
+        }
         return Settlement::success(outcome);
     };
     shared.report_error(&error);
