@@ -78,15 +78,25 @@ struct PreparedReply {
     observation: SendObservation,
 }
 
-/// Marks a worker as busy until the returned guard is dropped.
-pub(super) fn begin<'a>(shared: &'a Shared, worker: u64, delivery: &Delivery) -> BusyGuard<'a> {
-    let (finished, thread) = (Arc::new(AtomicBool::new(false)), shared.listener.blocking.then(Arc::default));
+/// Marks a worker as busy until the returned guard is dropped. Reuses `finished`, the flag of the worker's
+/// previous message, unless the settler or the shutdown task still holds it.
+pub(super) fn begin<'a>(
+    shared: &'a Shared,
+    worker: u64,
+    delivery: &Delivery,
+    finished: &'a mut Arc<AtomicBool>,
+) -> BusyGuard<'a> {
+    match Arc::get_mut(finished) {
+        Some(flag) => *flag.get_mut() = false,
+        None => *finished = Arc::new(AtomicBool::new(false)),
+    }
+    let thread = shared.listener.blocking.then(Arc::default);
     let started_at = Instant::now();
     let invocation = ActiveInvocation {
         delivery: delivery.clone(),
         started_at,
         has_succeeded: false,
-        finished: Arc::clone(&finished),
+        finished: Arc::clone(finished),
         thread: thread.clone(),
     };
     shared.pool().set_invocation(worker, Some(invocation));
@@ -97,7 +107,7 @@ pub(super) struct BusyGuard<'a> {
     shared: &'a Shared,
     worker: u64,
     pub(super) started_at: Instant,
-    finished: Arc<AtomicBool>,
+    finished: &'a Arc<AtomicBool>,
     thread: Option<Arc<ListenerThread>>,
 }
 
@@ -145,7 +155,7 @@ pub(super) async fn handle(
                 delivery: first.clone(),
                 started_at: busy.started_at,
                 has_succeeded: true,
-                finished: Arc::clone(&busy.finished),
+                finished: Arc::clone(busy.finished),
                 thread: None,
             };
             settler.submit(Finished { invocation, activity, span, reply, input });

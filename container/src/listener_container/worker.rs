@@ -3,7 +3,7 @@
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -99,6 +99,8 @@ struct ReceiveLoop<'a> {
     /// The consumer. It must stay open until the settler has no messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
+    /// Whether the latest message has an outcome. It is kept here to save an allocation per message.
+    finished: Arc<AtomicBool>,
     container_state: watch::Receiver<ContainerState>,
 }
 
@@ -282,7 +284,7 @@ impl ReceiveLoop<'_> {
         let Some(delivery) = deliveries.first() else { return SessionState::Usable };
         let (worker, settler, consumer) = (self.worker, self.settler, &mut self.consumer);
         let shared = &worker.shared;
-        let busy = dispatch::begin(shared, worker.id, delivery);
+        let busy = dispatch::begin(shared, worker.id, delivery, &mut self.finished);
         let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
         if self.backlog.is_sustained(has_buffered, busy.started_at)
             || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
@@ -343,6 +345,7 @@ impl Worker {
             batcher,
             consumer: None,
             backlog: Backlog::default(),
+            finished: Arc::default(),
             container_state: self.shared.state.subscribe(),
         };
         let receiving = pin!(receive_loop.run());
