@@ -83,7 +83,7 @@ impl SessionInner {
     pub(in crate::client) fn acknowledge_batched(&self, subscription: SubscriptionId, number: u64) -> bool {
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
-        if !tracker.unsettled.remove(&number) {
+        if !tracker.unsettled.remove(number) {
             return false;
         }
         self.batch_ack(subscription, tracker, number);
@@ -174,7 +174,7 @@ impl SessionInner {
         tracker.batched.sort_unstable();
         let Some(&highest) = tracker.batched.last() else { return };
         // A range can span deliveries that are already settled.
-        for range in tracker.batched.chunk_by(|a, b| tracker.unsettled.range(a..b).next().is_none()) {
+        for range in tracker.batched.chunk_by(|a, b| !tracker.unsettled.has_any_in(*a..*b)) {
             let (first, last) = (range[0], range[range.len() - 1]);
             let ack = Ack { subscription, first, last, kind: AckKind::Standard, transaction: None };
             submit(Command::Acknowledge(ack));

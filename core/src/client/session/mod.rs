@@ -9,11 +9,12 @@ mod pipeline;
 mod send;
 mod settlement;
 mod shared;
+mod small_set;
 mod subscribe;
 mod transaction;
 mod xa;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -22,6 +23,7 @@ pub(super) use self::pipeline::HeldSends;
 use self::pipeline::{PipelineSignal, PipelineState};
 use self::send::AsyncProducer;
 use self::settlement::DeliveryTracker;
+use self::small_set::SmallSet;
 use super::connection::ConnectionInner;
 use super::handler::{Handlers, ListenerLock};
 use super::producer::ProducerIdentity;
@@ -81,7 +83,7 @@ struct SessionState {
     /// Per-consumer state. A closed consumer's entry remains until its deliveries are settled.
     subscriptions: BTreeMap<SubscriptionId, DeliveryTracker>,
     /// Subscriptions that have unsettled deliveries.
-    unsettled: BTreeSet<SubscriptionId>,
+    unsettled: SmallSet<SubscriptionId>,
     anonymous_producer: Option<Arc<ProducerIdentity>>,
     async_producers: BTreeMap<Destination, AsyncProducer>,
     /// The buffered sends, while a [`SendCapture`] exists.

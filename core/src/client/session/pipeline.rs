@@ -301,7 +301,7 @@ impl Pipeline {
             || state.captured.is_some()
             || state.unsettled.len() > 1;
         let tracker = state.subscriptions.get_mut(&subscription)?;
-        let is_unsettled = tracker.unsettled.contains(&number);
+        let is_unsettled = tracker.unsettled.contains(number);
         if has_other_work || !is_unsettled || state.pipeline.waiters > 0 || state.pipeline.is_overtaken {
             return None;
         }
@@ -706,7 +706,7 @@ impl SessionInner {
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return };
         for input in inputs {
             let (_, number) = input.delivery.position();
-            if tracker.unsettled.remove(&number) && transaction.is_none() {
+            if tracker.unsettled.remove(number) && transaction.is_none() {
                 tracker.batched.push(number);
             }
         }
@@ -726,7 +726,9 @@ impl SessionInner {
         };
         let state = &mut *self.state.lock();
         let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return false };
-        tracker.unsettled.extend(inputs.iter().map(|input| input.delivery.position().1));
+        for input in inputs {
+            tracker.unsettled.insert(input.delivery.position().1);
+        }
         state.unsettled.insert(subscription);
         tracker.is_receiving()
     }

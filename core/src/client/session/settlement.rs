@@ -8,7 +8,6 @@
 //! the application, the broker flags the message as redelivered. Every later attempt is then recorded, so a
 //! poison message still reaches the redelivery limit.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
@@ -17,6 +16,7 @@ use super::super::buffer::{Buffer, CloseReason};
 use super::ack_batch::FlushTimer;
 use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
 use super::adaptive_prefetch::AdaptivePrefetch;
+use super::small_set::SmallSet;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};
 use crate::provider::{Ack, AckKind, Command, Dispatch, PREFETCH_REPORT_BYTES, ProviderError, Receipt};
@@ -29,7 +29,7 @@ pub(super) struct DeliveryTracker {
     pub(super) is_open: bool,
     /// Delivery number of the last message passed to the application, or 0 if there was none.
     last_delivered: u64,
-    pub(super) unsettled: BTreeSet<u64>,
+    pub(super) unsettled: SmallSet<u64>,
     /// Number of messages passed to the application since the last `MarkDelivered` command.
     unreported: u64,
     /// Running total of the bytes passed to the application. When the total reaches `PREFETCH_REPORT_BYTES`,
@@ -59,7 +59,7 @@ impl DeliveryTracker {
             policy,
             is_open: true,
             last_delivered: 0,
-            unsettled: BTreeSet::new(),
+            unsettled: SmallSet::default(),
             unreported: 0,
             unreported_bytes: 0,
             batched: Vec::new(),
@@ -236,7 +236,7 @@ impl SessionInner {
             .lock()
             .subscriptions
             .get(&subscription)
-            .is_some_and(|tracker| tracker.unsettled.contains(&number))
+            .is_some_and(|tracker| tracker.unsettled.contains(number))
     }
 
     /// Clears the prefetch buffer. Call this before releasing messages for redelivery, because a release also
@@ -282,12 +282,12 @@ impl SessionInner {
         kind: AckKind,
     ) -> Option<Receipt> {
         let tracker = state.subscriptions.get_mut(&subscription)?;
-        if !tracker.unsettled.contains(&number) {
+        if !tracker.unsettled.contains(number) {
             return None;
         }
         // The delivery must still count as unsettled, or a range of batched acks could cover it.
         self.flush_batch(subscription, tracker);
-        tracker.unsettled.remove(&number);
+        tracker.unsettled.remove(number);
         tracker.has_redelivered &= !tracker.unsettled.is_empty();
         if matches!(kind, AckKind::Redelivered { .. }) {
             self.recall(subscription, tracker, number);
@@ -329,7 +329,7 @@ impl SessionInner {
             let Some(tracker) = state.subscriptions.get_mut(&subscription) else { continue };
             receipts.extend(self.flush_with_receipts(subscription, tracker));
             let numbers = std::mem::take(&mut tracker.unsettled);
-            if let (Some(first), Some(last)) = (numbers.first().copied(), numbers.last().copied()) {
+            if let Some((first, last)) = numbers.bounds() {
                 if matches!(kind, AckKind::Redelivered { .. }) {
                     self.recall(subscription, tracker, last);
                 }
@@ -406,7 +406,7 @@ impl SessionInner {
 pub(super) fn remove_if_settled(state: &mut SessionState, subscription: SubscriptionId) {
     let Some(tracker) = state.subscriptions.get(&subscription) else { return };
     if tracker.unsettled.is_empty() {
-        state.unsettled.remove(&subscription);
+        state.unsettled.remove(subscription);
         if !tracker.is_open {
             state.subscriptions.remove(&subscription);
         }
