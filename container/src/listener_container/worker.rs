@@ -216,7 +216,10 @@ impl ReceiveLoop<'_> {
 
     async fn receive(&mut self) -> State {
         let Some(open) = &self.consumer else { return State::Subscribing };
-        if let Some(delivery) = open.consumer.try_receive_unacked() {
+        // With an empty buffer, the receive below does everything that this attempt would do.
+        if open.consumer.has_buffered()
+            && let Some(delivery) = open.consumer.try_receive_unacked()
+        {
             return State::Handling(delivery);
         }
         // Another worker can cause a pause during this wait, and the settler can give up the session. The check
