@@ -63,10 +63,10 @@ impl Receiver {
         let warning = warn_while_unstarted(Arc::downgrade(session));
         tokio::pin!(warning);
         loop {
+            // Create the future before checking the buffer, so that it sees `wake_all`. It need not be enabled:
+            // `notify_one` leaves a permit, and the receiver that uses the permit wakes the next in `Buffer::pop`.
             let changed = self.buffer.changed().notified();
             tokio::pin!(changed);
-            // Register for notification before checking the buffer, to avoid a lost wakeup.
-            changed.as_mut().enable();
             if let Some(delivery) = self.try_next(session, auto_ack)?.delivery {
                 return Ok(Some(delivery));
             }
@@ -83,6 +83,7 @@ impl Receiver {
                 }
             };
             tokio::select! {
+                biased;
                 () = changed => {}
                 () = timeout => break,
                 _ = &mut warning => {}
