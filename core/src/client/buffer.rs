@@ -76,18 +76,25 @@ impl Sink {
 impl DeliverySink for Sink {
     fn deliver(&self, batch: Vec<Dispatch>) {
         let buffers = self.buffers.read();
-        let mut filled = Vec::new();
+        // Most batches fill one buffer, which needs no allocation.
+        let (mut first_filled, mut other_filled) = (None, Vec::new());
         for dispatch in batch {
             // Skip closed subscriptions. The provider requeues their deliveries.
             if let Some(buffer) = buffers.get(&dispatch.subscription)
                 && buffer.push(dispatch)
             {
-                filled.push(buffer);
+                if first_filled.is_none() {
+                    first_filled = Some(buffer);
+                } else {
+                    other_filled.push(buffer);
+                }
             }
         }
         // Notify after the whole batch. A woken consumer often preempts this thread, which would otherwise
         // cost a context switch per message.
-        filled.into_iter().for_each(|buffer| buffer.changed.notify_one());
+        for buffer in first_filled.into_iter().chain(other_filled) {
+            buffer.changed.notify_one();
+        }
     }
 
     fn notify(&self, event: Event) {
