@@ -3,7 +3,7 @@
 use std::future::{pending, poll_fn};
 use std::pin::pin;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, Instant};
 
@@ -99,6 +99,8 @@ struct ReceiveLoop<'a> {
     /// The consumer. It must stay open until the settler has no messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
+    /// Whether the latest message has an outcome. It is kept here to save an allocation per message.
+    finished: Arc<AtomicBool>,
     container_state: watch::Receiver<ContainerState>,
 }
 
@@ -214,7 +216,10 @@ impl ReceiveLoop<'_> {
 
     async fn receive(&mut self) -> State {
         let Some(open) = &self.consumer else { return State::Subscribing };
-        if let Some(delivery) = open.consumer.try_receive_unacked() {
+        // With an empty buffer, the receive below does everything that this attempt would do.
+        if open.consumer.has_buffered()
+            && let Some(delivery) = open.consumer.try_receive_unacked()
+        {
             return State::Handling(delivery);
         }
         // Another worker can cause a pause during this wait, and the settler can give up the session. The check
@@ -282,7 +287,7 @@ impl ReceiveLoop<'_> {
         let Some(delivery) = deliveries.first() else { return SessionState::Usable };
         let (worker, settler, consumer) = (self.worker, self.settler, &mut self.consumer);
         let shared = &worker.shared;
-        let busy = dispatch::begin(shared, worker.id, delivery);
+        let busy = dispatch::begin(shared, worker.id, delivery, &mut self.finished);
         let has_buffered = consumer.as_ref().is_some_and(|open| open.consumer.has_buffered());
         if self.backlog.is_sustained(has_buffered, busy.started_at)
             || consumer.as_ref().is_some_and(ActiveConsumer::cannot_detect_backlog)
@@ -343,6 +348,7 @@ impl Worker {
             batcher,
             consumer: None,
             backlog: Backlog::default(),
+            finished: Arc::default(),
             container_state: self.shared.state.subscribe(),
         };
         let receiving = pin!(receive_loop.run());
