@@ -113,6 +113,23 @@ impl Consumer {
         self.receiver.try_next(self.session.inner(), false).ok()?.delivery
     }
 
+    /// Waits for the next message, and returns it together with the rest of the prefetch buffer. In `Auto` and
+    /// `DupsOk` mode, one ack covers all of them, and any earlier message that is still unacknowledged. Cancel
+    /// safe.
+    ///
+    /// # Errors
+    /// See [`Consumer::receive`].
+    #[doc(hidden)]
+    pub async fn receive_buffered(&self) -> Result<Option<Vec<Delivery>>, Error> {
+        let Some(first) = self.receive_unacked().await? else { return Ok(None) };
+        let mut deliveries = vec![first];
+        deliveries.extend((0..self.buffered()).map_while(|_| self.try_receive_unacked()));
+        if self.is_auto_ack() {
+            drop(self.session.inner().acknowledge_consumer(self.receiver.subscription));
+        }
+        Ok(Some(deliveries))
+    }
+
     /// Returns a stream that calls [`Consumer::receive`] repeatedly. It ends when the consumer is closed or
     /// after the first error. Dropping the stream loses no messages.
     #[must_use]

@@ -172,8 +172,11 @@ impl ConsumerTask {
     async fn consume(&self, session: &Session, queue: &Destination, selector: &str) -> Result<(), Error> {
         let consumer = session.create_consumer_with_selector(queue, selector).await?;
         self.status.send_replace(Status::Consuming(queue.clone(), session.connection()));
-        while let Some(delivery) = consumer.receive().await? {
-            self.waiters.route(delivery.into_message());
+        // `receive` would cost an ack and a response for each reply.
+        while let Some(replies) = consumer.receive_buffered().await? {
+            for reply in replies {
+                self.waiters.route(reply.into_message());
+            }
         }
         Ok(())
     }
