@@ -22,20 +22,20 @@ pub(super) struct Waiters {
 struct State {
     last_call: u64,
     senders: HashMap<u64, oneshot::Sender<Message>>,
-    calls_by_message_id: HashMap<String, u64>,
+    calls_by_message_id: HashMap<MessageId, u64>,
     /// Sequence numbers of the calls that are still sending their request, and so do not know its message id
     /// yet.
     sending: BTreeSet<u64>,
-    /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply is paired
-    /// with the value that `last_call` had when the reply arrived.
-    unmatched: VecDeque<(u64, Message)>,
+    /// Replies that match no known request yet, but may belong to a call in `sending`. Each reply is stored
+    /// with the value that `last_call` had when the reply arrived, and with the message id that it refers to.
+    unmatched: VecDeque<(u64, MessageId, Message)>,
 }
 
 /// RAII guard for a call that is waiting for its reply. Dropping the guard unregisters the call.
 pub(super) struct Registration<'a> {
     waiters: &'a Waiters,
     call: u64,
-    message_id: Option<String>,
+    message_id: Option<MessageId>,
 }
 
 impl Waiters {
@@ -62,15 +62,13 @@ impl Waiters {
     pub(super) fn route(&self, reply: Message) {
         let state = &mut *self.state.lock();
         let id = correlation_id(&reply);
-        let call = match id.strip_prefix(self.prefix.as_str()) {
-            Some(number) => number.parse::<u64>().ok(),
-            None => state.calls_by_message_id.get(id).copied(),
-        };
+        let call = id.strip_prefix(self.prefix.as_str()).and_then(|number| number.parse::<u64>().ok());
         if let Some(call) = call {
             state.complete(call, reply);
+        } else if let Ok(request) = id.parse::<MessageId>() {
+            state.route_by_message_id(request, reply);
         } else if id.starts_with("ID:") {
-            state.unmatched.push_back((state.last_call, reply));
-            state.discard_late_replies();
+            log_late_reply(&reply);
         } else {
             DiscardReason::UnroutableReply.count(1);
             tracing::warn!(
@@ -83,6 +81,15 @@ impl Waiters {
 }
 
 impl State {
+    fn route_by_message_id(&mut self, request: MessageId, reply: Message) {
+        if let Some(call) = self.calls_by_message_id.get(&request).copied() {
+            self.complete(call, reply);
+        } else {
+            self.unmatched.push_back((self.last_call, request, reply));
+            self.discard_late_replies();
+        }
+    }
+
     fn complete(&mut self, call: u64, reply: Message) {
         match self.senders.remove(&call) {
             Some(sender) => drop(sender.send(reply)),
@@ -94,8 +101,8 @@ impl State {
     /// replies to any request that is still being sent.
     fn discard_late_replies(&mut self) {
         let oldest = self.sending.first().copied().unwrap_or(u64::MAX);
-        let count = self.unmatched.partition_point(|(last_call, _)| *last_call < oldest);
-        for (_, reply) in self.unmatched.drain(..count) {
+        let count = self.unmatched.partition_point(|(last_call, _, _)| *last_call < oldest);
+        for (_, _, reply) in self.unmatched.drain(..count) {
             log_late_reply(&reply);
         }
     }
@@ -103,19 +110,19 @@ impl State {
 
 impl Registration<'_> {
     pub(super) fn correlation_id(&self) -> Arc<str> {
-        format!("{}{}", self.waiters.prefix, self.call).into()
+        // `format!` would reallocate its buffer.
+        [self.waiters.prefix.as_str(), self.call.to_string().as_str()].concat().into()
     }
 
     /// Records the message id of the request, and completes the call if its reply has already arrived.
     pub(super) fn set_message_id(&mut self, id: &MessageId) {
-        let id = id.to_string();
         self.message_id = Some(id.clone());
         let mut state = self.waiters.state.lock();
-        let index = state.unmatched.iter().position(|(_, reply)| correlation_id(reply) == id);
-        if let Some((_, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
+        let index = state.unmatched.iter().position(|(_, request, _)| request == id);
+        if let Some((_, _, reply)) = index.and_then(|index| state.unmatched.remove(index)) {
             state.complete(self.call, reply);
         }
-        state.calls_by_message_id.insert(id, self.call);
+        state.calls_by_message_id.insert(id.clone(), self.call);
         state.sending.remove(&self.call);
         state.discard_late_replies();
     }
