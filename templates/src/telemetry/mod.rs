@@ -9,6 +9,7 @@ pub mod propagation;
 use corriere_core::provider::ProviderError;
 use corriere_core::{Destination, Error, Message, MessageId};
 use tracing::field::{Empty, display};
+use tracing::level_filters::LevelFilter;
 use tracing::{Span, info_span};
 
 /// The `tracing` target of the spans for sending and processing messages.
@@ -39,23 +40,7 @@ impl SendObservation {
     /// context to `message`.
     #[must_use]
     pub fn start(destination: &Destination, message: &mut Message) -> Self {
-        // The macro evaluates the fields only if a subscriber has enabled the span.
-        let span = info_span!(
-            target: SPAN_TARGET,
-            "send",
-            otel.name = format!("send {}", span_destination(destination)),
-            otel.kind = "producer",
-            otel.status_code = Empty,
-            otel.status_description = Empty,
-            "error.type" = Empty,
-            messaging.system = "corriere",
-            messaging.operation.name = "send",
-            "messaging.operation.type" = "send",
-            messaging.destination.name = destination.name(),
-            messaging.destination.temporary = destination.is_temporary().then_some(true),
-            messaging.message.id = Empty,
-            messaging.message.conversation_id = message.headers().correlation_id.as_deref(),
-        );
+        let span = send_span(destination, message);
         #[cfg(feature = "opentelemetry")]
         if !span.is_disabled() {
             propagation::inject(&span, message);
@@ -79,6 +64,29 @@ impl SendObservation {
             Err(error) => record_error(&self.span, error_type(error), &error.to_string()),
         }
     }
+}
+
+fn send_span(destination: &Destination, message: &Message) -> Span {
+    // If any crate enables the `log` feature of `tracing`, the macro evaluates the fields even without a subscriber.
+    if LevelFilter::current() < LevelFilter::INFO {
+        return Span::none();
+    }
+    info_span!(
+        target: SPAN_TARGET,
+        "send",
+        otel.name = format!("send {}", span_destination(destination)),
+        otel.kind = "producer",
+        otel.status_code = Empty,
+        otel.status_description = Empty,
+        "error.type" = Empty,
+        messaging.system = "corriere",
+        messaging.operation.name = "send",
+        "messaging.operation.type" = "send",
+        messaging.destination.name = destination.name(),
+        messaging.destination.temporary = destination.is_temporary().then_some(true),
+        messaging.message.id = Empty,
+        messaging.message.conversation_id = message.headers().correlation_id.as_deref(),
+    )
 }
 
 /// Marks `span` as failed and records the error's type and description on it.
