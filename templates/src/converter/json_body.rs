@@ -14,6 +14,8 @@ use super::content_type::declares_format;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct JsonBody<'de> {
     bytes: &'de [u8],
+    /// The same data as `bytes`, if the body is text.
+    text: Option<&'de str>,
     shape: Shape<'de>,
 }
 
@@ -32,7 +34,9 @@ impl<'de> JsonBody<'de> {
     /// Borrows the body of a text or bytes message.
     pub(super) fn from_message(message: &'de Message) -> Result<Self, ConversionError> {
         let (bytes, text) = match message.body() {
-            Body::Empty | Body::Text(None) => return Ok(Self { bytes: &[], shape: Shape::Absent }),
+            Body::Empty | Body::Text(None) => {
+                return Ok(Self { bytes: &[], text: None, shape: Shape::Absent });
+            }
             Body::Text(Some(text)) => (text.as_bytes(), Some(&**text)),
             Body::Bytes(body) => (&**body.as_bytes(), None),
             _ => return Err(ConversionError::unexpected_body(message, "JSON in a text or bytes body")),
@@ -42,12 +46,12 @@ impl<'de> JsonBody<'de> {
             Some(text) if !declares_format(message, "json") => Shape::Undeclared(text),
             _ => Shape::Json,
         };
-        Ok(Self { bytes, shape })
+        Ok(Self { bytes, text, shape })
     }
 
     /// Wraps bytes that are known to be JSON.
     pub(super) fn declared(bytes: &'de [u8]) -> Self {
-        Self { bytes, shape: Shape::Json }
+        Self { bytes, text: None, shape: Shape::Json }
     }
 
     /// Calls `read` to deserialise one JSON value. Fails if the body has trailing data after that value.
@@ -184,5 +188,9 @@ pub(super) fn error_path<'de>(
 }
 
 pub(super) fn read_from<'de, T: Deserialize<'de>>(body: JsonBody<'de>) -> Result<T, Error> {
-    body.read_all(|json| T::deserialize(json))
+    match (body.shape, body.text) {
+        // Reading from bytes would validate the UTF-8 of every key and string again.
+        (Shape::Json, Some(text)) => serde_json::from_str(text),
+        _ => body.read_all(|json| T::deserialize(json)),
+    }
 }
