@@ -10,8 +10,9 @@ use super::MessageError;
 /// Returns `true` if the UTF-8 string in `bytes` has an identical encoding in Java's modified UTF-8 and
 /// therefore needs no conversion.
 fn is_unchanged(bytes: &[u8]) -> bool {
-    // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop.
-    bytes.iter().fold(true, |is_unchanged, byte| is_unchanged & (1..0xf0).contains(byte))
+    // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop. Zero wraps around,
+    // so one maximum finds both U+0000 and the lead bytes of four-byte sequences, which start at 0xf0.
+    bytes.iter().fold(0_u8, |highest, byte| highest.max(byte.wrapping_sub(1))) < 0xf0 - 1
 }
 
 /// Returns the encoded length of `text` in bytes.
