@@ -83,6 +83,7 @@ pub struct Capabilities(u32);
 impl Capabilities {
     /// Creates a set from the given capabilities.
     #[must_use]
+    #[inline]
     pub fn of(capabilities: &[Capability]) -> Self {
         Self(capabilities.iter().fold(0, |set, capability| set | 1 << *capability as u8))
     }
