@@ -4,7 +4,7 @@ use std::collections::HashSet;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::{AcknowledgeMode, ConnectionFactory, Message, with_session};
+use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Message, with_session};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout, TemplateError};
 use corriere_tests::client_helpers::{HANG_TIMEOUT, text};
@@ -86,6 +86,24 @@ async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
         assert_eq!(result(call).await.unwrap(), number);
     }
     assert_eq!((fixture.stats("replies").enqueued, temporary_queues(&fixture)), (5_000, 0));
+}
+
+#[tokio::test]
+async fn buffered_replies_are_received_and_acknowledged_together() {
+    let fixture = Fixture::start();
+    let (template, queue) = (fixture.template(), Destination::queue("replies").unwrap());
+    for body in ["1", "2", "3"] {
+        template.send_to(&queue, &Message::text(body)).await.unwrap();
+    }
+    let connection = fixture.factory.create_connection().await.unwrap();
+    connection.start().unwrap();
+    let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let consumer = session.create_consumer(&queue).await.unwrap();
+    wait_until("all replies are prefetched", || consumer.buffered() == 3).await;
+
+    let replies = consumer.receive_buffered().await.unwrap().unwrap();
+    assert_eq!(replies.iter().map(|reply| text(reply)).collect::<Vec<_>>(), ["1", "2", "3"]);
+    wait_until("all replies are acknowledged", || fixture.stats("replies").acknowledged == 3).await;
 }
 
 /// Covers C-35 (a), described in `tests/cases/table.rs`.
