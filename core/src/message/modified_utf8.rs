@@ -10,8 +10,9 @@ use super::MessageError;
 /// Returns `true` if the UTF-8 string in `bytes` has an identical encoding in Java's modified UTF-8 and
 /// therefore needs no conversion.
 fn is_unchanged(bytes: &[u8]) -> bool {
-    // Unlike `all`, a fold has no early exit, which lets the compiler vectorise the loop.
-    bytes.iter().fold(true, |is_unchanged, byte| is_unchanged & (1..0xf0).contains(byte))
+    // Every byte must be in `1..0xf0`, and the subtraction turns zero into the largest value. Unlike `all`, a fold
+    // has no early exit, which lets the compiler vectorise the loop.
+    bytes.iter().fold(0_u8, |largest, byte| largest.max(byte.wrapping_sub(1))) < 0xef
 }
 
 /// Returns the encoded length of `text` in bytes.
@@ -52,7 +53,7 @@ pub fn encode(text: &str, target: &mut Vec<u8>) {
 /// Returns [`MessageError::Encoding`] with the offset of the first invalid sequence or unpaired surrogate.
 pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, MessageError> {
     if let Ok(text) = str::from_utf8(bytes)
-        && is_unchanged(bytes)
+        && (bytes.is_ascii() || is_unchanged(bytes))
     {
         return Ok(text.into());
     }
@@ -111,6 +112,13 @@ mod tests {
         assert_eq!(encoded("😀"), b"\xed\xa0\xbd\xed\xb8\x80");
         assert_eq!(decode(b"\xed\xa0\xbd\xed\xb8\x80").unwrap(), "😀");
         assert_eq!(decode(b"a\0").unwrap(), "a\0");
+    }
+
+    #[test]
+    fn only_nul_and_four_byte_sequences_need_conversion() {
+        for byte in 0..=u8::MAX {
+            assert_eq!(is_unchanged(&[b'a', byte]), (1..0xf0).contains(&byte), "{byte:#x}");
+        }
     }
 
     #[test]
