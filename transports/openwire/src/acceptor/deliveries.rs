@@ -421,7 +421,7 @@ impl Delivery {
             command_id: if is_corriere { epoch.cast_signed() } else { 0 },
             consumer_id: self.consumer.clone(),
             destination: message.destination.clone(),
-            message: Some(Box::new(message)),
+            message: Some(message),
             redelivery_counter: redeliveries,
             ..wire::MessageDispatch::default()
         };

@@ -10,6 +10,7 @@ use corriere_core::{MessageId, Schedule};
 use super::commands::done;
 use super::error::RequestContext;
 use super::state::{PendingAction, State, not_found};
+use crate::codec::Structure;
 use crate::codec::structures::Message;
 
 /// The size in bytes of a window of transacted sends. Transacted sends are asynchronous, but the client waits
@@ -56,7 +57,7 @@ impl State {
         wire_message.droppable = must_not_block && self.peer.is_corriere;
         if !response_required {
             self.has_unconfirmed_send |= transaction.is_none();
-            self.send_oneway(wire_message);
+            self.send_oneway(Structure::Message(wire_message));
             return Ok(done());
         }
         let context = RequestContext::Send {
@@ -70,7 +71,7 @@ impl State {
         } else {
             PendingAction::Confirm(Confirmation::Done)
         };
-        Ok(self.request(wire_message, context, action))
+        Ok(self.request(Structure::Message(wire_message), context, action))
     }
 
     /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its

@@ -76,10 +76,10 @@ macro_rules! structures {
             fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
                 match data_type {
                     $($name::TYPE if $name::is_in(reader.version()) => {
-                        Nested::read_as(data_type, reader).map(Box::new).map(Self::$name)
+                        <$name as Nested>::read_boxed(data_type, reader).map(Self::$name)
                     })*
                     $(_ if $family::accepts(data_type) => {
-                        Nested::read_as(data_type, reader).map(Box::new).map(Self::$family)
+                        <$family as Nested>::read_boxed(data_type, reader).map(Self::$family)
                     })*
                     _ => Err(reader.error_at(1, Self::type_mismatch(data_type))),
                 }

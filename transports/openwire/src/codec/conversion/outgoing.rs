@@ -17,15 +17,17 @@ impl Message {
     /// # Errors
     /// Fails if the id, properties or body are too large for OpenWire to encode.
     pub fn from_core(message: &corriere_core::Message) -> Result<Self, ConversionError> {
-        Self::for_peer(message, false)
+        Self::for_peer(message, false).map(|message| *message)
     }
 
     /// Like [`Message::from_core`], but passes the original AMQP encoding on to a Corriere peer. Other clients
     /// would show it as a property of a type that JMS does not allow.
+    ///
+    /// The result is boxed because it is expensive to move, and every command holds it in a box.
     pub(crate) fn for_peer(
         message: &corriere_core::Message,
         is_corriere: bool,
-    ) -> Result<Self, ConversionError> {
+    ) -> Result<Box<Self>, ConversionError> {
         let headers = message.headers();
         let (kind, content) = body::write(message.body()).map_err(ConversionError::WriteBody)?;
         let mut message_id = headers.message_id.as_ref().map(MessageId::from_core).transpose()?;
@@ -33,7 +35,7 @@ impl Message {
             id.text_view = Some(Arc::clone(preserved));
         }
         let redeliveries = headers.delivery_count.saturating_sub(1);
-        let mut converted = Self {
+        let mut converted = Box::new(Self {
             kind,
             content,
             producer_id: message_id.as_ref().and_then(|id| id.producer_id.clone()),
@@ -50,7 +52,7 @@ impl Message {
             redelivery_counter: i32::try_from(redeliveries).unwrap_or(i32::MAX),
             data_structure: Advisory::from_message(message).and_then(advisory::write),
             ..Self::default()
-        };
+        });
         let sections = if is_corriere { message.amqp_sections() } else { None };
         converted.set_properties(message.properties(), sections.cloned().map(Value::Bytes).as_ref())?;
         Ok(converted)

@@ -54,6 +54,11 @@ pub(crate) trait Nested: Sized {
     /// and checked it with `accepts`.
     fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError>;
 
+    /// Like [`Nested::read_as`], but boxes the result. A large type overrides this to be moved only once.
+    fn read_boxed(data_type: u8, reader: &mut Reader<'_>) -> Result<Box<Self>, DecodeError> {
+        Self::read_as(data_type, reader).map(Box::new)
+    }
+
     fn data_type(&self) -> u8;
 
     fn write_fields(&self, writer: &mut Writer<'_>) -> Result<(), EncodeError>;

@@ -139,8 +139,12 @@ impl Nested for Message {
     }
 
     fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
+        Self::read_boxed(data_type, reader).map(|message| *message)
+    }
+
+    fn read_boxed(data_type: u8, reader: &mut Reader<'_>) -> Result<Box<Self>, DecodeError> {
         let kind = kind_of(data_type).ok_or_else(|| reader.error_at(1, Self::type_mismatch(data_type)))?;
-        let mut message = Self::read_all(reader)?;
+        let mut message = Box::new(Self::read_all(reader)?);
         message.kind = kind;
         if kind == MessageKind::Blob {
             message.blob = Some(Box::new(Blob::read_all(reader)?));
@@ -180,7 +184,7 @@ impl Nested for Box<Message> {
     }
 
     fn read_as(data_type: u8, reader: &mut Reader<'_>) -> Result<Self, DecodeError> {
-        Message::read_as(data_type, reader).map(Self::new)
+        Message::read_boxed(data_type, reader)
     }
 
     fn data_type(&self) -> u8 {
