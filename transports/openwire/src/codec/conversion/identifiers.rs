@@ -7,14 +7,14 @@ use corriere_core::id::Xid;
 use corriere_core::{DestinationError, DestinationKind};
 
 use super::ConversionError;
-use crate::codec::memo::Memo;
+use crate::codec::memo::{Memo, ShardedMemo};
 use crate::codec::structures::{
     ConnectionId, Destination, LocalTransactionId, MessageId, ProducerId, TransactionId, XaTransactionId,
 };
 
 thread_local! {
-    static CORE_PRODUCERS: Memo<ProducerId, Arc<str>> = const { Memo::new() };
-    static WIRE_PRODUCERS: Memo<Arc<str>, ProducerId> = const { Memo::new() };
+    static CORE_PRODUCERS: ShardedMemo<ProducerId, Arc<str>> = const { ShardedMemo::new() };
+    static WIRE_PRODUCERS: ShardedMemo<Arc<str>, ProducerId> = const { ShardedMemo::new() };
     static CORE_DESTINATIONS: Memo<Destination, corriere_core::Destination> = const { Memo::new() };
     static WIRE_DESTINATIONS: Memo<corriere_core::Destination, Destination> = const { Memo::new() };
 }
@@ -34,7 +34,9 @@ impl MessageId {
         let sequence = u64::try_from(number)
             .map_err(|_| ConversionError::Number { number: number.into(), object: "message" })?;
         let format = || Ok(producer.to_string().into());
-        let producer = CORE_PRODUCERS.with(|memo| memo.get(producer, producer.connection_id.len(), format));
+        let digest = (producer.session_id.rotate_left(32) ^ producer.value).cast_unsigned();
+        let producer = CORE_PRODUCERS
+            .with(|memo| memo.shard(digest).get(producer, producer.connection_id.len(), format));
         producer.map(|producer| corriere_core::MessageId { producer, sequence })
     }
 
@@ -46,8 +48,10 @@ impl MessageId {
     pub fn from_core(id: &corriere_core::MessageId) -> Result<Self, ConversionError> {
         let producer_sequence_id = i64::try_from(id.sequence)
             .map_err(|_| ConversionError::Number { number: id.sequence.into(), object: "message" })?;
-        let parsed =
-            WIRE_PRODUCERS.with(|memo| memo.get(&id.producer, id.producer.len(), || id.producer.parse()));
+        // The text ends with the session and producer numbers.
+        let digest = id.producer.as_bytes().last_chunk::<8>().map_or(0, |end| u64::from_be_bytes(*end));
+        let parsed = WIRE_PRODUCERS
+            .with(|memo| memo.shard(digest).get(&id.producer, id.producer.len(), || id.producer.parse()));
         let (text_view, producer_id) = parsed.map_or_else(
             |_| {
                 let connection_id = id.producer.clone();
