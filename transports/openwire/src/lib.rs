@@ -36,6 +36,7 @@ mod durable;
 pub mod extensions;
 mod fuzzing;
 mod link;
+mod number_map;
 
 pub use codec::{
     DEFAULT_MAXIMUM_FRAME_SIZE, DecodeError, DecodeErrorKind, EncodeError, EncodeErrorKind, FrameDecoder,

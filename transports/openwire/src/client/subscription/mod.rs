@@ -10,7 +10,7 @@
 
 mod entry;
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -22,6 +22,7 @@ use tokio::time::Instant;
 use self::entry::{FailureOutcome, UnackedMessage};
 use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
+use crate::number_map::NumberMap;
 
 /// The client-side state of a consumer or queue browser.
 #[derive(Debug)]
@@ -35,12 +36,12 @@ pub(super) struct Subscription {
     pub(super) has_window: bool,
     redelivery: Redelivery,
     /// The messages that the broker considers unacknowledged, keyed by the order in which they arrived.
-    unacked: BTreeMap<u64, UnackedMessage>,
+    unacked: NumberMap<UnackedMessage>,
     arrivals: u64,
     /// The arrival numbers of the buffered messages that are ready for delivery.
     ready: BTreeSet<u64>,
     /// Maps the delivery number of each unsettled delivery to its arrival number.
-    numbers: BTreeMap<u64, u64>,
+    numbers: NumberMap<u64>,
     last_number: u64,
     /// The number of the last delivery that reached the application.
     delivered_up_to: u64,
@@ -121,10 +122,10 @@ impl Subscription {
             flow,
             has_window: false,
             redelivery,
-            unacked: BTreeMap::new(),
+            unacked: NumberMap::default(),
             arrivals: 0,
             ready: BTreeSet::new(),
-            numbers: BTreeMap::new(),
+            numbers: NumberMap::default(),
             last_number: 0,
             delivered_up_to: 0,
             in_progress: 0,
@@ -173,7 +174,7 @@ impl Subscription {
         self.ready.remove(&arrival);
         self.flow.use_credit();
         self.last_number += 1;
-        let entry = self.unacked.get_mut(&arrival)?;
+        let entry = self.unacked.get_mut(arrival)?;
         entry.number = self.last_number;
         entry.not_before = None;
         self.numbers.insert(entry.number, arrival);
@@ -189,7 +190,7 @@ impl Subscription {
     fn next_ready(&self, now: impl Fn() -> Instant) -> Option<u64> {
         let is_due = |arrival: &u64| {
             self.unacked
-                .get(arrival)
+                .get(*arrival)
                 .is_some_and(|entry| entry.not_before.is_none_or(|deadline| deadline <= now()))
         };
         if self.is_non_blocking() {
@@ -222,8 +223,8 @@ impl Subscription {
             return 0;
         }
         let mut count = 0;
-        for arrival in self.numbers.range(self.delivered_up_to + 1..=number).map(|(_, arrival)| arrival) {
-            if let Some(entry) = self.unacked.get_mut(arrival) {
+        for (_, arrival) in self.numbers.range(self.delivered_up_to + 1..=number) {
+            if let Some(entry) = self.unacked.get_mut(*arrival) {
                 entry.was_delivered = true;
             }
             count += 1;
@@ -242,15 +243,18 @@ impl Subscription {
         // Extend the window only by at least half the prefetch at a time, as ActiveMQ's client does.
         let is_due =
             missing > 0 && missing.saturating_mul(2) >= usize::try_from(prefetch).unwrap_or(usize::MAX);
-        let last = self.last_in_progress().filter(|_| is_due)?;
+        if !is_due {
+            return None;
+        }
+        let last = self.last_in_progress()?;
         self.extended += missing;
         Some((last, missing))
     }
 
     /// Returns the last unsettled message that reached the application.
     pub(super) fn last_in_progress(&self) -> Option<MessageId> {
-        let (_, arrival) = self.numbers.range(..=self.delivered_up_to).next_back()?;
-        self.unacked.get(arrival).map(|entry| entry.id.clone())
+        let (_, arrival) = self.numbers.range(0..=self.delivered_up_to).next_back()?;
+        self.unacked.get(*arrival).map(|entry| entry.id.clone())
     }
 
     /// Stops tracking the deliveries `first..=last`, which the application has acknowledged outside a
@@ -287,7 +291,7 @@ impl Subscription {
     pub(super) fn on_rollback(&mut self, arrivals: &[u64]) {
         self.extended = self.extended.saturating_sub(arrivals.len());
         for arrival in arrivals {
-            if let Some(entry) = self.unacked.get(arrival) {
+            if let Some(entry) = self.unacked.get(*arrival) {
                 self.numbers.insert(entry.number, *arrival);
             }
         }
@@ -306,7 +310,7 @@ impl Subscription {
         // Advance the epoch even if the range is empty, because the caller has already advanced its own.
         self.epoch = self.epoch.wrapping_add(1);
         let failed = self.take_numbers(first, last);
-        let unseen: Vec<u64> = self.numbers.split_off(&(self.delivered_up_to + 1)).into_values().collect();
+        let unseen = self.remove_numbers(self.delivered_up_to + 1, u64::MAX);
         let mut released = ReleaseOutcome::default();
         if !self.is_closed {
             self.ready.extend(unseen);
@@ -317,7 +321,7 @@ impl Subscription {
         };
         let (mut retained, mut exhausted) = (Vec::new(), Vec::new());
         for arrival in failed {
-            let Some(entry) = self.unacked.get_mut(&arrival) else { continue };
+            let Some(entry) = self.unacked.get_mut(arrival) else { continue };
             match entry.fail(policy, delay, cause, now) {
                 FailureOutcome::Exhausted => exhausted.push(arrival),
                 FailureOutcome::Counted => retained.push(arrival),
@@ -340,7 +344,7 @@ impl Subscription {
     /// will dispatch them again. Returns the range of message ids that covers the failed messages, for use in
     /// an ack.
     fn release_to_broker(&mut self, failed: &[u64]) -> Option<AckRange> {
-        let id_of = |arrival: &u64| self.unacked.get(arrival).map(|entry| entry.id.clone());
+        let id_of = |arrival: &u64| self.unacked.get(*arrival).map(|entry| entry.id.clone());
         let first = failed.first().and_then(id_of)?;
         let last = failed.last().and_then(id_of)?;
         self.broker_epoch = self.broker_epoch.wrapping_add(1);
@@ -354,8 +358,7 @@ impl Subscription {
     pub(super) fn close(&mut self) {
         self.is_closed = true;
         self.ready.clear();
-        let unseen = self.delivered_up_to + 1;
-        drop(self.numbers.split_off(&unseen));
+        self.remove_numbers(self.delivered_up_to + 1, u64::MAX);
     }
 
     pub(super) fn is_open(&self) -> bool {
@@ -370,8 +373,8 @@ impl Subscription {
     /// Returns the broker sequence id of the last message that the application has received but not
     /// acknowledged. Returns -1 if there is no such message.
     pub(super) fn last_delivered(&self) -> i64 {
-        let last = self.unacked.values().rev().find(|entry| entry.was_delivered);
-        last.map_or(-1, |entry| entry.id.broker_sequence_id)
+        let last = self.unacked.iter().rfind(|(_, entry)| entry.was_delivered);
+        last.map_or(-1, |(_, entry)| entry.id.broker_sequence_id)
     }
 
     /// Removes and returns all pending drain requests, so that the caller can complete them with an error.
@@ -389,14 +392,14 @@ impl Subscription {
     }
 
     fn remove_numbers(&mut self, first: u64, last: u64) -> Vec<u64> {
-        if first > last {
-            return Vec::new();
-        }
-        let numbers: Vec<u64> = self.numbers.range(first..=last).map(|(number, _)| *number).collect();
-        let mut arrivals: Vec<u64> =
-            numbers.iter().filter_map(|number| self.numbers.remove(number)).collect();
-        let in_progress = numbers.iter().filter(|number| **number <= self.delivered_up_to).count();
-        self.in_progress = self.in_progress.saturating_sub(in_progress);
+        let mut arrivals = Vec::new();
+        self.numbers.remove_where(first..=last, |number, arrival| {
+            arrivals.push(*arrival);
+            if number <= self.delivered_up_to {
+                self.in_progress = self.in_progress.saturating_sub(1);
+            }
+            true
+        });
         arrivals.sort_unstable();
         arrivals
     }
@@ -406,7 +409,7 @@ impl Subscription {
     fn untrack(&mut self, arrivals: &[u64]) -> Vec<AckRange> {
         let ranges = self.ranges(arrivals);
         for arrival in arrivals {
-            self.unacked.remove(arrival);
+            self.unacked.remove(*arrival);
         }
         self.extended = self.extended.saturating_sub(arrivals.len());
         ranges
@@ -416,8 +419,8 @@ impl Subscription {
     /// unacknowledged message that is not in `arrivals`.
     fn ranges(&self, arrivals: &[u64]) -> Vec<AckRange> {
         let is_next =
-            |a: &u64, b: &u64| a + 1 == *b || (a < b && self.unacked.range(a + 1..*b).next().is_none());
-        let id_of = |arrival: Option<&u64>| Some(self.unacked.get(arrival?)?.id.clone());
+            |a: &u64, b: &u64| a + 1 == *b || (a < b && self.unacked.range(a + 1..=b - 1).next().is_none());
+        let id_of = |arrival: Option<&u64>| Some(self.unacked.get(*arrival?)?.id.clone());
         let to_range = |run: &[u64]| {
             Some(AckRange { first: id_of(run.first())?, last: id_of(run.last())?, count: run.len() })
         };
