@@ -1,11 +1,13 @@
 //! Tracks a consumer's unacknowledged deliveries and maps wire message ids to delivery numbers.
 
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap, hash_map};
 
 use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
 
 use crate::codec::structures as wire;
+use crate::number_map::NumberMap;
 
 /// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
 /// last reached the application.
@@ -14,8 +16,12 @@ pub(super) const LAST_DELIVERED_UNKNOWN: i64 = -2;
 /// The unsettled deliveries of one subscription.
 #[derive(Debug, Default)]
 pub(super) struct UnackedDeliveries {
-    deliveries: BTreeMap<u64, Entry>,
-    by_id: HashMap<MessageId, DeliveryNumbers>,
+    deliveries: NumberMap<Entry>,
+    /// Maps the `brokerSequenceId` of each delivery to its number. Most clients return that id in their acks.
+    by_sequence: NumberMap<u64>,
+    /// The index of message ids. It is built for the first ack that `by_sequence` cannot resolve, and is kept up to
+    /// date from then on.
+    by_id: OnceCell<IdIndex>,
     epoch: u32,
     /// The sequence number of the latest delivery that the client reported as passed to the application.
     last_delivered: u64,
@@ -24,6 +30,8 @@ pub(super) struct UnackedDeliveries {
     /// Whether the consumer is closed. New deliveries are then ignored.
     is_closed: bool,
 }
+
+type IdIndex = HashMap<MessageId, DeliveryNumbers>;
 
 /// The delivery numbers of all unacknowledged messages that have the same message id. There is more than one
 /// only if a producer reuses an id.
@@ -60,10 +68,12 @@ struct Entry {
 }
 
 impl Duplicates {
-    fn add(&mut self, number: u64, sequence: i64) {
-        self.sequences.insert(number, sequence);
-        self.by_sequence.insert(sequence, number);
-        self.unlocked.insert(number);
+    fn add(&mut self, number: u64, entry: &Entry) {
+        self.sequences.insert(number, entry.sequence);
+        self.by_sequence.insert(entry.sequence, number);
+        if entry.transaction.is_none() {
+            self.unlocked.insert(number);
+        }
     }
 
     fn remove(&mut self, number: u64) {
@@ -97,15 +107,12 @@ impl UnackedDeliveries {
             self.remove_after(self.last_delivered);
         }
         let id = dispatch.message.headers().message_id.clone();
-        if let Some(id) = &id {
-            let add = |numbers: &mut DeliveryNumbers| {
-                numbers.duplicates.get_or_insert_default().add(dispatch.number, sequence);
-            };
-            let first = || DeliveryNumbers { oldest: dispatch.number, duplicates: None };
-            self.by_id.entry(id.clone()).and_modify(add).or_insert_with(first);
-        }
         let is_redelivery = dispatch.delivery_count > 1;
         let entry = Entry { id, sequence, transaction: None, is_redelivery, is_rolled_back: false };
+        if let Some(by_id) = self.by_id.get_mut() {
+            index(by_id, dispatch.number, &entry);
+        }
+        self.by_sequence.insert(sequence.cast_unsigned(), dispatch.number);
         self.deliveries.insert(dispatch.number, entry);
     }
 
@@ -119,13 +126,13 @@ impl UnackedDeliveries {
     /// - The message was dispatched with a redelivery counter of zero. The ActiveMQ client never reports the
     ///   first rollback of such a message.
     pub(super) fn record_rollback(&mut self, first: u64, last: u64) -> bool {
-        let counts = self.deliveries.get(&last).is_some_and(|it| it.is_rolled_back || !it.is_redelivery);
+        let counts = self.deliveries.get(last).is_some_and(|it| it.is_rolled_back || !it.is_redelivery);
         self.deliveries.range_mut(first..=last).for_each(|(_, it)| it.is_rolled_back = true);
         counts
     }
 
     pub(super) fn is_rolled_back(&self, number: u64) -> bool {
-        self.deliveries.get(&number).is_some_and(|it| it.is_rolled_back)
+        self.deliveries.get(number).is_some_and(|it| it.is_rolled_back)
     }
 
     /// Converts the message id range of an ack into at most two ranges of delivery numbers. If `first` is
@@ -144,7 +151,7 @@ impl UnackedDeliveries {
         let Some(last) = last else { return [None, None] };
         let start = match first {
             Some(first) => self.number_of(first),
-            None => self.deliveries.keys().next().copied(),
+            None => self.deliveries.iter().next().map(|(number, _)| number),
         };
         let (start, end) = match (start, self.find(last, start.unwrap_or(0))) {
             (Some(start), Some(end)) => (start, end),
@@ -179,9 +186,12 @@ impl UnackedDeliveries {
     /// the one in `id`. If none matches, picks the first delivery at or after number `from` that has not been
     /// acknowledged in a transaction. Falls back to the oldest delivery.
     fn find(&self, id: &wire::MessageId, from: u64) -> Option<u64> {
+        if let Some(number) = self.find_exact(id) {
+            return Some(number);
+        }
         let DeliveryNumbers { oldest, duplicates } = self.lookup(id)?;
         let Some(duplicates) = duplicates else { return Some(*oldest) };
-        let first = self.deliveries.get(oldest);
+        let first = self.deliveries.get(*oldest);
         if first.is_some_and(|first| first.sequence == id.broker_sequence_id) {
             return Some(*oldest);
         }
@@ -193,14 +203,32 @@ impl UnackedDeliveries {
         Some(if is_free { *oldest } else { next_free().unwrap_or(*oldest) })
     }
 
+    /// Returns the number of the delivery that has both the message id and the broker sequence id of `id`.
+    fn find_exact(&self, id: &wire::MessageId) -> Option<u64> {
+        let number = *self.by_sequence.get(id.broker_sequence_id.cast_unsigned())?;
+        let delivered = self.deliveries.get(number)?.id.as_ref()?;
+        (id.to_core().ok()? == *delivered).then_some(number)
+    }
+
+    fn id_index(&self) -> &IdIndex {
+        self.by_id.get_or_init(|| {
+            let mut by_id = IdIndex::new();
+            for (number, entry) in self.deliveries.iter() {
+                index(&mut by_id, number, entry);
+            }
+            by_id
+        })
+    }
+
     fn lookup(&self, id: &wire::MessageId) -> Option<&DeliveryNumbers> {
-        let known = id.to_core().ok().and_then(|id| self.by_id.get(&id));
+        let by_id = self.id_index();
+        let known = id.to_core().ok().and_then(|id| by_id.get(&id));
         known.or_else(|| {
             // A non-ActiveMQ producer id arrives as the connection id if `text_view` holds a preserved id, and in
             // version 9, which has no `text_view`.
             let producer = id.producer_id.as_ref()?;
             let sequence = u64::try_from(id.producer_sequence_id).ok()?;
-            self.by_id.get(&MessageId { producer: producer.connection_id.clone(), sequence })
+            by_id.get(&MessageId { producer: producer.connection_id.clone(), sequence })
         })
     }
 
@@ -212,14 +240,7 @@ impl UnackedDeliveries {
     /// Removes a range of deliveries, except those acknowledged in an open transaction. Returns the number
     /// removed.
     pub(super) fn settle(&mut self, first: u64, last: u64) -> u32 {
-        let settled =
-            self.deliveries.extract_if(first..=last.max(first), |_, entry| entry.transaction.is_none());
-        let mut count = 0;
-        for (number, entry) in settled {
-            count += 1;
-            unindex(&mut self.by_id, number, entry);
-        }
-        count
+        self.remove_where(first, last.max(first), |entry| entry.transaction.is_none())
     }
 
     /// Marks a range of deliveries as acknowledged in `transaction`, skipping those that already belong to a
@@ -228,10 +249,10 @@ impl UnackedDeliveries {
         for (number, entry) in self.deliveries.range_mut(first..=last.max(first)) {
             if entry.transaction.is_none() {
                 entry.transaction = Some(transaction.clone());
-                if let Some(numbers) = entry.id.as_ref().and_then(|id| self.by_id.get_mut(id))
+                if let Some(numbers) = indexed_numbers(&mut self.by_id, entry)
                     && let Some(duplicates) = &mut numbers.duplicates
                 {
-                    duplicates.unlocked.remove(number);
+                    duplicates.unlocked.remove(&number);
                 }
             }
         }
@@ -251,12 +272,12 @@ impl UnackedDeliveries {
             if entry.transaction.as_ref() == Some(transaction) {
                 entry.transaction = None;
                 if is_committed {
-                    settled.push(*number);
-                } else if let Some(numbers) = entry.id.as_ref().and_then(|id| self.by_id.get_mut(id))
-                    && numbers.oldest != *number
+                    settled.push(number);
+                } else if let Some(numbers) = indexed_numbers(&mut self.by_id, entry)
+                    && numbers.oldest != number
                     && let Some(duplicates) = &mut numbers.duplicates
                 {
-                    duplicates.unlocked.insert(*number);
+                    duplicates.unlocked.insert(number);
                 }
             }
         }
@@ -267,7 +288,7 @@ impl UnackedDeliveries {
 
     /// Returns the number of the oldest delivery, skipping any that were acknowledged in an open transaction.
     pub(super) fn oldest(&self) -> Option<u64> {
-        self.deliveries.iter().find(|(_, entry)| entry.transaction.is_none()).map(|(number, _)| *number)
+        self.deliveries.iter().find(|(_, entry)| entry.transaction.is_none()).map(|(number, _)| number)
     }
 
     /// Marks the consumer as closed, so that no new deliveries are recorded. Discards the deliveries after
@@ -284,7 +305,7 @@ impl UnackedDeliveries {
 
     /// Returns the delivery number of the last delivery whose broker sequence id is at most `sequence`.
     pub(super) fn up_to(&self, sequence: i64) -> Option<u64> {
-        self.deliveries.iter().rev().find(|(_, entry)| entry.sequence <= sequence).map(|(number, _)| *number)
+        self.deliveries.iter().rfind(|(_, entry)| entry.sequence <= sequence).map(|(number, _)| number)
     }
 
     /// Builds a command that tells the provider to set the redelivered flag on every delivery whose broker
@@ -298,8 +319,7 @@ impl UnackedDeliveries {
 
     /// Returns the delivery number of the message whose broker sequence id equals `sequence`.
     pub(super) fn find_by_sequence(&self, sequence: i64) -> Option<u64> {
-        self.up_to(sequence)
-            .filter(|number| self.deliveries.get(number).is_some_and(|entry| entry.sequence == sequence))
+        self.by_sequence.get(sequence.cast_unsigned()).copied()
     }
 
     /// Returns the highest delivery number that is known to have reached the application, or 0 if there is
@@ -309,15 +329,44 @@ impl UnackedDeliveries {
     }
 
     fn remove_after(&mut self, number: u64) {
-        for (number, entry) in self.deliveries.split_off(&number.saturating_add(1)) {
-            unindex(&mut self.by_id, number, entry);
-        }
+        self.remove_where(number.saturating_add(1), u64::MAX, |_| true);
+    }
+
+    /// Removes the matching deliveries in a range. Returns the number removed.
+    fn remove_where(&mut self, first: u64, last: u64, is_removed: impl Fn(&Entry) -> bool) -> u32 {
+        let mut count = 0;
+        self.deliveries.remove_where(first..=last, |number, entry| {
+            if !is_removed(entry) {
+                return false;
+            }
+            count += 1;
+            self.by_sequence.remove(entry.sequence.cast_unsigned());
+            if let Some(by_id) = self.by_id.get_mut() {
+                unindex(by_id, number, entry);
+            }
+            true
+        });
+        count
     }
 }
 
+/// Returns the numbers of the deliveries that have the message id of `entry`, if the index has been built.
+fn indexed_numbers<'a>(by_id: &'a mut OnceCell<IdIndex>, entry: &Entry) -> Option<&'a mut DeliveryNumbers> {
+    by_id.get_mut()?.get_mut(entry.id.as_ref()?)
+}
+
+/// Adds the delivery `number` to the index of message ids. Deliveries must be added in ascending order.
+fn index(by_id: &mut IdIndex, number: u64, entry: &Entry) {
+    let Some(id) = &entry.id else { return };
+    by_id
+        .entry(id.clone())
+        .and_modify(|numbers| numbers.duplicates.get_or_insert_default().add(number, entry))
+        .or_insert_with(|| DeliveryNumbers { oldest: number, duplicates: None });
+}
+
 /// Removes the delivery `number` from the index of message ids.
-fn unindex(by_id: &mut HashMap<MessageId, DeliveryNumbers>, number: u64, entry: Entry) {
-    let Some(id) = entry.id else { return };
+fn unindex(by_id: &mut IdIndex, number: u64, entry: &mut Entry) {
+    let Some(id) = entry.id.take() else { return };
     let hash_map::Entry::Occupied(mut slot) = by_id.entry(id) else { return };
     let DeliveryNumbers { oldest, duplicates } = slot.get_mut();
     if *oldest != number {

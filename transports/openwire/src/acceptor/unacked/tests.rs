@@ -155,7 +155,7 @@ fn deliveries_with_the_same_message_id_are_settled_separately() {
     unacked.settle(1, 1);
     assert_eq!(unacked.number_of(&id(1)), Some(3));
     assert_eq!(unacked.settle(2, 3), 2);
-    assert_eq!((unacked.number_of(&id(1)), unacked.by_id.len()), (None, 0));
+    assert_eq!((unacked.number_of(&id(1)), unacked.id_index().len()), (None, 0));
 }
 
 #[test]
@@ -168,6 +168,20 @@ fn duplicate_message_id_resolves_to_the_oldest_delivery_by_default() {
     assert_eq!(unacked.number_of(&id(1)), Some(3), "the oldest duplicate is locked");
     unacked.lock(3, 3, &TransactionId::Local(1));
     assert_eq!(unacked.number_of(&id(1)), Some(1));
+}
+
+#[test]
+fn message_ids_are_indexed_only_once_an_ack_has_no_matching_broker_sequence_id() {
+    let exact = |sequence, broker_sequence_id| wire::MessageId { broker_sequence_id, ..id(sequence) };
+    let mut unacked = with_duplicate();
+    unacked.record(&dispatch(4, 1, 0), 104);
+    assert_eq!(unacked.range(Some(&exact(1, 101)), Some(&exact(1, 103))), Some((1, 3)));
+    unacked.lock(1, 3, &TransactionId::Local(1));
+    assert!(unacked.by_id.get().is_none());
+    assert_eq!(unacked.number_of(&exact(2, 101)), Some(2), "the message id should take precedence");
+    assert_eq!(unacked.number_of(&id(1)), Some(4), "the earlier duplicates are locked");
+    unacked.record(&dispatch(5, 5, 0), 105);
+    assert_eq!(unacked.number_of(&id(5)), Some(5));
 }
 
 /// This test would take minutes if each lookup were a linear scan.
@@ -188,7 +202,7 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
         assert_eq!(by_sequence.number_of(&wire::MessageId { broker_sequence_id, ..id(1) }), Some(number));
         assert_eq!(by_sequence.settle(number, number), 1);
     }
-    assert_eq!(by_sequence.by_id.len(), 0);
+    assert_eq!(by_sequence.id_index().len(), 0);
     // Acknowledge the oldest delivery first, in a transaction and without a broker sequence id.
     let mut in_transaction = unacked();
     let transaction = TransactionId::Local(1);
@@ -201,7 +215,7 @@ fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
         assert_eq!(in_transaction.range(Some(&id(1)), Some(&id(1))), Some((number, number)));
         assert_eq!(in_transaction.settle(number, number), 1);
     }
-    assert_eq!(in_transaction.by_id.len(), 0);
+    assert_eq!(in_transaction.id_index().len(), 0);
 }
 
 #[test]
@@ -220,8 +234,9 @@ fn deliveries_with_the_same_id_can_be_acknowledged_in_order_after_rollback() {
     // Closing removes all duplicates at once.
     let mut unacked = with_duplicate();
     unacked.record(&dispatch(4, 1, 0), 104);
+    assert_eq!(unacked.id_index().len(), 2);
     unacked.close(0);
-    assert_eq!((unacked.is_done(), unacked.by_id.len()), (true, 0));
+    assert_eq!((unacked.is_done(), unacked.id_index().len()), (true, 0));
 }
 
 #[test]
@@ -230,15 +245,16 @@ fn disabled_delivery_tracker_does_not_record_deliveries() {
     for number in 1..=1_000 {
         unacked.record(&dispatch(number, number, 0), i64::try_from(number).unwrap());
     }
-    assert_eq!((unacked.deliveries.len(), unacked.by_id.len()), (0, 0));
+    assert_eq!((unacked.deliveries.iter().count(), unacked.id_index().len()), (0, 0));
     assert!(!unacked.is_done(), "consumer is still open");
 }
 
 #[test]
 fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
     let mut unacked = unacked();
+    assert_eq!(unacked.id_index().len(), 5);
     unacked.close(3);
-    assert_eq!((unacked.deliveries.len(), unacked.by_id.len()), (3, 3));
+    assert_eq!((unacked.deliveries.iter().count(), unacked.id_index().len()), (3, 3));
     // This delivery was in flight when the consumer closed.
     unacked.record(&dispatch(6, 6, 0), 106);
     let transaction = TransactionId::Local(1);
@@ -246,7 +262,7 @@ fn closed_consumer_tracks_delivered_messages_until_they_are_acknowledged() {
     unacked.settle(3, 3);
     assert!(!unacked.is_done());
     unacked.end_transaction(1, 2, &transaction, true);
-    assert_eq!((unacked.is_done(), unacked.by_id.len()), (true, 0));
+    assert_eq!((unacked.is_done(), unacked.id_index().len()), (true, 0));
 }
 
 #[test]
