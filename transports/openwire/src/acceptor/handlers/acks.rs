@@ -57,19 +57,21 @@ impl Connection {
         }
         let mut state = self.deliveries.lock();
         let consumer = state.consumers.get_mut(&subscription);
-        let is_known = consumer.as_ref().is_some_and(|consumer| {
+        let is_known = |consumer: &Consumer| {
             let ids = [ack.first_message_id.as_ref(), ack.last_message_id.as_ref()];
             consumer.is_browser
                 || ids.into_iter().flatten().all(|id| consumer.unacked.number_of(id).is_some())
-        });
-        let failed_transaction = transaction.clone().filter(|_| !is_known);
+        };
+        let fails_transaction = transaction.is_some() && !consumer.as_deref().is_some_and(is_known);
         let covers_whole_range =
             consumer.as_ref().is_some_and(|consumer| self.covers_whole_range(ack, consumer));
         let commands = consumer.map(|consumer| {
             self.translate_ack(ack, covers_whole_range, subscription, transaction.as_ref(), consumer)
         });
         drop(state);
-        self.fail_transaction_on_unknown_ack(ack, failed_transaction.as_ref());
+        if fails_transaction {
+            self.fail_transaction_on_unknown_ack(ack, transaction.as_ref());
+        }
         self.remove_consumer_if_done(subscription);
         match commands {
             Some([Some(command), None]) => self.submit_ack(command, responder),
