@@ -5,9 +5,9 @@ use std::pin::Pin;
 use std::task::{Context, Poll, Waker, ready};
 
 use corriere_core::provider::{Confirmation, ProviderError, Receipt};
-use futures_util::StreamExt;
 use futures_util::future::{Join, Ready, join};
 use futures_util::stream::FuturesUnordered;
+use futures_util::{FutureExt, StreamExt};
 
 /// The estimated memory that a pending command uses in addition to its message.
 const COMMAND_OVERHEAD_BYTES: usize = 512;
@@ -38,7 +38,12 @@ pub struct Pending<T> {
 #[derive(Debug)]
 enum Commands<T> {
     InOrder(VecDeque<((T, Cost), Receipt)>),
-    AnyOrder(FuturesUnordered<Join<Ready<(T, Cost)>, Receipt>>),
+    AnyOrder {
+        /// The commands that were complete when they were added, which spares them an allocation and a waker. They
+        /// are all older than those in `waiting`.
+        completed: VecDeque<((T, Cost), Outcome)>,
+        waiting: FuturesUnordered<Join<Ready<(T, Cost)>, Receipt>>,
+    },
 }
 
 impl<T> Pending<T> {
@@ -52,20 +57,27 @@ impl<T> Pending<T> {
     /// Creates a set that reports each command as soon as it completes.
     #[must_use]
     pub fn any_order() -> Self {
-        Self::new(Commands::AnyOrder(FuturesUnordered::new()))
+        Self::new(Commands::AnyOrder { completed: VecDeque::new(), waiting: FuturesUnordered::new() })
     }
 
     fn new(commands: Commands<T>) -> Self {
         Self { commands, async_send_bytes: 0, request_bytes: 0, without_timeout: 0 }
     }
 
-    pub(super) fn push(&mut self, operation: T, receipt: Receipt, cost: Cost) {
+    pub(super) fn push(&mut self, operation: T, mut receipt: Receipt, cost: Cost) {
         *self.total_for(cost) += cost.bytes + COMMAND_OVERHEAD_BYTES;
         self.without_timeout += usize::from(cost.has_no_timeout);
         match &mut self.commands {
             Commands::InOrder(queue) => queue.push_back(((operation, cost), receipt)),
-            Commands::AnyOrder(set) => {
-                set.push(join(futures_util::future::ready((operation, cost)), receipt));
+            Commands::AnyOrder { completed, waiting } => {
+                // A waiting command may have completed in the meantime, and must then be reported first.
+                if waiting.is_empty()
+                    && let Some(outcome) = (&mut receipt).now_or_never()
+                {
+                    completed.push_back(((operation, cost), outcome));
+                } else {
+                    waiting.push(join(futures_util::future::ready((operation, cost)), receipt));
+                }
             }
         }
     }
@@ -80,7 +92,10 @@ impl<T> Pending<T> {
                 let outcome = ready!(Pin::new(&mut queue[0].1).poll(cx));
                 queue.pop_front().map(|(command, _)| (command, outcome))
             }
-            Commands::AnyOrder(set) => ready!(set.poll_next_unpin(cx)),
+            Commands::AnyOrder { completed, waiting } => match completed.pop_front() {
+                None => ready!(waiting.poll_next_unpin(cx)),
+                oldest => oldest,
+            },
         };
         let Some(((operation, cost), outcome)) = completed else { return Poll::Ready(None) };
         *self.total_for(cost) -= cost.bytes + COMMAND_OVERHEAD_BYTES;
@@ -116,12 +131,33 @@ impl<T> Pending<T> {
     }
 
     pub(super) fn shrink_to_fit(&mut self) {
-        if let Commands::InOrder(queue) = &mut self.commands {
-            queue.shrink_to_fit();
+        match &mut self.commands {
+            Commands::InOrder(queue) => queue.shrink_to_fit(),
+            Commands::AnyOrder { completed, .. } => completed.shrink_to_fit(),
         }
     }
 
     fn total_for(&mut self, cost: Cost) -> &mut usize {
         if cost.is_async_send { &mut self.async_send_bytes } else { &mut self.request_bytes }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn command_that_completes_at_once_does_not_overtake_an_earlier_completion() {
+        let done = || Receipt::ready(Ok(Confirmation::Done));
+        let (confirmer, receipt) = Receipt::pending();
+        let mut pending = Pending::any_order();
+        pending.push(1, done(), Cost::default());
+        pending.push(2, receipt, Cost::default());
+        confirmer.confirm(Ok(Confirmation::Done));
+        pending.push(3, done(), Cost::default());
+        for expected in [Some(1), Some(2), Some(3), None] {
+            assert_eq!(pending.try_next().map(|(operation, _)| operation), expected);
+        }
+        assert!(pending.is_empty());
     }
 }
