@@ -78,15 +78,25 @@ struct PreparedReply {
     observation: SendObservation,
 }
 
-/// Marks a worker as busy until the returned guard is dropped.
-pub(super) fn begin<'a>(shared: &'a Shared, worker: u64, delivery: &Delivery) -> BusyGuard<'a> {
-    let (finished, thread) = (Arc::new(AtomicBool::new(false)), shared.listener.blocking.then(Arc::default));
+/// Marks a worker as busy until the returned guard is dropped. Reuses `finished`, the flag of the worker's
+/// previous message, unless the settler or the shutdown task still holds it.
+pub(super) fn begin<'a>(
+    shared: &'a Shared,
+    worker: u64,
+    delivery: &Delivery,
+    finished: &'a mut Arc<AtomicBool>,
+) -> BusyGuard<'a> {
+    match Arc::get_mut(finished) {
+        Some(flag) => *flag.get_mut() = false,
+        None => *finished = Arc::new(AtomicBool::new(false)),
+    }
+    let thread = shared.listener.blocking.then(Arc::default);
     let started_at = Instant::now();
     let invocation = ActiveInvocation {
         delivery: delivery.clone(),
         started_at,
         has_succeeded: false,
-        finished: Arc::clone(&finished),
+        finished: Arc::clone(finished),
         thread: thread.clone(),
     };
     shared.pool().set_invocation(worker, Some(invocation));
@@ -97,7 +107,7 @@ pub(super) struct BusyGuard<'a> {
     shared: &'a Shared,
     worker: u64,
     pub(super) started_at: Instant,
-    finished: Arc<AtomicBool>,
+    finished: &'a Arc<AtomicBool>,
     thread: Option<Arc<ListenerThread>>,
 }
 
@@ -145,7 +155,7 @@ pub(super) async fn handle(
                 delivery: first.clone(),
                 started_at: busy.started_at,
                 has_succeeded: true,
-                finished: Arc::clone(&busy.finished),
+                finished: Arc::clone(busy.finished),
                 thread: None,
             };
             settler.submit(Finished { invocation, activity, span, reply, input });
@@ -180,6 +190,12 @@ pub(super) fn report(
         // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
         shared.pool().await_redelivery(worker);
         shared.grow();
+    }
+    let is_observed = cfg!(feature = "metrics") || shared.settings.observer.is_some();
+    if !is_observed && settlement.failure.is_none() {
+        // Nothing would read the reports, which cost a clock read and a copy of each message's ids.
+        shared.counters.handled.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
+        return;
     }
     let elapsed = started_at.elapsed();
     for (index, delivery) in deliveries.iter().enumerate() {
@@ -339,7 +355,7 @@ async fn succeed(
     deliveries: &[Delivery],
     invocation: &mut Invocation,
 ) -> Settlement {
-    if !session.is_transacted() {
+    if !session.is_transacted() && invocation.has_success_actions() {
         run_success_actions(invocation).await;
     }
     let (settled, outcome) = match shared.settings.acknowledge {
@@ -354,7 +370,9 @@ async fn succeed(
         }
     };
     let Err(error) = settled else {
-        run_success_actions(invocation).await;
+        if invocation.has_success_actions() {
+            run_success_actions(invocation).await;
+        }
         return Settlement::success(outcome);
     };
     shared.report_error(&error);
