@@ -33,7 +33,12 @@ async fn send_until_error(broker: &RunningBroker) -> (usize, Option<Error>) {
 async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
     for operation in FAULTS {
         let mut failures = 0;
-        for nth in 1..=8 {
+        // If the journal's background thread runs first, it takes every fault of a round. Repeat in that case.
+        for attempt in 0..1_000_u64 {
+            if attempt >= 8 && failures > 0 {
+                break;
+            }
+            let nth = attempt % 8 + 1;
             let mut env = TestEnv::simulated();
             let broker = env.start();
             inject_fault(&env, operation, nth);
