@@ -6,6 +6,13 @@ use std::ops::{Range, RangeInclusive};
 /// The number of slots that an empty map may keep allocated.
 const IDLE_SLOTS: usize = 16;
 
+/// Returns the capacity to which a mostly empty collection should shrink. Without this, one message that is never
+/// acknowledged would keep the memory of the largest burst allocated.
+pub(crate) fn reduced_capacity(len: usize, capacity: usize) -> Option<usize> {
+    let reduced = IDLE_SLOTS.max(2 * len);
+    (len <= capacity / 8 && reduced < capacity).then_some(reduced)
+}
+
 /// An ordered map in a ring buffer. Appending an entry, removing the oldest one and finding one among consecutive
 /// numbers take constant time. Only an insertion between two entries takes linear time.
 #[derive(Debug)]
@@ -123,11 +130,12 @@ impl<V> NumberMap<V> {
             self.slots.pop_back();
             self.holes -= 1;
         }
-        if self.slots.is_empty() {
-            self.slots.shrink_to(IDLE_SLOTS);
-        } else if self.holes > self.slots.len() / 2 {
+        if self.holes > self.slots.len() / 2 {
             self.slots.retain(|(_, slot)| slot.is_some());
             self.holes = 0;
+        }
+        if let Some(capacity) = reduced_capacity(self.slots.len(), self.slots.capacity()) {
+            self.slots.shrink_to(capacity);
         }
     }
 }
@@ -139,6 +147,19 @@ mod tests {
     use proptest::prelude::*;
 
     use super::*;
+
+    #[test]
+    fn remaining_entries_do_not_keep_the_memory_of_a_burst() {
+        let mut map = NumberMap::<u64>::default();
+        for number in 1..=10_000 {
+            map.insert(number, number);
+        }
+        for number in 2..10_000 {
+            map.remove(number);
+        }
+        assert_eq!(map.iter().map(|(number, _)| number).collect::<Vec<_>>(), [1, 10_000]);
+        assert!(map.slots.capacity() < 100, "{}", map.slots.capacity());
+    }
 
     proptest! {
         #[test]

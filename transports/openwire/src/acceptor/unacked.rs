@@ -7,7 +7,7 @@ use corriere_core::provider::{Ack, AckKind, Command, Dispatch};
 use corriere_core::{MessageId, SubscriptionId, TransactionId};
 
 use crate::codec::structures as wire;
-use crate::number_map::NumberMap;
+use crate::number_map::{NumberMap, reduced_capacity};
 
 /// The value that a client sends in `RemoveInfo.lastDeliveredSequenceId` if it does not know which message
 /// last reached the application.
@@ -346,6 +346,11 @@ impl UnackedDeliveries {
             }
             true
         });
+        if let Some(by_id) = self.by_id.get_mut()
+            && let Some(capacity) = reduced_capacity(by_id.len(), by_id.capacity())
+        {
+            by_id.shrink_to(capacity);
+        }
         count
     }
 }

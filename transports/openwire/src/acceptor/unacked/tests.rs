@@ -184,6 +184,18 @@ fn message_ids_are_indexed_only_once_an_ack_has_no_matching_broker_sequence_id()
     assert_eq!(unacked.number_of(&id(5)), Some(5));
 }
 
+#[test]
+fn index_of_message_ids_shrinks_after_a_burst() {
+    let mut unacked = UnackedDeliveries::default();
+    for number in 1..=1_000 {
+        unacked.record(&dispatch(number, number, 0), 100 + i64::try_from(number).unwrap());
+    }
+    assert_eq!(unacked.id_index().len(), 1_000);
+    assert_eq!(unacked.settle(2, 1_000), 999);
+    assert!(unacked.id_index().capacity() < 100, "{}", unacked.id_index().capacity());
+    assert_eq!(unacked.number_of(&id(1)), Some(1));
+}
+
 /// This test would take minutes if each lookup were a linear scan.
 #[test]
 fn lookup_stays_fast_when_many_deliveries_share_a_message_id() {
