@@ -1,6 +1,6 @@
 //! An ordered map for delivery numbers and other keys that come from a counter.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::ops::{Range, RangeInclusive};
 
 /// The number of slots that an empty map may keep allocated.
@@ -58,6 +58,15 @@ impl<V> NumberMap<V> {
             }
             Err(index) => self.slots.insert(index, (number, Some(value))),
         }
+    }
+
+    /// Like [`Self::insert`] for each entry, but moves the existing entries only once.
+    pub(crate) fn insert_all(&mut self, entries: impl IntoIterator<Item = (u64, V)>) {
+        let existing = self.slots.drain(..).filter_map(|(number, slot)| Some((number, slot?)));
+        let mut merged: BTreeMap<u64, V> = existing.collect();
+        merged.extend(entries);
+        self.slots.extend(merged.into_iter().map(|(number, value)| (number, Some(value))));
+        self.holes = 0;
     }
 
     pub(crate) fn remove(&mut self, number: u64) {
@@ -142,8 +151,6 @@ impl<V> NumberMap<V> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
-
     use proptest::prelude::*;
 
     use super::*;

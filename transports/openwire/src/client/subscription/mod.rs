@@ -290,11 +290,9 @@ impl Subscription {
 
     pub(super) fn on_rollback(&mut self, arrivals: &[u64]) {
         self.extended = self.extended.saturating_sub(arrivals.len());
-        for arrival in arrivals {
-            if let Some(entry) = self.unacked.get(*arrival) {
-                self.numbers.insert(entry.number, *arrival);
-            }
-        }
+        let restored =
+            arrivals.iter().filter_map(|arrival| Some((self.unacked.get(*arrival)?.number, *arrival)));
+        self.numbers.insert_all(restored);
     }
 
     /// Releases failed deliveries for redelivery. Prefetched deliveries that have not reached the application
