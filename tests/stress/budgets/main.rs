@@ -43,10 +43,10 @@ const COSTS: [&str; 4] = ["allocations", "allocated bytes", "client commands", "
 /// Per-message cost limits for each transport and delivery mode. Each array has one limit per metric in
 /// `COSTS`. The limits cover the client and the broker combined.
 const BUDGETS: [(Transport, DeliveryMode, [f64; 4]); 4] = [
-    (Transport::Embedded, NonPersistent, [16.0, 6_500.0, 0.0, 0.0]),
-    (Transport::Embedded, Persistent, [22.0, 7_500.0, 0.0, 0.0]),
-    (Transport::Tcp, NonPersistent, [38.0, 17_000.0, 1.1, 0.02]),
-    (Transport::Tcp, Persistent, [48.0, 18_500.0, 1.1, 1.02]),
+    (Transport::Embedded, NonPersistent, [10.5, 3_600.0, 0.0, 0.0]),
+    (Transport::Embedded, Persistent, [17.0, 4_900.0, 0.0, 0.0]),
+    (Transport::Tcp, NonPersistent, [31.0, 14_000.0, 1.1, 0.02]),
+    (Transport::Tcp, Persistent, [42.0, 16_000.0, 1.1, 1.02]),
 ];
 
 #[derive(Clone, Copy, Debug)]
