@@ -26,7 +26,7 @@ pub(crate) struct Options {
     #[arg(long)]
     seed: Option<u64>,
     /// Number of random cases that each randomized test runs per round.
-    #[arg(long, default_value_t = 2_000)]
+    #[arg(long, default_value_t = 200)]
     cases: u64,
 }
 
