@@ -35,8 +35,9 @@ const RESERVE_FACTOR: u64 = 8;
 /// The memory that each further destination of a shared message needs for its own headers.
 pub(crate) const HEADER_BYTES: u64 = 256;
 
-/// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after the first.
-const ENTRY_BYTES: u64 = 192;
+/// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after the first, and
+/// the records that its consumer and its acceptor keep once it is dispatched.
+const ENTRY_BYTES: u64 = 512;
 /// The number of extra entries in the broker that are not charged, so that a low memory limit still allows a topic to
 /// have many subscribers.
 const FREE_ENTRIES: u64 = 16_384;

@@ -12,7 +12,7 @@ const SEGMENT_BYTES: usize = 512;
 /// The size of the state that a consumer and one of its queues keep about each other.
 pub(crate) const MATCH_BYTES: usize = 512;
 /// The size of a parsed selector, per byte of its text.
-const SELECTOR_FACTOR: usize = 16;
+const SELECTOR_FACTOR: usize = 32;
 
 /// Returns how many times an object counts towards a quota if its variable parts occupy `bytes`.
 pub(crate) fn weight(bytes: usize) -> u64 {

@@ -197,6 +197,7 @@ impl<'a> Parser<'a> {
             }
             rest.push((operator, self.typed(Type::Number, operand)?));
         }
+        rest.shrink_to_fit();
         Ok(if rest.is_empty() {
             first
         } else {

@@ -18,6 +18,8 @@ use crate::oracle::{
 
 /// The error text that `SimFileSystem` uses for injected faults.
 const INJECTED_FAULT_TEXT: &str = "injected fault";
+/// The error text that `SimFileSystem` uses after a crash.
+const CRASH_TEXT: &str = "the simulated process has crashed";
 
 impl Harness {
     /// Crashes the broker if it has not crashed yet, restarts it, and verifies the recovered state.
@@ -48,6 +50,10 @@ impl Harness {
                         Err(Violation(text))
                             if disk_fault.is_some() && text.contains(INJECTED_FAULT_TEXT) =>
                         {
+                            self.base = base;
+                        }
+                        // So did the next scheduled crash.
+                        Err(Violation(text)) if self.has_crashed() && text.contains(CRASH_TEXT) => {
                             self.base = base;
                         }
                         result => return result,
