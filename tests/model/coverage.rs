@@ -115,11 +115,11 @@ impl Coverage {
         }
     }
 
-    /// Asserts that every kind of event occurred at least once. The check is skipped if fewer than
+    /// Returns whether every kind of event occurred at least once. The check is skipped if fewer than
     /// `MIN_HISTORIES` histories have run, because a small sample can miss rare events.
-    pub(crate) fn assert_complete(&self) {
+    pub(crate) fn is_complete(&self) -> bool {
         if self.histories < MIN_HISTORIES {
-            return;
+            return true;
         }
         let all = [
             self.acknowledged,
@@ -143,19 +143,16 @@ impl Coverage {
             self.reblocked_sends,
             self.sends_in_doubt,
         ];
-        assert!(
-            all.iter()
-                .chain(&self.paging)
-                .chain(&self.large_transactions)
-                .chain(&self.browsing)
-                .chain(&self.temporaries)
-                .chain(&self.acks_by_kind)
-                .chain(&self.durable_subs)
-                .chain(&self.windows)
-                .chain(&self.admin)
-                .chain(&self.policies)
-                .all(|count| *count > 0),
-            "incomplete coverage, some counters are zero: {self:?}"
-        );
+        all.iter()
+            .chain(&self.paging)
+            .chain(&self.large_transactions)
+            .chain(&self.browsing)
+            .chain(&self.temporaries)
+            .chain(&self.acks_by_kind)
+            .chain(&self.durable_subs)
+            .chain(&self.windows)
+            .chain(&self.admin)
+            .chain(&self.policies)
+            .all(|count| *count > 0)
     }
 }

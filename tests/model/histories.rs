@@ -26,6 +26,8 @@ use crate::strategies;
 
 const DEFAULT_SEED: u64 = 1;
 const DEFAULT_CASES: u64 = 600;
+/// How many more histories may run until the rarest events have occurred.
+const EXTRA_CASES: u64 = 3_000;
 const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 #[test]
@@ -34,7 +36,11 @@ fn broker_matches_reference_model_for_random_operation_sequences() {
     let requested_cases = env_u64("CORRIERE_CASES");
     let coverage = RefCell::new(Coverage::default());
     let start = Instant::now();
-    for case in 0..requested_cases.unwrap_or(DEFAULT_CASES) {
+    let cases = requested_cases.unwrap_or(DEFAULT_CASES);
+    for case in 0..cases + EXTRA_CASES {
+        if case >= cases && coverage.borrow().is_complete() {
+            return;
+        }
         if requested_cases.is_none() && start.elapsed() > TIME_LIMIT {
             // Skip the coverage check: on a slow machine too few histories ran for it to be reliable.
             println!("seed {seed}: {case} histories in {TIME_LIMIT:?}");
@@ -42,7 +48,7 @@ fn broker_matches_reference_model_for_random_operation_sequences() {
         }
         run_case(seed, case, &coverage);
     }
-    coverage.borrow().assert_complete();
+    panic!("incomplete coverage, some counters are zero: {:?}", coverage.borrow());
 }
 
 /// Generates and runs one random history. If the broker deviates from the model, shrinks the history and
