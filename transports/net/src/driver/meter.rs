@@ -16,9 +16,11 @@ pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 /// 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 
-/// The most that a user's partly received messages may reserve outside the overflow slot. Their buffers double as
-/// they grow, so they take up to twice as much.
-const MAX_PARTIAL_BYTES: usize = 64 * 1024 * 1024;
+/// A user's input may take the budget divided by this number. The rest is headroom: buffers double as they grow,
+/// and the message in the overflow slot exists twice while it is decoded.
+const INPUT_DIVISOR: usize = 4;
+/// The size below which [`INPUT_DIVISOR`] does not reduce the limit of a user's input.
+const MIN_INPUT_BYTES: usize = 64 * 1024 * 1024;
 
 /// The memory that one connection holds in a [`Budget`]. Dropping the meter frees it.
 ///
@@ -205,11 +207,8 @@ pub(super) struct Pool(Mutex<State>);
 
 impl Pool {
     pub(super) fn for_user(limit: usize, charge: Charge, direction: Direction) -> Self {
-        let max_reserved = match direction {
-            Direction::Input => Some(MAX_PARTIAL_BYTES),
-            Direction::Output => None,
-        };
-        Self(Mutex::new(State { limit, max_reserved, charge: Some(charge), ..State::default() }))
+        let needs_headroom = matches!(direction, Direction::Input);
+        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), ..State::default() }))
     }
 
     pub(super) fn with_shares(limit: usize) -> Self {
@@ -236,7 +235,8 @@ struct State {
     /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
     /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
     has_shares: bool,
-    max_reserved: Option<usize>,
+    /// Whether [`INPUT_DIVISOR`] applies.
+    needs_headroom: bool,
     buffered: usize,
     reserved: usize,
     /// Mirrors the totals in the user's quota account.
@@ -272,13 +272,15 @@ impl State {
         if self.has_shares && request.total < self.limit / (self.holders + 1) {
             return Decision::Grant;
         }
-        let limit = self.limit.saturating_sub(self.held_elsewhere).max(self.limit / RESERVE_DIVISOR as usize);
+        let mut limit =
+            self.limit.saturating_sub(self.held_elsewhere).max(self.limit / RESERVE_DIVISOR as usize);
+        if self.needs_headroom {
+            limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
+        }
         let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
-        let reserved = self.reserved + promised + request.growth;
-        let fits = self.buffered + reserved <= limit && self.max_reserved.is_none_or(|max| reserved <= max);
         if self.buffered > max_buffered {
             Decision::Wait
-        } else if request.growth == 0 || fits {
+        } else if request.growth == 0 || self.buffered + self.reserved + promised + request.growth <= limit {
             Decision::Grant
         } else if self.is_overflow_slot_taken {
             Decision::Wait

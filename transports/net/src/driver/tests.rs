@@ -152,7 +152,7 @@ async fn parked_frames_of_one_user_are_bounded_and_do_not_delay_another_user() {
 }
 
 #[tokio::test]
-async fn partial_frames_of_a_user_grow_one_at_a_time_long_before_they_fill_the_budget() {
+async fn input_of_a_user_is_limited_to_a_quarter_of_a_large_budget() {
     let budget = Budget::new(256 * MIB);
     let [mut first, mut second, mut third] = [(); 3].map(|()| budget.input_meter());
     assert!(first.reserve(60 * MIB).now_or_never().is_some());
@@ -160,6 +160,8 @@ async fn partial_frames_of_a_user_grow_one_at_a_time_long_before_they_fill_the_b
     assert!(third.reserve(MIB).now_or_never().is_none());
     drop(second);
     assert!(third.reserve(MIB).now_or_never().is_some());
+    first.set_buffered(65 * MIB);
+    assert!(third.is_full(MIB, false) && !third.is_full(MIB, true));
 }
 
 #[tokio::test(start_paused = true)]
