@@ -173,7 +173,12 @@ impl Model {
                     // A prepared transaction accounts for its own deliveries when it is resolved.
                     && !holder.locked_by.as_ref().is_some_and(|key| self.is_prepared(key))
             });
-            if attempt.delivery > entry.failed_deliveries + u32::from(with_application) {
+            // The last delivery of a message that waits to be dead-lettered is counted only in its dead letter.
+            let deliveries = match &entry.pending_dead_letter {
+                Some((_, deliveries)) => entry.failed_deliveries.max(*deliveries),
+                None => entry.failed_deliveries + u32::from(with_application),
+            };
+            if attempt.delivery > deliveries {
                 violation!("{attempt:?} overcounts the deliveries of {entry:?}");
             }
         }
