@@ -55,7 +55,12 @@ impl Inflater {
     /// Decompresses at most `max_bytes` more bytes, and returns the body if it is complete. The output is not
     /// preallocated, because the declared length is untrusted.
     pub(crate) fn step(&mut self, max_bytes: usize) -> Result<Option<Bytes>, ConversionError> {
-        let wanted = max_bytes.min(self.end - self.inflated.len());
+        let length = self.inflated.len();
+        let wanted = max_bytes.min(self.end - length);
+        // A large buffer still doubles, but not beyond the end. Otherwise it would be copied again to shrink it.
+        if length > 0 && length + wanted > self.inflated.capacity() {
+            self.inflated.reserve_exact(length.max(wanted).min(self.end - length));
+        }
         let read = self.decoder.by_ref().take(wanted as u64).read_to_end(&mut self.inflated);
         let count = read.map_err(|_| ConversionError::Compressed)?;
         let found = self.inflated.len();
