@@ -78,6 +78,8 @@ pub(crate) struct Consumer {
     written_through: u64,
     /// The last delivery whose body may be paged out.
     released_through: u64,
+    /// Whether a message has been dispatched since the broker last released the bodies of all consumers.
+    pub(super) has_new_bodies: bool,
     /// The quota charge of a remote consumer, and the size in bytes on which it is based.
     pub(crate) charge: Option<(Charge, usize)>,
 }
@@ -155,6 +157,7 @@ impl Consumer {
             last_size: 1,
             written_through: 0,
             released_through: 0,
+            has_new_bodies: false,
             charge,
         }
     }

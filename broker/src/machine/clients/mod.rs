@@ -37,6 +37,8 @@ pub(crate) struct Clients {
     /// The connections that have buffered deliveries to send at the end of the current state machine step.
     /// Each connection is appended when its first delivery is buffered.
     with_deliveries: Vec<ConnectionKey>,
+    /// The consumers whose `has_new_bodies` flag is set.
+    with_new_bodies: BTreeSet<ConsumerKey>,
 }
 
 #[derive(Debug)]
@@ -276,6 +278,7 @@ impl Clients {
     pub(crate) fn remove_if_finished(&mut self, key: ConsumerKey) -> Option<Consumer> {
         let consumer = self.consumer(key).expected().filter(|it| it.is_closed() && !it.has_unacked())?;
         self.leave_session(key, consumer.session);
+        self.with_new_bodies.remove(&key);
         self.consumers.remove(&key)
     }
 
@@ -373,6 +376,27 @@ impl Clients {
             let _ = self.update_credit(*key, ExplicitCredit::end_drain);
         }
         dispatched
+    }
+
+    /// Like [`Self::push_delivery`], for a consumer. Unlike a browser, it keeps the message's body in memory.
+    pub(crate) fn push_consumer_delivery(&mut self, key: ConsumerKey, dispatch: Dispatch) {
+        if let Some(consumer) = self.consumers.get_mut(&key).expected()
+            && !consumer.has_new_bodies
+        {
+            consumer.has_new_bodies = true;
+            self.with_new_bodies.insert(key);
+        }
+        self.push_delivery(key.0, dispatch);
+    }
+
+    /// Returns the consumers that have received a message since the last call.
+    pub(crate) fn take_with_new_bodies(&mut self) -> BTreeSet<ConsumerKey> {
+        for key in &self.with_new_bodies {
+            if let Some(consumer) = self.consumers.get_mut(key).expected() {
+                consumer.has_new_bodies = false;
+            }
+        }
+        std::mem::take(&mut self.with_new_bodies)
     }
 
     /// Buffers a delivery for a connection. Buffered deliveries are sent together at the end of the current

@@ -131,7 +131,7 @@ impl Machine {
                 break;
             };
             consumer.sync_dispatchers(&mut self.destinations, |queue| self.context.schedule_queue(queue));
-            self.clients.push_delivery(key.0, dispatch);
+            self.clients.push_consumer_delivery(key, dispatch);
         }
         let Some(queue) = self.destinations.queue_mut(queue_key).expected() else { return true };
         if queue.dispatcher_mut().end_pass() || !is_complete {
@@ -172,7 +172,7 @@ impl Machine {
             let Some(dispatch) = consumer.dispatch(queue, position, &mut self.marks).expected() else {
                 break;
             };
-            self.clients.push_delivery(key.0, dispatch);
+            self.clients.push_consumer_delivery(key, dispatch);
         }
         self.sync_dispatcher(key);
     }

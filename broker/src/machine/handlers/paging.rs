@@ -16,7 +16,6 @@ use corriere_core::Message;
 use crate::machine::admission::Limit;
 use crate::machine::budget::MAX_ATOMIC_COST;
 use crate::machine::cache::{RoutedMessage, SpillState};
-use crate::machine::clients::Consumer;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey, Target, TransactionKey};
 use crate::machine::io::QuarantinedMessage;
@@ -109,7 +108,8 @@ impl Machine {
         if !self.pager.is_enabled() {
             return;
         }
-        for key in self.clients.all_consumers().map(Consumer::key).collect::<Vec<_>>() {
+        // While memory is full, this runs for each blocked send in each step, so it must not visit every consumer.
+        for key in self.clients.take_with_new_bodies() {
             self.release_delivered(key, u64::MAX);
         }
     }
