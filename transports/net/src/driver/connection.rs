@@ -10,6 +10,7 @@ use bytes::BytesMut;
 use corriere_core::Clock;
 use corriere_core::provider::Receipt;
 use tokio::sync::OwnedSemaphorePermit;
+use tokio::task::coop;
 use tokio::time::timeout;
 
 use super::budget::Budget;
@@ -23,6 +24,10 @@ use super::writer::{WriteEvent, Writer};
 
 /// The largest frame whose buffer an active connection keeps for the next frame.
 const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;
+
+/// The input that counts as one operation in tokio's cooperative scheduling, which allows a task 128 operations per
+/// turn. If a read counted only once, a client could keep a worker busy with 8 MiB of small frames.
+const BYTES_PER_OPERATION: usize = 2 * 1024;
 
 /// The state of an accepted connection that does not depend on its protocol: pending commands, backpressure,
 /// memory accounting and stall detection. `T` tells the protocol what to do when a command completes.
@@ -374,6 +379,7 @@ impl<T> Driver<T> {
         Poll::Ready(match ready!(reader.poll_read(cx, SMALL_FRAME_BYTES, deadline))? {
             ReadEvent::Bytes(count) => {
                 self.frame_deadline.extend(count, rate);
+                shorten_turn(cx, count);
                 Ok(Event::Input)
             }
             ReadEvent::BufferFreed => {
@@ -417,6 +423,17 @@ impl<T> Driver<T> {
                 }
                 _ => {}
             }
+        }
+    }
+}
+
+/// Charges `bytes` of input to the task's cooperative budget, so that other connections get their turn.
+fn shorten_turn(cx: &mut Context<'_>, bytes: usize) {
+    for _ in 0..bytes / BYTES_PER_OPERATION {
+        if coop::has_budget_remaining()
+            && let Poll::Ready(operation) = coop::poll_proceed(cx)
+        {
+            operation.made_progress();
         }
     }
 }

@@ -164,6 +164,18 @@ async fn input_of_a_user_is_limited_to_a_quarter_of_a_large_budget() {
     assert!(third.is_full(MIB, false) && !third.is_full(MIB, true));
 }
 
+#[tokio::test]
+async fn connection_with_unlimited_input_lets_other_tasks_run() {
+    let mut connection = Connection::new(&Budget::new(usize::MAX));
+    connection.send(3 * MIB).await;
+    let (other, mut bytes) = (tokio::spawn(async {}), 0);
+    while !other.is_finished() && bytes < 2 * MIB {
+        connection.frame(KIB).await.unwrap();
+        bytes += KIB;
+    }
+    assert!(bytes < MIB / 2, "{bytes}");
+}
+
 #[tokio::test(start_paused = true)]
 async fn objects_that_fill_the_budget_leave_room_for_one_large_frame_at_a_time() {
     let account = ledger_with_limit(4 * MIB).account("eve");
