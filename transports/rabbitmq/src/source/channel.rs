@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::Destination;
 use futures_util::TryStreamExt;
@@ -13,10 +14,15 @@ use lapin::options::{
 };
 use lapin::types::{FieldTable, ShortString};
 use lapin::{Channel, Connection, Consumer, Result};
+use tokio::time::{Instant, sleep};
 
 use crate::error::REPLY_SUCCESS;
 use crate::names::{TOPIC_EXCHANGE, binding_key};
 use crate::topology::inspect;
+
+/// How long to wait for a closed channel's consumers to disappear. New consumers of other processes can hide that.
+const REQUEUE_TIMEOUT: Duration = Duration::from_secs(1);
+const REQUEUE_POLL_INTERVAL: Duration = Duration::from_millis(5);
 
 /// A channel that is opened on first use.
 pub(super) struct QueueChannel {
@@ -141,11 +147,30 @@ impl QueueChannel {
     /// Closes the channel, which ends its consumers and requeues its unacknowledged messages. The next use
     /// opens a new channel.
     pub(super) async fn close(&mut self) -> Result<()> {
+        let has_messages = !self.unacked.is_empty();
         self.unacked.clear();
         self.last_tag = 0;
-        match self.channel.take() {
-            Some(channel) if channel.status().connected() => channel.close(REPLY_SUCCESS, "OK".into()).await,
-            _ => Ok(()),
+        let Some(channel) = self.channel.take() else { return Ok(()) };
+        if !channel.status().connected() {
+            return Ok(());
         }
+        if !has_messages || self.consumers_started == 0 {
+            return channel.close(REPLY_SUCCESS, "OK".into()).await;
+        }
+        // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the moment when it
+        // removes the channel's consumers. A consumer that started earlier would get newer messages first.
+        let observer = self.connection.create_channel().await?;
+        let before = inspect(&observer, &self.queue).await.map_or(0, |queue| queue.consumer_count());
+        channel.close(REPLY_SUCCESS, "OK".into()).await?;
+        let deadline = Instant::now() + REQUEUE_TIMEOUT;
+        while before > 0
+            && Instant::now() < deadline
+            && inspect(&observer, &self.queue).await.is_ok_and(|queue| queue.consumer_count() >= before)
+        {
+            sleep(REQUEUE_POLL_INTERVAL).await;
+        }
+        // RabbitMQ has already closed this channel if the queue was deleted.
+        let _ = observer.close(REPLY_SUCCESS, "OK".into()).await;
+        Ok(())
     }
 }
