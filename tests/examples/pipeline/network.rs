@@ -433,33 +433,6 @@ async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
-async fn virtual_topic_message_with_a_type_is_dead_lettered_instead_of_duplicated_on_activemq() {
-    let (activemq, topic) = (ActiveMq::start(), Destination::topic("VirtualTopic.orders").unwrap());
-    let billing = queue("Consumer.billing.VirtualTopic.orders");
-    let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
-    let subscriber = classic.create_durable_consumer(&topic, "orders").await.unwrap();
-    let consumer = classic.create_consumer(&billing).await.unwrap();
-    let bridge = format!("url = '{}'\ndirection = 'both'", activemq.url());
-    let app = application(&format!("[broker]\nname = 'typed'\n[broker.bridges.classic]\n{bridge}")).await;
-    wait_for_bridges(&app).await;
-
-    let (shop, mut order) = (session("vm://typed").await, Message::text("0"));
-    order.headers_mut().message_type = Some("order".into());
-    shop.send(&topic, &order, &Default::default()).await.unwrap();
-    let dead_letters = shop.create_consumer(&queue("DLQ.topic.VirtualTopic.orders")).await.unwrap();
-    let cause: String = next(&dead_letters).await.property("dlqDeliveryFailureCause").unwrap().unwrap();
-    assert!(cause.contains("`excluded_destinations`"), "{cause}");
-    assert_eq!(next(&consumer).await.headers().message_type.as_deref(), Some("order"));
-
-    publish(&shop, &topic, 1..2).await;
-    expect(&subscriber, 1..2).await;
-    expect(&consumer, 1..2).await;
-    wait_until("the conflict is reported", || app.health().liveness().status == HealthStatus::Degraded).await;
-    app.stop().await;
-}
-
-#[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
     let activemq = ActiveMq::start();
     let bridge =

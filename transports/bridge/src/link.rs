@@ -92,7 +92,6 @@ impl<'a> Link<'a> {
                 }
                 listed = lister.next() => if let Some(listed) = listed {
                     demand.on_listed(&listed);
-                    forwarder.on_listed(&listed);
                     has_durable_demand_changed = true;
                 },
                 result = forwarder.complete_next() => result?,

@@ -8,8 +8,7 @@ use std::future::pending;
 use std::time::{Duration, Instant};
 
 use corriere_core::provider::{
-    AckKind, Cause, CauseKind, Command, Credit, Dispatch, ListedSubscription, MAX_PREFETCH_BYTES,
-    ProviderError,
+    AckKind, Cause, CauseKind, Command, Credit, Dispatch, MAX_PREFETCH_BYTES, ProviderError,
 };
 use corriere_core::{Destination, Error, Message, ProducerId, SubscriptionId};
 use futures_util::future::BoxFuture;
@@ -20,7 +19,6 @@ use self::overlap::{Overlaps, Publication};
 use self::retirement::Retirement;
 use crate::counters::{Counters, Reason};
 use crate::demand::{Route, RouteKind};
-use crate::durable::needs_queue;
 use crate::endpoint::{Endpoint, Producer};
 use crate::options::Settings;
 use crate::provenance;
@@ -50,9 +48,7 @@ pub(crate) struct Forwarder<'a> {
     retiring: BTreeMap<SubscriptionId, Retirement>,
     /// The consumer queues that this link has created on the source.
     created_queues: HashSet<Destination>,
-    /// The virtual topics that have a consumer queue on the target which the bridge forwards too.
-    topics_with_queues: HashSet<Destination>,
-    /// Why the bridge's filters make it reject messages, if they do.
+    /// Why the bridge's filters cause duplicates, if they do.
     conflict: Option<String>,
     /// The proxy queues for replies, least recently used first. The key is a temporary reply destination on
     /// the source broker. The value is its proxy queue on the target broker and the subscription that
@@ -176,9 +172,6 @@ impl<'a> Forwarder<'a> {
         stored: BTreeMap<SubscriptionId, Route>,
         last_route: SubscriptionId,
     ) -> Self {
-        // The stored routes deliver their backlog before the target's queues are listed.
-        let marked = stored.values().filter(|route| needs_queue(route));
-        let topics_with_queues = marked.filter_map(|route| route.destination.virtual_topic()).collect();
         let mut forwarder = Self {
             settings,
             counters,
@@ -189,7 +182,6 @@ impl<'a> Forwarder<'a> {
             opening: HashSet::new(),
             retiring: BTreeMap::new(),
             created_queues: HashSet::new(),
-            topics_with_queues,
             conflict: None,
             reply_queues: LinkedHashMap::new(),
             overlaps: Overlaps::new(),
@@ -298,13 +290,6 @@ impl<'a> Forwarder<'a> {
         }
     }
 
-    /// Records the consumer queues in a complete list of the target's subscriptions.
-    pub(crate) fn on_listed(&mut self, target: &[ListedSubscription]) {
-        let options = &self.settings.options;
-        let forwarded = target.iter().filter(|it| options.forwards(&it.destination));
-        self.topics_with_queues = forwarded.filter_map(|it| it.destination.virtual_topic()).collect();
-    }
-
     pub(crate) fn on_delivery(&mut self, dispatch: Dispatch) -> Result<(), Error> {
         let id = dispatch.subscription;
         let weight =
@@ -359,12 +344,8 @@ impl<'a> Forwarder<'a> {
             provenance::forwarded(&original, &origin.name, destination.is_topic(), to.is_corriere());
         if options.forwards_consumer_queues(&destination)
             && !provenance::restrict_to_subscribers(&mut message, to.is_corriere())
-            && self.topics_with_queues.contains(&destination)
         {
-            let error = self.report_conflict(&destination);
-            self.operations
-                .push(Box::pin(async move { Completion::Sent(transfer, publication, Err(error)) }));
-            return Ok(());
+            self.check_virtual_topic(&destination);
         }
         if let Some(reply_to) =
             headers.reply_to.as_ref().filter(|to| to.is_temporary() && !destination.is_temporary())
@@ -381,18 +362,20 @@ impl<'a> Forwarder<'a> {
         Ok(())
     }
 
-    /// Reports that ActiveMQ would copy a message of `topic` to a consumer queue that is forwarded too. Returns
-    /// an error that dead-letters the subscribers' copy. Replacing its `JMSType` instead would silently hide it
-    /// from subscribers that select by type.
-    fn report_conflict(&mut self, topic: &Destination) -> ProviderError {
-        let reason = format!(
-            "cannot forward messages with a `JMSType` to the subscribers of {topic}, because ActiveMQ would \
-             duplicate them in its consumer queues; add `Consumer.*.{}` to `excluded_destinations`, and remove \
-             those queues from `static_destinations`",
-            topic.name()
-        );
-        self.conflict = Some(reason.clone());
-        ProviderError::Remote { exception: ProviderError::CLIENT_SIDE.to_owned(), reason }
+    /// Reports a problem if ActiveMQ will copy a message of `topic` to a consumer queue that is forwarded too.
+    /// Withholding the message, or replacing its `JMSType`, could lose it for the topic's ordinary subscribers.
+    fn check_virtual_topic(&mut self, topic: &Destination) {
+        if self.conflict.is_none()
+            && self.created_queues.iter().any(|it| it.virtual_topic().as_ref() == Some(topic))
+        {
+            let conflict = format!(
+                "ActiveMQ receives the messages of {topic} that have a `JMSType` twice in its consumer queues; \
+                 add the topic or `Consumer.*.{}` to `excluded_destinations`",
+                topic.name()
+            );
+            tracing::warn!("{conflict}");
+            self.conflict = Some(conflict);
+        }
     }
 
     fn reason_to_skip(
