@@ -102,6 +102,45 @@ pub struct MessageId {
     pub sequence: u64,
 }
 
+impl MessageId {
+    /// The bit that marks the session number of a resend. The salt follows it, and the low 32 bits are the
+    /// session number of the first send. Clients count their sessions from 1, so they never reach this bit. Unlike a
+    /// property, the mark cannot be set by a sender whose ids the broker assigns, or be copied to another message.
+    const RESEND_BIT: u64 = 1 << 62;
+
+    /// Returns the id under which to repeat this send if the broker must not see an id twice. The low 30 bits of
+    /// `salt` must differ for each repetition. Both sends have the same
+    /// [original id](crate::Message::original_id) if this id has the usual form. Intended for providers.
+    #[must_use]
+    pub fn for_resend(&self, salt: u64) -> Self {
+        let mark = Self::RESEND_BIT | ((salt << 32) % Self::RESEND_BIT);
+        let producer = match self.producer_parts() {
+            Some((connection, session, producer)) if u32::try_from(session).is_ok() => {
+                format!("{connection}:{}:{producer}", mark | session)
+            }
+            _ => format!("{}:{mark}:1", self.producer),
+        };
+        Self { producer: producer.into(), sequence: self.sequence }
+    }
+
+    /// Returns the id of the first send if this id is the result of [`Self::for_resend`].
+    pub(crate) fn before_resend(&self) -> Option<Self> {
+        let (connection, session, producer) = self.producer_parts()?;
+        if session / Self::RESEND_BIT != 1 {
+            return None;
+        }
+        let producer = format!("{connection}:{}:{producer}", session & u64::from(u32::MAX));
+        Some(Self { producer: producer.into(), sequence: self.sequence })
+    }
+
+    /// Splits the producer id into its connection id, session number and producer number.
+    fn producer_parts(&self) -> Option<(&str, u64, &str)> {
+        let (rest, producer) = self.producer.rsplit_once(':')?;
+        let (connection, session) = rest.rsplit_once(':')?;
+        Some((connection, session.parse().ok()?, producer))
+    }
+}
+
 impl fmt::Display for MessageId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}:{}", self.producer, self.sequence)

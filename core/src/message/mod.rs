@@ -214,9 +214,9 @@ impl Message {
     }
 
     /// Returns the id of the original send, or `None` if the message has no id. Use it to detect duplicates: it
-    /// does not change when a bridge forwards the message, and it is unique even if an AMQP client gives several
-    /// messages the same `JMSMessageID`. If the message has a `JMSXUserID`, the id has the form `USER/ID`, so
-    /// that one user cannot imitate the ids of another.
+    /// does not change when a bridge forwards the message or a `failover:` client resends it, and it is unique even
+    /// if an AMQP client gives several messages the same `JMSMessageID`. If the message has a `JMSXUserID`, the id
+    /// has the form `USER/ID`, so that one user cannot imitate the ids of another.
     #[must_use]
     pub fn original_id(&self) -> Option<String> {
         let text = |name| self.properties().get(name).and_then(Value::as_str);
@@ -225,7 +225,9 @@ impl Message {
         {
             return Some(id.to_owned());
         }
-        let id = self.headers().message_id.as_ref()?;
+        let sent = self.headers().message_id.as_ref()?;
+        let first = sent.before_resend();
+        let id = first.as_ref().unwrap_or(sent);
         match text("JMSXUserID") {
             Some(user) => Some(format!("{user}/{id}")),
             None => Some(id.to_string()),

@@ -1,6 +1,7 @@
 //! Tests for [`Message`].
 
 use super::*;
+use crate::MessageId;
 
 fn one_of_each_kind() -> [Message; 6] {
     let mut map = MapBody::new();
@@ -223,4 +224,18 @@ fn original_id_differs_between_users_who_choose_the_same_message_id() {
         message.original_id().unwrap()
     });
     assert_eq!(ids, ["alice/ID:shop:1", "eve/ID:shop:1"]);
+}
+
+#[test]
+fn resend_has_the_original_id_of_the_same_users_first_send() {
+    let first: MessageId = "ID:shop-1:2:3:4".parse().unwrap();
+    for (salt, user) in [(0, "alice"), (u64::MAX, "alice"), (1, "eve")] {
+        let resend = first.for_resend(salt);
+        assert_ne!(resend, first);
+        assert!(resend.producer.starts_with("ID:shop-1:"), "{resend}");
+        let mut message = Message::text("order");
+        message.headers_mut().message_id = Some(resend);
+        message.properties_mut_unchecked().set_unchecked("JMSXUserID", user.into());
+        assert_eq!(message.original_id(), Some(format!("{user}/{first}")));
+    }
 }

@@ -431,6 +431,89 @@ async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
     app.stop().await;
 }
 
+async fn publish_with_type(session: &Session, topic: &Destination) -> String {
+    let mut order = Message::text("0");
+    order.headers_mut().message_type = Some("order".into());
+    session.send(topic, &order, &Default::default()).await.unwrap().to_string()
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_flagged_duplicate() {
+    let excluded = "excluded_destinations = ['Consumer.*.VirtualTopic.>']";
+    for (name, filter, expected_flags, status) in [
+        ("flagged", "", &[false, true][..], HealthStatus::Degraded),
+        ("exact", excluded, &[false][..], HealthStatus::Up),
+    ] {
+        let (activemq, topic) = (ActiveMq::start(), Destination::topic("VirtualTopic.orders").unwrap());
+        let billing = queue("Consumer.billing.VirtualTopic.orders");
+        let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
+        let subscriber = classic.create_durable_consumer(&topic, "orders").await.unwrap();
+        let consumer = classic.create_consumer(&billing).await.unwrap();
+        let bridge = format!("url = '{}'\n{filter}", activemq.url());
+        let config = format!("[broker]\nname = '{name}'\n[broker.bridges.classic]\n{bridge}");
+        let app = application(&config).await;
+        wait_for_bridges(&app).await;
+
+        let shop = session(&format!("vm://{name}")).await;
+        let id = publish_with_type(&shop, &topic).await;
+        assert_eq!(next(&subscriber).await.headers().message_type.as_deref(), Some("order"));
+        let mut flags = Vec::new();
+        for _ in expected_flags {
+            let copy = next(&consumer).await;
+            assert_eq!(copy.original_id().as_ref(), Some(&id));
+            assert_eq!(copy.headers().destination.as_ref(), Some(&billing));
+            flags.push(copy.properties().get("bridgeSubscribersOnly").is_some());
+        }
+        flags.sort_unstable();
+        assert_eq!(flags, expected_flags);
+        // This message follows every copy of the first one.
+        publish(&shop, &topic, 1..2).await;
+        expect(&subscriber, 1..2).await;
+        expect(&consumer, 1..2).await;
+        wait_until("the health shows whether there are duplicates", || {
+            app.health().liveness().status == status
+        })
+        .await;
+        app.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
+async fn topic_message_that_is_repeated_to_activemq_keeps_its_original_id() {
+    let (activemq, topic) = (ActiveMq::start(), Destination::topic("prices").unwrap());
+    let address = activemq.url().replace("localhost", "127.0.0.1");
+    let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
+    let subscriber = classic.create_durable_consumer(&topic, "prices").await.unwrap();
+    let (client_proxy, bridge_proxy) = (FaultProxy::start(&address).await, FaultProxy::start(&address).await);
+    let bridge = format!("url = '{}'\nstatic_destinations = ['topic://prices']", bridge_proxy.url());
+    let app = application(&format!("[broker]\nname = 'ticker'\n[broker.bridges.classic]\n{bridge}")).await;
+    wait_for_bridges(&app).await;
+
+    let failover = format!("failover:({})?maxReconnectDelay=50", client_proxy.url());
+    for (url, proxy) in [(failover.as_str(), &client_proxy), ("vm://ticker", &bridge_proxy)] {
+        let publisher = session(url).await;
+        publish(&publisher, &topic, 0..1).await;
+        expect(&subscriber, 0..1).await;
+        let is_forwarded =
+            || app.broker().unwrap().durable_subscriptions().iter().all(|it| it.counts.pending == 0);
+        wait_until("the bridge has no message in transit", is_forwarded).await;
+
+        proxy.cut_after_receiving(0);
+        let receive = async {
+            let first = next(&subscriber).await.original_id();
+            // The confirmation may not have reached the proxy yet.
+            proxy.cut();
+            proxy.cut_after_receiving(usize::MAX);
+            [first, next(&subscriber).await.original_id()]
+        };
+        let (id, copies) = tokio::join!(Box::pin(publish_with_type(&publisher, &topic)), Box::pin(receive));
+        assert_eq!(copies, [Some(id.clone()), Some(id)], "{url}");
+    }
+    app.stop().await;
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Java and ActiveMQ; run `cargo xtask interop`"]
 async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {

@@ -74,7 +74,8 @@ fn transfer_id(message: &Message) -> Option<Arc<str>> {
 /// Returns a copy of `message` for forwarding, with the broker `source` appended to the path that the message
 /// has travelled. The caller assigns the id of the transfer.
 ///
-/// `preserves_id` must be `false` for ActiveMQ, which would use the preserved id to detect duplicates.
+/// `preserves_id` must be `false` for ActiveMQ. It detects duplicates by the id of the send, but its management
+/// operations find a message by its `JMSMessageID`, and assume that no other message of the queue has it.
 pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserves_id: bool) -> Message {
     let jms_id =
         property(message, BRIDGE_MESSAGE_ID).or_else(|| message.headers().jms_message_id().map(Arc::from));
@@ -113,8 +114,9 @@ pub(crate) fn forwarded(message: &Message, source: &str, is_topic: bool, preserv
 /// Tells the receiving broker not to copy a message of a virtual topic to its consumer queues. Returns `false` if
 /// the broker will copy it anyway.
 ///
-/// ActiveMQ exempts only messages with the `JMSType` of an advisory. A message keeps a type of its own, because
-/// subscribers may select by it.
+/// By default, ActiveMQ exempts only messages with the `JMSType` of an advisory. A message keeps a type of its own,
+/// because subscribers may select by it. The extra copies then have the same original id as those that the bridge
+/// forwards to the queues, and only they have the property [`BRIDGE_SUBSCRIBERS_ONLY`].
 pub(crate) fn restrict_to_subscribers(copy: &mut Message, is_for_corriere: bool) -> bool {
     copy.properties_mut_unchecked().set_unchecked(BRIDGE_SUBSCRIBERS_ONLY, Value::Boolean(true));
     if is_for_corriere {
@@ -224,6 +226,27 @@ mod tests {
             message.headers_mut().message_type.clone_from(&own_type);
             assert_eq!(restrict_to_subscribers(&mut message, false), own_type.is_none());
             assert_eq!(forwarded(&message, "a", true, true).headers().message_type, own_type);
+        }
+    }
+
+    #[test]
+    fn every_transfer_of_a_publication_has_its_original_id() {
+        let first = MessageId { producer: "ID:shop:1:1".into(), sequence: 1 };
+        // The queue's copy, the subscribers' copy, a repeated transfer, and the transfer of a client's resend.
+        let sends = [first.clone(), first.clone(), first.clone(), first.for_resend(1)];
+        for (sequence, id) in (1_u64..).zip(sends) {
+            let mut message = Message::text("order");
+            message.headers_mut().message_id = Some(id);
+            message.headers_mut().message_type = Some("order".into());
+            let is_topic = sequence > 1;
+            let mut copy = forwarded(&message, "a", is_topic, false);
+            if is_topic {
+                assert!(!restrict_to_subscribers(&mut copy, false));
+            }
+            let producer = format!("{}:1:1", connection_id("b")).into();
+            copy.headers_mut().message_id = Some(MessageId { producer, sequence });
+            assert_eq!(copy.original_id(), Some(first.to_string()));
+            assert_eq!(copy.properties().get(BRIDGE_SUBSCRIBERS_ONLY).is_some(), is_topic);
         }
     }
 

@@ -363,14 +363,24 @@ impl<'a> Forwarder<'a> {
     }
 
     /// Reports a problem if ActiveMQ will copy a message of `topic` to a consumer queue that is forwarded too.
-    /// Withholding the message, or replacing its `JMSType`, could lose it for the topic's ordinary subscribers.
+    ///
+    /// Neither copy can be left out. The topic's subscribers need theirs with its `JMSType`. The queue's copy may be
+    /// the only one, because it can be older than the topic's route or have been sent to the queue directly.
     fn check_virtual_topic(&mut self, topic: &Destination) {
-        if self.conflict.is_none()
-            && self.created_queues.iter().any(|it| it.virtual_topic().as_ref() == Some(topic))
-        {
+        if self.conflict.is_some() {
+            return;
+        }
+        // The bridge does not create a queue that an application on the source already has, or a static one.
+        let routed = self.routes.values().filter(|open| open.route.kind != RouteKind::Marker);
+        let has_queue = routed
+            .map(|open| &open.route.destination)
+            .chain(&self.created_queues)
+            .filter_map(Destination::virtual_topic)
+            .any(|it| it.overlaps(topic));
+        if has_queue {
             let conflict = format!(
-                "ActiveMQ receives the messages of {topic} that have a `JMSType` twice in its consumer queues; \
-                 add the topic or `Consumer.*.{}` to `excluded_destinations`",
+                "ActiveMQ's consumer queues can get the messages of {topic} that have a `JMSType` twice; add \
+                 `Consumer.*.{}` to `excluded_destinations`, and keep those queues out of `static_destinations`",
                 topic.name()
             );
             tracing::warn!("{conflict}");

@@ -1,11 +1,10 @@
 //! Sends messages to the broker.
 
-use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::Schedule;
 use corriere_core::provider::{Confirmation, ProviderError, Receipt, SendMessage};
-use corriere_core::{MessageId, Schedule};
 
 use super::commands::done;
 use super::error::RequestContext;
@@ -75,29 +74,22 @@ impl State {
     }
 
     /// Gives a persistent topic message a new send id before it is resent to ActiveMQ, and keeps its
-    /// `JMSMessageID`. ActiveMQ discards a repeated id by acknowledging it for each durable subscription, so a
-    /// restart would lose the first copy too.
+    /// `JMSMessageID` and its original id. ActiveMQ discards a repeated id by acknowledging it for each durable
+    /// subscription, so a restart would lose the first copy too.
     ///
     /// The Java client avoids that with `ConnectionInfo.failoverReconnect`. ActiveMQ then confirms and drops every
     /// persistent send up to the highest sequence number that it has stored for the producer. This client must not
     /// set the flag: it has several sends of a producer in flight, so a later one can be stored while an earlier one
     /// is blocked or rejected, and the ids of a bridge's transfers are not ascending.
-    pub(super) fn prepare_resend(&mut self, message: &mut Arc<corriere_core::Message>) {
+    pub(super) fn prepare_resend(&self, message: &mut Arc<corriere_core::Message>) {
         let headers = message.headers();
         let has_topic = headers.destination.as_ref().is_some_and(|to| to.members().any(|it| it.is_topic()));
         if self.peer.is_corriere || !headers.is_persistent() || !has_topic {
             return;
         }
-        let connection = &self.peer.connection.value;
-        let id = self.last_resend.get_or_insert_with(|| {
-            // The connection id survives a reconnect, so a random session number makes the producer unique.
-            let session = RandomState::new().hash_one(connection) >> 1;
-            MessageId { producer: format!("{connection}:{session}:1").into(), sequence: 0 }
-        });
-        id.sequence += 1;
         let headers = Arc::make_mut(message).headers_mut();
         headers.preserved_id = headers.jms_message_id().map(Into::into);
-        headers.message_id = Some(id.clone());
+        headers.message_id = headers.message_id.as_ref().map(|id| id.for_resend(self.resend_salt));
     }
 }
 

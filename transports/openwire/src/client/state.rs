@@ -1,6 +1,7 @@
 //! The state of a client connection, which is guarded by a single lock.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use corriere_core::TransactionId;
@@ -61,8 +62,8 @@ impl Peer {
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) peer: Peer,
-    /// The latest id that this connection gave to a resent message.
-    pub(super) last_resend: Option<corriere_core::MessageId>,
+    /// A random number that distinguishes the ids of this connection's resends from those of earlier connections.
+    pub(super) resend_salt: u64,
     outbox: Arc<Outbox<Structure>>,
     last_command_id: i32,
     /// Requests awaiting a response, by command id.
@@ -163,7 +164,7 @@ impl State {
     pub(super) fn new(peer: Peer, outbox: Arc<Outbox<Structure>>, last_command_id: i32) -> Self {
         Self {
             peer,
-            last_resend: None,
+            resend_salt: RandomState::new().hash_one(last_command_id),
             outbox,
             last_command_id,
             pending: HashMap::new(),

@@ -393,6 +393,11 @@ async fn failover_resends_only_topic_messages_to_activemq_with_a_new_send_id() {
         assert!(ids.iter().all(|id| id.to_string() == sent.to_string()), "{destination}: {ids:?}");
         let send_ids: HashSet<_> = ids.iter().map(|id| id.to_core().unwrap().to_string()).collect();
         assert_eq!(send_ids.len(), expected_ids, "{destination}: {ids:?}");
+        for id in &ids {
+            let mut copy = CoreMessage::text("once");
+            copy.headers_mut().message_id = Some(id.to_core().unwrap());
+            assert_eq!(copy.original_id(), Some(sent.to_string()), "{destination}: {id:?}");
+        }
     }
 }
 
