@@ -5,17 +5,18 @@
 //! the settler retries its messages one at a time, which finds the responsible one.
 
 use std::collections::VecDeque;
-use std::future::poll_fn;
+use std::future::{pending, poll_fn};
 use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::task::Poll;
+use std::time::Duration;
 
 use corriere_core::client::{Input, Pipeline, Rejection, Step};
 use corriere_core::provider::Cause;
 use corriere_core::{Error, Release, Session};
 use corriere_templates::telemetry::SendObservation;
-use futures_util::future::join_all;
+use futures_util::future::{Either, join_all, select};
 use parking_lot::Mutex;
 use tracing::{Instrument, Span};
 
@@ -26,6 +27,9 @@ use super::failure::{Failure, ReplyError};
 use super::pool::ActiveInvocation;
 use super::shared::Shared;
 use crate::listener::{AckMode, Invocation, ListenerError};
+
+/// How long a paused or stopping worker waits for one message's outputs before it takes them to be blocked.
+const BLOCKED_THRESHOLD: Duration = Duration::from_millis(500);
 
 /// A message whose handler has succeeded, with everything that is needed to report its outcome.
 pub(super) struct Finished {
@@ -50,7 +54,8 @@ pub(super) struct Settler {
 #[derive(Default)]
 struct State {
     waiting: VecDeque<Finished>,
-    /// Whether the waiting messages settle one at a time after a rejection. The worker receives nothing meanwhile.
+    /// Whether the waiting messages settle one at a time, after a rejection or because their consumer has been closed.
+    /// The worker receives nothing meanwhile.
     is_recovering: bool,
     /// Whether the session must be replaced.
     is_broken: bool,
@@ -144,8 +149,11 @@ impl Settler {
             let in_flight = InFlight { settler: self, group };
             let inputs: Vec<&Input> = in_flight.group.iter().map(|finished| &finished.input).collect();
             if self.has_atomic_commits {
-                let result = self.pipeline.settle(&inputs).await;
-                self.conclude(in_flight.finish(), result).await;
+                let settled = self.settle_or_give_up(&inputs).await;
+                match settled {
+                    Ok(result) => self.conclude(in_flight.finish(), result).await,
+                    Err(error) => self.give_up(in_flight.finish(), &error).await,
+                }
             } else {
                 let each: Vec<_> = inputs.chunks(1).map(|input| self.pipeline.settle(input)).collect();
                 let results = join_all(each).await;
@@ -159,6 +167,43 @@ impl Settler {
                 self.shared.pool().set_settling(self.worker, None);
             }
         }
+    }
+
+    /// Returns the result of settling `inputs`, or the reason why the worker has stopped waiting for it.
+    async fn settle_or_give_up(&self, inputs: &[&Input]) -> Result<Result<(), Rejection>, Error> {
+        let settled = pin!(self.pipeline.settle(inputs));
+        let given_up = pin!(self.free_prefetch_if_blocked(inputs));
+        // Unlike `tokio::select!`, this submits the outputs even if the task has used up its budget.
+        match select(settled, given_up).await {
+            Either::Left((result, _)) => Ok(result),
+            Either::Right((error, _)) => Err(error),
+        }
+    }
+
+    /// Keeps a paused or stopping worker from holding its prefetched messages for as long as a full destination blocks
+    /// `inputs`. Completes only if the worker must give up on `inputs` to free those messages.
+    async fn free_prefetch_if_blocked(&self, inputs: &[&Input]) -> Error {
+        if !self.shared.settings.can_release_prefetch() {
+            return pending().await;
+        }
+        if self.pipeline.can_close_consumer() {
+            // Flow control rejects a group instead of blocking it, and its retry needs the open consumer.
+            if let [input] = inputs {
+                // After a rejection, each message may wait only briefly, but there can be many of them.
+                let delay = if self.state.lock().is_recovering { Duration::ZERO } else { BLOCKED_THRESHOLD };
+                self.shared.wait_for_suspension(delay).await;
+                self.state.lock().is_recovering = true;
+                self.pipeline.close_consumer(input);
+            }
+        } else if let Some(timeout) = self.pipeline.send_timeout() {
+            self.shared.wait_for_suspension(timeout).await;
+            let reason = format!(
+                "the listener is paused or stopping, and the broker has not accepted its outputs within \
+                 `send_timeout` ({timeout:?})"
+            );
+            return Error::IllegalState { operation: "send", reason };
+        }
+        pending().await
     }
 
     fn next_group(&self) -> Option<Vec<Finished>> {
@@ -186,10 +231,15 @@ impl Settler {
             self.put_back(group);
         } else {
             // The commit is in doubt, or the consumer is gone. No message is known to be responsible.
-            group.extend(self.take_waiting());
-            self.requeue(&group);
-            self.break_session(&group, &rejection.error).await;
+            self.give_up(group, &rejection.error).await;
         }
+    }
+
+    /// Returns `group` and all later messages to the broker, and makes the worker replace its session.
+    async fn give_up(&self, mut group: Vec<Finished>, error: &Error) {
+        group.extend(self.take_waiting());
+        self.requeue(&group);
+        self.break_session(&group, error).await;
     }
 
     /// Releases a message that the broker has rejected on its own.

@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
+use std::time::Duration;
 
 use corriere_core::Error;
 use corriere_core::panic::catch_panic_sync;
@@ -136,6 +137,19 @@ impl Shared {
         // The watch sender is owned by `self`, so the channel cannot close during this wait.
         let _ =
             state.wait_for(|state| matches!(state, ContainerState::Stopping | ContainerState::Stopped)).await;
+    }
+
+    /// Waits until the container has been paused or stopping for `duration` of real time.
+    pub(super) async fn wait_for_suspension(&self, duration: Duration) {
+        let mut state = self.state.subscribe();
+        loop {
+            // The watch sender is owned by `self`, so the channel cannot close during these waits.
+            let _ = state.wait_for(|state| *state != ContainerState::Running).await;
+            let resumed = state.wait_for(|state| *state == ContainerState::Running);
+            if tokio::time::timeout(duration, resumed).await.is_err() {
+                return;
+            }
+        }
     }
 
     /// Locks the worker pool. Use `update` instead for changes that affect the published worker counts.

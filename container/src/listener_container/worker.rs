@@ -96,7 +96,7 @@ struct ReceiveLoop<'a> {
     chain: &'a Chain,
     settler: Option<&'a Settler>,
     batcher: &'a mut Option<Batcher>,
-    /// The consumer. It must stay open until the settler has no messages, so use `close_consumer`.
+    /// The consumer. Only the settler may close it while the settler has messages, so use `close_consumer`.
     consumer: Option<ActiveConsumer>,
     backlog: Backlog,
     /// Whether the latest message has an outcome. It is kept here to save an allocation per message.
@@ -180,7 +180,8 @@ impl ReceiveLoop<'_> {
         // Release prefetched queue messages to other consumers, unless the listener is only throttled. A topic
         // subscription must stay open.
         let is_throttled = pause.is_some_and(|pause| pause.fault.is_none());
-        if !is_throttled && settings.can_release_prefetch() {
+        let is_closed = self.consumer.as_ref().is_some_and(|open| open.consumer.is_closed());
+        if (!is_throttled || is_closed) && settings.can_release_prefetch() {
             close_consumer(&mut self.consumer, settler).await;
         }
         // Flush batched acks, so that they are not delayed for the whole pause.

@@ -14,7 +14,7 @@ use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::provider::{
-    Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+    Command, Confirmation, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
@@ -90,6 +90,13 @@ fn withhold_responses(is_withholding: bool) {
 
 fn block_sends() {
     LINK.with_borrow_mut(|link| link.blocked = Some(Vec::new()));
+}
+
+/// Confirms the blocked sends, whose messages are lost, and lets later sends through.
+fn unblock_sends() {
+    for confirmer in LINK.with_borrow_mut(|link| link.blocked.take()).unwrap() {
+        confirmer.confirm(Ok(Confirmation::Done));
+    }
 }
 
 fn reject(text: Option<&'static str>) {
@@ -426,6 +433,43 @@ async fn stopping_or_pausing_settles_the_finished_messages_first() {
         with_timeout("the listener to suspend", async { tokio::join!(suspend, respond) }).await;
         assert_eq!(fixture.counts("in").acknowledged, 3, "{mode:?} {is_stop}");
         assert_eq!(outputs(&fixture).await, ["a", "b", "c"]);
+    }
+}
+
+#[tokio::test]
+async fn stopping_or_pausing_returns_the_prefetched_messages_while_an_output_is_blocked() {
+    for (mode, is_stop) in MODES.into_iter().flat_map(|mode| [(mode, true), (mode, false)]) {
+        let fixture = fixture_with(&["a"]).await;
+        block_sends();
+        let container = start(&fixture, forward::DEF, mode).await;
+        let is_blocked = || LINK.with_borrow(|link| link.blocked.as_ref().is_some_and(|it| !it.is_empty()));
+        wait_until("the first reply is blocked", is_blocked).await;
+        for text in ["b", "c", "slow", "x", "y"] {
+            fixture.send("in", text).await;
+        }
+        fixture.log.wait_for(4).await;
+        let suspend = async {
+            if is_stop {
+                assert!(container.stop().await.is_clean());
+            } else {
+                container.pause().unwrap();
+            }
+        };
+        let take_over = async {
+            let other = fixture.session.create_consumer(&queue("in")).await.unwrap();
+            for text in ["x", "y"] {
+                let received = other.receive().await.unwrap().unwrap();
+                assert_eq!(text_of(&received), text, "{mode:?} {is_stop}");
+                assert!(!received.headers().redelivered(), "{mode:?} {is_stop}");
+            }
+            unblock_sends();
+            fixture.log.gate.add_permits(1);
+        };
+        with_timeout("the other consumer to take over", async { tokio::join!(suspend, take_over) }).await;
+        fixture.reports.wait_for(4).await;
+        assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 4], "{mode:?} {is_stop}");
+        fixture.wait_until_empty("in").await;
+        assert_eq!(outputs(&fixture).await, ["b", "c", "slow"], "{mode:?} {is_stop}");
     }
 }
 

@@ -15,8 +15,8 @@
 //!   therefore not be overtaken by a later one.
 //! - The sends of several inputs never wait for flow control. Nobody can consume them before the commit, so they
 //!   could be waiting for each other's space.
-//! - A consumer stays open while it has inputs. Otherwise a rollback would requeue their messages, and a retry
-//!   would commit outputs for messages that the session no longer holds.
+//! - A consumer stays open while several of its inputs share a transaction. Otherwise a rejected commit would requeue
+//!   all their messages, and a retry would commit outputs for messages that the session no longer holds.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -417,6 +417,26 @@ impl Pipeline {
             output.discard(&error);
         }
         Ok(())
+    }
+
+    /// Returns whether [`Pipeline::close_consumer`] frees the prefetched messages. ActiveMQ keeps them with the
+    /// consumer until its inputs are settled.
+    #[must_use]
+    pub fn can_close_consumer(&self) -> bool {
+        self.session().connection.supports(Capability::BrokerRedelivery)
+    }
+
+    /// Closes the consumer of `input`, which returns its prefetched messages to the broker. The remaining inputs must
+    /// then be settled one at a time.
+    pub fn close_consumer(&self, input: &Input) {
+        let (subscription, _) = input.delivery.position();
+        drop(self.session().close_subscription(subscription));
+    }
+
+    /// Returns `jms.sendTimeout`, if it is set.
+    #[must_use]
+    pub fn send_timeout(&self) -> Option<Duration> {
+        self.session().connection.factory().send_timeout()
     }
 
     /// Runs user code that handles a [`Rejection`], while another handler may be running. The code's transacted
