@@ -8,6 +8,7 @@ use corriere_core::provider::{
     Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError,
 };
 use corriere_core::{Destination, Message, Timestamp};
+use hashlink::LinkedHashMap;
 use tokio::sync::oneshot;
 
 use super::effect_queue::EffectQueue;
@@ -27,7 +28,7 @@ type AdminReplySender = oneshot::Sender<AdminResult>;
 #[derive(Debug)]
 pub(super) struct State {
     pub(super) machine: Machine,
-    pub(super) connections: BTreeMap<ConnectionKey, ConnectionEntry>,
+    pub(super) connections: LinkedHashMap<ConnectionKey, ConnectionEntry>,
     pub(super) pending: PendingCommands,
     /// Reply channels of admin requests in progress.
     admin_replies: BTreeMap<RequestId, AdminReplySender>,
@@ -113,7 +114,7 @@ impl State {
     pub(super) fn new(machine: Machine, records_deliveries: bool, send_timeout: Duration) -> Self {
         Self {
             machine,
-            connections: BTreeMap::new(),
+            connections: LinkedHashMap::new(),
             pending: PendingCommands::new(send_timeout),
             admin_replies: BTreeMap::new(),
             work: EffectQueue::new(),
@@ -356,7 +357,7 @@ impl State {
             self.work.pending.extend(admin_replies.map(|reply| Work::AdminReply(reply, Err(error.clone()))));
             self.stopped = Some(error);
         }
-        for entry in std::mem::take(&mut self.connections).into_values() {
+        for (_, entry) in std::mem::take(&mut self.connections) {
             self.work.pending.push_back(Work::Notify(
                 entry.sink,
                 Event::ConnectionLost { error: ProviderError::ConnectionLost },

@@ -26,7 +26,8 @@ use crate::store::SubscriptionName;
 
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
-    connections: BTreeMap<ConnectionKey, Connection>,
+    /// Each listener has its own connection, so every delivery looks one up among possibly thousands.
+    connections: LinkedHashMap<ConnectionKey, Connection>,
     sessions: BTreeMap<(ConnectionKey, SessionId), Session>,
     producers: BTreeMap<ProducerKey, SessionId>,
     consumers: LinkedHashMap<ConsumerKey, Consumer>,
