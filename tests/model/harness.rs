@@ -197,7 +197,7 @@ impl Harness {
         }
         for (connection, batch) in effects.deliveries {
             for dispatch in batch {
-                self.oracle.record_delivery(connection, &dispatch)?;
+                self.oracle.record_delivery(connection, &dispatch, &self.confirmations)?;
                 self.dispatches.push((connection, dispatch));
             }
         }

@@ -147,7 +147,12 @@ impl Oracle {
         }
     }
 
-    pub(crate) fn record_delivery(&mut self, connection: ConnectionKey, dispatch: &Dispatch) -> CheckResult {
+    pub(crate) fn record_delivery(
+        &mut self,
+        connection: ConnectionKey,
+        dispatch: &Dispatch,
+        outcomes: &Outcomes,
+    ) -> CheckResult {
         let subscription = (connection, dispatch.subscription);
         if self.browsers.contains(&subscription) {
             // Browsing does not count as delivery.
@@ -168,7 +173,7 @@ impl Oracle {
             return Err(Violation(format!("{id} was redelivered from {source:?} after being settled")));
         }
         if !is_managed {
-            self.check_order(&source, subscription, &id)?;
+            self.check_order(&source, subscription, &id, outcomes)?;
         }
         self.deliveries.push(Delivery { subscription, number: dispatch.number, source, id, origin });
         Ok(())
@@ -212,28 +217,56 @@ impl Oracle {
         source: &Source,
         subscription: (ConnectionKey, SubscriptionId),
         id: &MessageId,
+        outcomes: &Outcomes,
     ) -> CheckResult {
         let is_new = |id: &MessageId, before: usize| {
             !self.deliveries[..before].iter().any(|delivery| delivery.id == *id && delivery.source == *source)
         };
-        let find = |id: &MessageId| {
-            self.sent.iter().find(|sent| id_of(&sent.message) == *id && sent.goes_to(&source.0))
+        let is_ordered_with = |other: &MessageId| {
+            let these = self.possible_sends(id, &source.0, outcomes);
+            let those = self.possible_sends(other, &source.0, outcomes);
+            !these.is_empty()
+                && !those.is_empty()
+                && these.iter().all(|this| those.iter().all(|that| this.is_ordered_with(that)))
         };
-        let Some(sent) = find(id) else { return Ok(()) };
         if !is_new(id, self.deliveries.len()) {
             return Ok(());
         }
         let overtaken_by = self.deliveries.iter().enumerate().find(|(index, delivery)| {
             delivery.subscription == subscription
+                && delivery.id.producer == id.producer
                 && delivery.id.sequence > id.sequence
                 && !self.admin_touched.contains(&delivery.id)
-                && find(&delivery.id).is_some_and(|other| other.is_ordered_with(sent))
+                && is_ordered_with(&delivery.id)
                 && is_new(&delivery.id, *index)
         });
         match overtaken_by {
             Some((_, delivery)) => Err(Violation(format!("{} overtook {id}", delivery.id))),
             None => Ok(()),
         }
+    }
+
+    /// Returns the sends that may have put message `id` on `destination`. There can be several, because a client
+    /// may resend a message, also in another transaction.
+    fn possible_sends(
+        &self,
+        id: &MessageId,
+        destination: &Destination,
+        outcomes: &Outcomes,
+    ) -> Vec<&SendRecord> {
+        let mut sends = Vec::new();
+        for sent in self.sent.iter().filter(|sent| id_of(&sent.message) == *id && sent.goes_to(destination)) {
+            let outcome = outcomes.iter().find(|(request_id, _)| *request_id == sent.request_id);
+            if matches!(outcome, Some((_, Err(_)))) {
+                continue;
+            }
+            sends.push(sent);
+            if outcome.is_some() && sent.transaction.is_none() {
+                // The broker has the message, so it discards later sends as duplicates.
+                break;
+            }
+        }
+        sends
     }
 
     fn source(&self, subscription: (ConnectionKey, SubscriptionId)) -> Result<Source, Violation> {

@@ -1,7 +1,9 @@
 //! Regression tests. Each replays a minimised operation sequence that once made the broker violate an
 //! invariant.
 
-use corriere_broker::BrokerConfig;
+use std::time::Duration;
+
+use corriere_broker::{BrokerConfig, DeadLetterStrategy};
 use corriere_core::provider::Credit;
 
 use crate::harness::Harness;
@@ -289,4 +291,45 @@ fn transaction_can_be_written_and_rejected_as_too_large_in_one_step() {
         Operation::Commit { session: FIRST },
     ];
     assert_no_violation(BrokerConfig { memory_limit: 4_000, ..BrokerConfig::default() }, &history);
+}
+
+#[test]
+fn messages_of_different_queues_that_expire_together_reach_a_shared_dead_letter_queue_in_any_order() {
+    let send_to = |target, ttl_ms| Operation::Send {
+        session: FIRST,
+        target,
+        priority: 4,
+        persistent: false,
+        size: 10,
+        ttl_ms,
+        transacted: false,
+    };
+    let history = [
+        send_to(Target::B, None),
+        send_to(Target::Both, Some(1)),
+        send_to(Target::A, Some(1)),
+        send_to(Target::B, Some(1)),
+        Operation::Advance { millis: 1 },
+    ];
+    let config = BrokerConfig {
+        dead_letter_strategy: DeadLetterStrategy::Shared,
+        dead_letter_non_persistent: true,
+        ..BrokerConfig::default()
+    };
+    assert_no_violation(config, &history);
+}
+
+#[test]
+fn failed_send_that_is_resent_in_a_transaction_can_be_overtaken_before_the_commit() {
+    let history = [
+        Operation::SetStoreFull { is_full: true },
+        send(true, 10, false),
+        Operation::Advance { millis: 3_000 },
+        Operation::SetStoreFull { is_full: false },
+        Operation::Resend { session: FIRST, transacted: true },
+        send(true, 10, false),
+        Operation::Commit { session: FIRST },
+    ];
+    let config = BrokerConfig { send_timeout: Duration::from_secs(3), ..BrokerConfig::default() };
+    assert_no_violation(config, &history);
 }

@@ -71,12 +71,14 @@ impl Model {
     /// order, an expiry could free memory and admit a send that should have timed out.
     fn fire_timers(&mut self) {
         self.time_out_blocked_sends();
+        let first = self.positions + 1;
         let mut index = 0;
         while index < self.entries.len() {
             if !self.expire_if_due(index) {
                 index += 1;
             }
         }
+        self.expired_together = first..self.positions + 1;
     }
 
     fn apply_command(&mut self, connection: ConnectionKey, request_id: RequestId, apply_command: &Command) {

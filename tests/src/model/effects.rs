@@ -1,6 +1,8 @@
 //! Checks that, after each input, the broker's state machine emits the effects that the reference model
 //! expects.
 
+use std::collections::BTreeMap;
+
 use corriere_broker::machine::{BatchId, Effects, Machine};
 use corriere_broker::store::{
     EnqueueReason, Recipient, RemoveReason, StoreOperation, StoreTransaction, StoredId,
@@ -20,6 +22,7 @@ impl Model {
     /// Returns the first violated invariant.
     pub fn check(&mut self, effects: &Effects, machine: &Machine) -> CheckResult {
         self.check_events(effects)?;
+        self.observe_expiry_order(machine)?;
         let before = if self.browsers.is_empty() { Vec::new() } else { self.entries.clone() };
         if effects.resume_appends != self.resumes_appends {
             violation!(
@@ -85,6 +88,52 @@ impl Model {
         })?;
         self.check_durable_subs(&subscriptions)?;
         self.check_stats(|destination| machine.stats(destination))
+    }
+
+    /// Adopts the order in which the broker dead-lettered the non-persistent messages that expired in this step.
+    ///
+    /// The order is unspecified among different queues and subscriptions, but each queue keeps its own order.
+    /// Persistent dead letters do not need this, because they take the order of their store batches.
+    fn observe_expiry_order(&mut self, machine: &Machine) -> CheckResult {
+        let numbers = std::mem::take(&mut self.expired_together);
+        let mut by_dlq = BTreeMap::<Destination, Vec<usize>>::new();
+        for (index, entry) in self.entries.iter().enumerate() {
+            if numbers.contains(&entry.position.1) {
+                by_dlq.entry(entry.queue_key.destination().clone()).or_default().push(index);
+            }
+        }
+        for (dlq, mut unseen) in by_dlq {
+            unseen.sort_by_key(|index| self.entries[*index].position);
+            let positions: Vec<_> = unseen.iter().map(|index| self.entries[*index].position).collect();
+            let dlq = Recipient::Queue(dlq);
+            let browsed =
+                machine.browse_cursor(&dlq).and_then(|cursor| machine.browse(&dlq, cursor, usize::MAX));
+            let (browsed, mut order) = (browsed.map(|(browsed, _)| browsed).unwrap_or_default(), Vec::new());
+            for copy in browsed.iter().filter_map(|it| it.body.as_deref()) {
+                let expected = |index: &usize| self.entries[*index].dead_letter.as_ref();
+                let is_match =
+                    |index: &usize| expected(index).is_some_and(|it| check_dead_letter(copy, it).is_ok());
+                let Some(found) = unseen.iter().position(is_match) else { continue };
+                let source = |index: &usize| expected(index).map(|it| &it.source);
+                if let Some(queue) = source(&unseen[found])
+                    && !queue.is_topic()
+                    && unseen[..found].iter().any(|older| source(older) == Some(queue))
+                {
+                    violation!(
+                        "{} was dead-lettered before an older expired message of {queue}",
+                        id_of(copy)
+                    );
+                }
+                order.push(unseen.remove(found));
+            }
+            if let Some(index) = unseen.first() {
+                violation!("{} expired but is not in {dlq:?}", self.entries[*index].id());
+            }
+            for (index, position) in order.into_iter().zip(positions) {
+                self.entries[index].position = position;
+            }
+        }
+        Ok(())
     }
 
     fn record_batch(

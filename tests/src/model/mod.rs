@@ -32,6 +32,7 @@ mod temporaries;
 mod transactions;
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use corriere_broker::machine::{BatchId, ConnectionKey, RequestId};
 use corriere_broker::store::{StoreOperation, StoredId};
@@ -149,6 +150,8 @@ pub struct Model {
     just_admitted: Vec<u64>,
     instances: u64,
     positions: u64,
+    /// The enqueue numbers of the non-persistent dead letters that timers produced in this step.
+    expired_together: Range<u64>,
     overdrafts: u64,
     bound_sends: u64,
     oversized_transactions: u64,
@@ -214,6 +217,7 @@ impl Model {
             just_admitted: Vec::new(),
             instances: 0,
             positions: 0,
+            expired_together: 0..0,
             overdrafts: 0,
             bound_sends: 0,
             oversized_transactions: 0,
