@@ -26,6 +26,9 @@ use crate::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
 use crate::selection;
 use corriere_tests::random::Random;
 
+/// The memory that the broker charges for each further destination of a message.
+const HEADER_BYTES: u64 = 256;
+
 /// The open resources of all clients.
 #[derive(Debug, Default)]
 pub(crate) struct Clients {
@@ -35,6 +38,8 @@ pub(crate) struct Clients {
     /// XA branches that await a commit or rollback. Includes branches whose prepare is still pending and
     /// branches recovered after a restart.
     pub(crate) branches: Vec<Branch>,
+    /// An upper bound on the memory of the non-persistent messages sent since the last restart.
+    pub(crate) non_persistent_bytes: u64,
 }
 
 #[derive(Clone, Debug)]
@@ -53,6 +58,8 @@ pub(crate) struct Session {
     identity: Arc<str>,
     sequence: u64,
     transaction: Option<TransactionId>,
+    /// Whether the session keeps unacknowledged messages of a closed non-durable subscriber.
+    keeps_topic_messages: bool,
 }
 
 #[derive(Clone, Debug)]
@@ -128,7 +135,16 @@ impl Harness {
             destination: None,
         };
         self.command(connection, open)?;
-        let session = Session { connection, id, mode, producer, identity, sequence: 0, transaction: None };
+        let session = Session {
+            connection,
+            id,
+            mode,
+            producer,
+            identity,
+            sequence: 0,
+            transaction: None,
+            keeps_topic_messages: false,
+        };
         self.clients.sessions.push(session);
         Ok(())
     }
@@ -286,6 +302,10 @@ impl Harness {
         headers.priority = Priority::new(spec.priority).expect("priority is between 0 and 9");
         headers.delivery_mode =
             if spec.persistent { DeliveryMode::Persistent } else { DeliveryMode::NonPersistent };
+        if !spec.persistent {
+            self.clients.non_persistent_bytes +=
+                message.size() as u64 + HEADER_BYTES * to.members().count() as u64;
+        }
         let message = Arc::new(message);
         let request_id = self.next_request_id();
         let name = transaction.as_ref().map(|transaction| self.transaction_key(connection, transaction));

@@ -5,18 +5,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use corriere_broker::machine::RequestId;
-use corriere_core::provider::Dispatch;
+use corriere_core::provider::{Dispatch, ProviderError};
 use corriere_core::{MessageId, RedeliveryPolicy};
 
 use crate::clients::{MessageSpec, id_of};
 use crate::harness::Harness;
 use crate::history::{Target, TransactionMode};
 use crate::oracle::{CheckResult, Location, Origin, Violation};
-use crate::runner::destination;
+use crate::runner::{config, destination};
 
 /// The maximum number of receive loop iterations when consuming the backlog, as a guard against an endless
 /// loop.
 const MAX_ROUNDS: u64 = 10_000;
+/// An upper bound on the memory of the message that `check_sends_resume` sends.
+const PROBE_BYTES: u64 = 1_024;
 
 pub(crate) fn drain_and_verify(harness: &mut Harness) -> CheckResult {
     let connection = harness.connect()?;
@@ -74,20 +76,23 @@ pub(crate) fn check_sends_resume(harness: &mut Harness) -> CheckResult {
     let request_id = harness.last_id + 1;
     harness.send(harness.clients.sessions.len() - 1, &destination(Target::A), &spec)?;
     run_until_idle(harness)?;
-    // This broker has no temporary storage and is too small for a reserve. Only a non-durable subscriber can
-    // therefore hold memory that the broker cannot free, and flow control then rightly waits for it.
+    // This broker has no temporary storage and is too small for a reserve. It cannot free the memory of messages
+    // that are not in the store, and flow control then rightly waits for whoever holds them.
     while harness.oracle.outcome(RequestId(request_id)).is_none()
-        && let Some(subscriber) = harness
-            .clients
-            .consumers
-            .iter()
-            .position(|it| it.from.destination.is_topic() && it.from.durable.is_none())
+        && harness.end_holder_of_unstored_messages(connection)?
     {
-        harness.close_consumer(subscriber)?;
+        run_until_idle(harness)?;
+    }
+    // That leaves the non-persistent messages in queues and durable subscriptions. If they can fill the memory,
+    // the send may time out, but not for lack of disk space.
+    let may_be_full = harness.clients.non_persistent_bytes + PROBE_BYTES > config().memory_limit;
+    if may_be_full && harness.oracle.outcome(RequestId(request_id)).is_none() {
+        harness.advance(1_000)?;
         run_until_idle(harness)?;
     }
     match harness.oracle.outcome(RequestId(request_id)) {
         Some(Ok(_)) => Ok(()),
+        Some(Err(ProviderError::MemoryFull { .. })) if may_be_full => Ok(()),
         outcome => Err(Violation(format!("space is available, but a send returned {outcome:?}"))),
     }
 }

@@ -131,6 +131,13 @@ fn sends_resume_after_a_full_disk_although_consumers_hold_all_the_memory() {
     run_case(seed, 0, disk_fault, CrashMode::Process, &mut Coverage::default());
 }
 
+/// In this history, an open transaction holds a topic message that is not stored and exceeds the memory limit.
+#[test]
+fn sends_resume_once_a_transaction_that_holds_all_the_memory_ends() {
+    let (seed, disk_fault) = (9_844_548_244_485_643_222, DiskFault::FreeSpace(1 << 40));
+    run_case(seed, 0, disk_fault, CrashMode::Process, &mut Coverage::default());
+}
+
 #[test]
 fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
     let mut coverage = Coverage::default();

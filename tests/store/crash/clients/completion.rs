@@ -7,7 +7,7 @@ use corriere_core::provider::{Cause, Command, Confirmation};
 use super::{Branch, Consumer, Session, id_of};
 use crate::harness::Harness;
 use crate::history::{FailureKind, TransactionMode};
-use crate::oracle::{CheckResult, TransactionKey};
+use crate::oracle::{CheckResult, TransactionKey, Violation};
 
 impl Harness {
     pub(crate) fn commit(&mut self, session: usize) -> CheckResult {
@@ -110,6 +110,8 @@ impl Harness {
         let Some(session) = self.session_of(consumer) else { return Ok(()) };
         self.roll_back(session)?;
         let state = self.clients.consumers.remove(consumer);
+        self.clients.sessions[session].keeps_topic_messages |=
+            !state.from.retains_messages() && !state.unacked.is_empty();
         let last = state.unacked.back().map_or(0, |dispatch| dispatch.number);
         for dispatch in &state.unacked {
             // The attempt is counted only when the session closes, which may never happen.
@@ -124,6 +126,26 @@ impl Harness {
         let Session { connection, id, .. } = self.clients.sessions.remove(session);
         self.remove_consumers(|consumer| consumer.connection == connection && consumer.session == id);
         self.command(connection, Command::CloseSession { session: id }).map(drop)
+    }
+
+    /// Ends one subscriber, transaction or session that can hold messages which are not in the store. Returns
+    /// `false` if there is none. Uses `connection` to roll back a prepared XA branch.
+    pub(crate) fn end_holder_of_unstored_messages(
+        &mut self,
+        connection: ConnectionKey,
+    ) -> Result<bool, Violation> {
+        if let Some(subscriber) = self.clients.consumers.iter().position(|it| !it.from.retains_messages()) {
+            self.close_consumer(subscriber)?;
+        } else if let Some(session) = self.clients.sessions.iter().position(|it| it.transaction.is_some()) {
+            self.roll_back(session)?;
+        } else if let Some(branch) = self.prepared_branches().pop() {
+            self.resolve_branch(branch, connection, false)?;
+        } else if let Some(session) = self.clients.sessions.iter().position(|it| it.keeps_topic_messages) {
+            self.close_session(session)?;
+        } else {
+            return Ok(false);
+        }
+        Ok(true)
     }
 
     pub(crate) fn close(&mut self, connection: ConnectionKey, disconnect: bool) -> CheckResult {
