@@ -21,6 +21,8 @@ pub struct BrokerConfig {
     ///   not block them. Nothing is reserved if the limit is below 256 KiB.
     /// - If a consumer must complete a send to make progress, that send may use up to twice the limit, plus
     ///   one message.
+    /// - Each authenticated user may send another 1/16 of the limit to nearly empty destinations, so that users
+    ///   do not block each other. All users together may add half of the limit.
     /// - A message larger than the limit is accepted once no other messages are in memory, or once the
     ///   consumers of its destination are idle.
     /// - Dead-lettering never blocks on the limit.

@@ -13,6 +13,7 @@ use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
 use hashlink::DefaultHashBuilder;
 
+use super::allowances::Allowances;
 use super::errors::Expected;
 use super::ids::{EntryKey, QueueKey, Target};
 use super::scheduler::job;
@@ -37,7 +38,7 @@ pub(crate) const HEADER_BYTES: u64 = 256;
 
 /// The memory of an *extra entry*: the queue entry and reference of each recipient of a body after the first, and
 /// the records that its consumer and its acceptor keep once it is dispatched.
-const ENTRY_BYTES: u64 = 512;
+pub(crate) const ENTRY_BYTES: u64 = 512;
 /// The number of extra entries in the broker that are not charged, so that a low memory limit still allows a topic to
 /// have many subscribers.
 const FREE_ENTRIES: u64 = 16_384;
@@ -222,6 +223,7 @@ pub(crate) struct MessageCache {
     /// bytes.
     small_limit: u64,
     used_by_small: u64,
+    allowances: Allowances,
     /// The number of extra entries that are not charged. At most [`FREE_ENTRIES`].
     free_entries: u64,
     charged_entries: HashMap<Target, u64, DefaultHashBuilder>,
@@ -233,7 +235,7 @@ pub(crate) struct MessageCache {
 impl MessageCache {
     pub(crate) fn new(limit: u64) -> Self {
         let small_limit = limit / SMALL_DIVISOR / SMALL_UNIT_BYTES * SMALL_UNIT_BYTES;
-        Self { limit, small_limit, ..Self::default() }
+        Self { limit, small_limit, allowances: Allowances::new(limit), ..Self::default() }
     }
 
     /// Returns `true` if the cache is full enough that idle message bodies should be paged out.
@@ -276,6 +278,17 @@ impl MessageCache {
             self.used_by_small + size <= reserve
         } else {
             held == 0 && size <= reserve && self.used + size <= self.limit
+        }
+    }
+
+    pub(crate) fn allowances(&self) -> &Allowances {
+        &self.allowances
+    }
+
+    /// Charges `bytes` to the allowance of `user` until the body of `message` leaves memory.
+    pub(crate) fn charge_allowance(&mut self, user: &Arc<str>, message: &MessageRef, bytes: u64) {
+        if let Some(body) = &message.body {
+            self.allowances.charge(user, Arc::as_ptr(body).addr(), bytes);
         }
     }
 
@@ -512,10 +525,11 @@ impl MessageCache {
 
     fn free(&mut self, body: Option<Arc<Body>>) {
         let Some(body) = body else { return };
-        let target = body.target;
+        let (target, address) = (body.target, Arc::as_ptr(&body).addr());
         let Some(Body { size, content, entries, .. }) = Arc::into_inner(body) else {
             return self.remove_entries(target, 1);
         };
+        self.allowances.release(address);
         self.remove_entries(target, entries);
         let mut freed = size;
         if let Some(key) = content.into_inner()

@@ -8,6 +8,7 @@
 
 mod admission;
 mod advisories;
+mod allowances;
 mod attempts;
 mod budget;
 mod cache;

@@ -5,6 +5,7 @@
 
 mod acknowledgement;
 mod advisories;
+mod allowances;
 mod backoff;
 mod bounded_work;
 mod browsing;

@@ -1,6 +1,7 @@
 //! A wait queue for sends that are blocked by flow control.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use corriere_core::provider::SendMessage;
 use corriere_core::{Destination, ProducerId, Timestamp};
@@ -43,6 +44,8 @@ pub(crate) struct Demand {
     /// Whether the sending session had unsettled deliveries. If so, the broker assumes that the send comes
     /// from a running message handler.
     pub(crate) is_from_handler: bool,
+    /// The user whose allowance the send may use, if any.
+    pub(crate) user: Option<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -66,9 +69,9 @@ impl BlockedSend {
 /// sends in different lanes can overtake each other.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Lane {
-    /// A lane shared by the producers of one destination. FIFO order prevents a stream of small messages from
-    /// starving a large message.
-    Destination(Destination),
+    /// A lane shared by one user's producers of one destination. FIFO order prevents a stream of small messages
+    /// from starving a large message.
+    Destination(Destination, Option<Arc<str>>),
     /// The lane shared by all sends that are waiting for free space in the store.
     Store,
     /// A lane for the blocked sends of a single producer. They do not wait behind the sends of other

@@ -39,6 +39,8 @@ pub(crate) struct Clients {
     with_deliveries: Vec<ConnectionKey>,
     /// The consumers whose `has_new_bodies` flag is set.
     with_new_bodies: BTreeSet<ConsumerKey>,
+    /// The name under which in-process and anonymous clients share an allowance. Unset until a user logs in.
+    unnamed_user: Option<Arc<str>>,
 }
 
 #[derive(Debug)]
@@ -68,6 +70,9 @@ impl Clients {
         peer: Option<Box<RemotePeer>>,
         connected_at: Timestamp,
     ) {
+        if peer.as_deref().is_some_and(|peer| peer.verified_user.is_some()) {
+            self.unnamed_user.get_or_insert_with(|| Arc::from(""));
+        }
         let store_id = match peer.as_deref() {
             Some(RemotePeer { verified_user, .. }) => {
                 ConnectionId::from_peer(&format!("{}/{id}", verified_user.as_deref().unwrap_or_default()))
@@ -103,6 +108,12 @@ impl Clients {
     /// Returns the quota account of a remote connection.
     pub(crate) fn account(&self, key: ConnectionKey) -> Option<&Account> {
         self.connections.get(&key)?.peer.as_ref()?.account.as_ref()
+    }
+
+    /// Returns the user whose allowance a connection's sends may use, or `None` on a broker without users.
+    pub(crate) fn allowance_user(&self, key: ConnectionKey) -> Option<Arc<str>> {
+        let unnamed = self.unnamed_user.as_ref()?;
+        Some(Arc::clone(self.peer(key).and_then(|peer| peer.verified_user.as_ref()).unwrap_or(unnamed)))
     }
 
     /// Charges a remote connection for one object whose variable parts occupy `bytes`.

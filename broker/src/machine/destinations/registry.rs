@@ -431,6 +431,12 @@ impl Destinations {
         filters.map(|filter| filter.cost(header_bytes)).sum()
     }
 
+    /// Returns the length of [`Self::queues_of`], in constant time.
+    pub(crate) fn queue_count(&self, target: Target) -> u64 {
+        let Target::Topic(topic) = target else { return 1 };
+        self.topics.get(&topic).map_or(0, |topic| (topic.durable.len() + topic.non_durable.len()) as u64)
+    }
+
     pub(crate) fn non_durable_count(&self, topic: TopicKey) -> u64 {
         self.topics.get(&topic).map_or(0, |topic| topic.non_durable.len() as u64)
     }

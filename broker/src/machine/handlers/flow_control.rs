@@ -54,6 +54,7 @@ impl Machine {
             destination: send.message.headers().destination.clone().expected()?,
             size: send.message.size() as u64,
             is_from_handler: self.clients.session_has_unacked(request.producer_key()),
+            user: self.clients.allowance_user(request.connection),
         })
     }
 
@@ -65,7 +66,7 @@ impl Machine {
         if demand.is_from_handler || demand.size > self.cache.shared_limit() {
             Lane::Producer(request.producer_key())
         } else {
-            Lane::Destination(demand.destination.clone())
+            Lane::Destination(demand.destination.clone(), demand.user.clone())
         }
     }
 
@@ -130,7 +131,7 @@ impl Machine {
         let mut shortage = Shortage::default();
         for number in fronts {
             let (blocked, lane) = self.admission.memory_waiters().get(number).expected()?;
-            let (demand, claims_memory) = (blocked.demand.clone(), matches!(lane, Lane::Destination(_)));
+            let (demand, claims_memory) = (blocked.demand.clone(), matches!(lane, Lane::Destination(..)));
             let Some(limit) = self.reached_limit(&demand, shortage.is_memory_claimed) else {
                 // An older send that is leaving the store's wait queue goes first.
                 if self.admission.next_store_waiter().is_some_and(|older| older < number) {

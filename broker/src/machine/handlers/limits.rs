@@ -1,12 +1,14 @@
 //! Checks sends against the memory and destination limits, and applies the [`FullPolicy`] when a limit is
 //! reached.
 //!
-//! Sends are admitted in arrival order while memory is free. There are two exceptions:
+//! Sends are admitted in arrival order while memory is free. There are three exceptions:
 //!
 //! - The *reserve* is the part of the limit that only destinations with low memory usage may use, so that a
 //!   full destination does not block the others.
 //! - The *overdraft* lets a send that a consumer is waiting for use up to twice a limit. Above all, this is a
 //!   handler's send: the handler acknowledges its input only afterwards, so blocking it could deadlock.
+//! - Each user has an *allowance* for sends to destinations that hold little. It does not depend on how much memory is
+//!   in use, because one user can take all of the reserve and the overdraft.
 
 use std::collections::VecDeque;
 
@@ -16,9 +18,9 @@ use corriere_core::{Destination, DiscardReason};
 use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
-use crate::machine::cache::{HEADER_BYTES, ReleasePlan};
+use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage};
 use crate::machine::errors::{Expected, invalid_destination};
-use crate::machine::ids::{EntryKey, QueueKey, Target};
+use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
 use crate::machine::queue::{Overflow, Queue};
 use crate::machine::state::Machine;
@@ -60,16 +62,19 @@ impl Machine {
         if to.is_physical() && self.destinations.forwards(to).is_empty() {
             return Vec::new();
         }
-        self.destinations.recipients(to).map(|destination| Demand { destination, ..*demand }).collect()
+        self.destinations
+            .recipients(to)
+            .map(|destination| Demand { destination, user: demand.user.clone(), ..*demand })
+            .collect()
     }
 
     /// Pages out messages to make room for a send. Returns the limit that still blocks the send, or `None` if
     /// the send fits.
     ///
     /// If `is_memory_claimed` is set, an older blocked send has priority for the shared memory, so this send
-    /// can use only reserved memory.
-    pub(super) fn reached_limit(&mut self, demand: &Demand, is_memory_claimed: bool) -> Option<Limit> {
-        let demand = &self.deciding_demand(demand);
+    /// can use only the reserve, the overdraft and its allowance.
+    pub(super) fn reached_limit(&mut self, whole: &Demand, is_memory_claimed: bool) -> Option<Limit> {
+        let demand = &self.deciding_demand(whole);
         let target = self.destinations.find(&demand.destination);
         if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
             return Some(limit);
@@ -81,7 +86,8 @@ impl Machine {
             self.release_prefetched();
         }
         let fits = (!is_memory_claimed && self.cache.fits(demand.size))
-            || self.fits_reserve_or_overdraft(demand, target);
+            || self.fits_reserve_or_overdraft(demand, target)
+            || self.fits_allowance(whole, target);
         (!fits).then_some(Limit::BrokerMemory)
     }
 
@@ -122,6 +128,42 @@ impl Machine {
         let limit = self.cache.limit();
         let ceiling = limit.saturating_mul(OVERDRAFT_FACTOR) - held.min(limit / 2);
         is_awaited && self.cache.used() + demand.size <= ceiling
+    }
+
+    /// Returns whether a send fits its user's allowance. `deciding` is the recipient that uses the most memory.
+    fn fits_allowance(&self, demand: &Demand, deciding: Option<Target>) -> bool {
+        let Some(user) = &demand.user else { return false };
+        let allowances = self.cache.allowances();
+        // A full destination must not take the allowance from its user's other destinations.
+        if deciding.map_or(0, |it| self.cache.used_by(it)) + demand.size > allowances.bytes_per_user() {
+            return false;
+        }
+        let (remaining, mut needed) = (allowances.remaining(user), 0);
+        for recipient in self.destinations.recipients(&demand.destination) {
+            needed += self.allowance_bytes(self.destinations.find(&recipient), demand.size);
+            if needed > remaining {
+                return false;
+            }
+        }
+        true
+    }
+
+    /// Charges an accepted message to its sender's allowance, if memory is short.
+    pub(super) fn charge_allowance(&mut self, sender: ConnectionKey, routed: &RoutedMessage) {
+        if self.cache.used() <= self.cache.shared_limit() && self.admission.memory_waiters().is_empty() {
+            return;
+        }
+        let Some(user) = self.clients.allowance_user(sender) else { return };
+        for part in std::iter::once(routed).chain(&routed.forwards) {
+            let bytes = self.allowance_bytes(Some(part.target), part.message.size());
+            self.cache.charge_allowance(&user, &part.message, bytes);
+        }
+    }
+
+    /// Returns what a message of `size` bytes takes from an allowance for one destination. Every subscription counts,
+    /// because the selectors may be evaluated only in a later step.
+    fn allowance_bytes(&self, target: Option<Target>, size: u64) -> u64 {
+        size + ENTRY_BYTES * target.map_or(1, |it| self.destinations.queue_count(it))
     }
 
     fn has_idle_consumer(&self, target: Target) -> bool {

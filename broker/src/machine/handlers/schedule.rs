@@ -308,8 +308,12 @@ impl Machine {
     /// Applies flow control to a scheduled message that is due, as for a normal send. Returns `false` if the
     /// message must wait for space. `is_last` is `true` for the schedule's final delivery.
     fn make_space_for_firing(&mut self, message: &Message, target: &Destination, is_last: bool) -> bool {
-        let demand =
-            Demand { destination: target.clone(), size: message.size() as u64, is_from_handler: false };
+        let demand = Demand {
+            destination: target.clone(),
+            size: message.size() as u64,
+            is_from_handler: false,
+            user: None,
+        };
         match self.reached_limit(&demand, false) {
             None => true,
             // Without paging, only a job's last firing frees the memory of the job.

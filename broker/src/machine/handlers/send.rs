@@ -161,6 +161,7 @@ impl Machine {
             return self.confirm(request.id, Err(no_destination()));
         };
         routed.charge = self.charge_job(request.connection, &message);
+        self.charge_allowance(request.connection, &routed);
         if let Some(key) = send.transaction.map(|id| transaction_key(request.connection, &id)) {
             let Some(transaction) = self.transactions.get_mut(&key).expected() else {
                 self.cache.release_routed(routed);
