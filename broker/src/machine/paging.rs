@@ -82,6 +82,8 @@ pub(crate) struct Pager {
     /// stay in memory, even if `index_cache_size` is smaller.
     last_page_size: usize,
     scan_waiters: BTreeMap<PageKey, BTreeSet<ScanWaiter>>,
+    /// The number of times that a consumer has been visited to release its prefetched bodies.
+    prefetch_releases: u64,
 }
 
 /// A browser or admin request that is waiting for an index page to be read from the store.
@@ -117,6 +119,14 @@ impl Pager {
         if self.is_enabled {
             self.newly_idle.push_back(at);
         }
+    }
+
+    pub(crate) fn count_prefetch_release(&mut self) {
+        self.prefetch_releases += 1;
+    }
+
+    pub(crate) fn prefetch_releases(&self) -> u64 {
+        self.prefetch_releases
     }
 
     pub(crate) fn pop_newly_idle(&mut self) -> Option<EntryKey> {

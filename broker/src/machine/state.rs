@@ -142,6 +142,14 @@ impl Machine {
         self.context.dispatch_passes()
     }
 
+    /// Returns how many times a consumer has been visited to release its prefetched bodies. Tests use this as a
+    /// measure of work.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn prefetch_releases(&self) -> u64 {
+        self.pager.prefetch_releases()
+    }
+
     /// Returns all destinations sorted by kind and name.
     #[must_use]
     pub fn destinations(&self) -> Vec<Destination> {

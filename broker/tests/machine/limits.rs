@@ -132,6 +132,28 @@ fn prefetched_message_that_exceeds_the_memory_limit_does_not_block_other_destina
 }
 
 #[test]
+fn blocked_sends_visit_a_consumer_only_after_it_has_received_a_message() {
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 200_000, ..BrokerConfig::default() });
+    let connection = harness.connect();
+    for n in 0..50 {
+        let orders = queue(&format!("orders.{n}"));
+        harness.consumer(connection, &orders, window(2));
+        harness.send(connection, non_persistent(&orders, 1));
+    }
+    let block_sends = |harness: &mut Harness| {
+        for n in 1..=5 {
+            let producer = harness.connect();
+            let send = harness.send(producer, with_size(non_persistent(&queue("videos"), n), 300_000));
+            assert_eq!(harness.outcome(send), None);
+        }
+        harness.machine.prefetch_releases()
+    };
+    assert_eq!(block_sends(&mut harness), 50);
+    harness.send(connection, non_persistent(&queue("orders.0"), 2));
+    assert_eq!(block_sends(&mut harness), 51);
+}
+
+#[test]
 fn each_stage_of_a_backed_up_pipeline_leaves_room_for_the_next() {
     let mut harness = Harness::with_config(BrokerConfig { memory_limit: 200_000, ..BrokerConfig::default() });
     let (producer, stages) = (harness.connect(), ["a", "b", "c", "d", "e"].map(queue));

@@ -110,6 +110,7 @@ impl Machine {
         }
         // While memory is full, this runs for each blocked send in each step, so it must not visit every consumer.
         for key in self.clients.take_with_new_bodies() {
+            self.pager.count_prefetch_release();
             self.release_delivered(key, u64::MAX);
         }
     }
