@@ -167,7 +167,10 @@ impl Backoff {
     /// returns `None` during a backoff delay, because several workers may report the same outage.
     fn count_failure(&self, now: Instant) -> Option<u32> {
         let is_pausing = self.attempts.lock().next_attempt_at.is_some_and(|end| now < end);
-        (!is_pausing).then(|| self.begin_attempt(now))
+        if is_pausing {
+            return None;
+        }
+        Some(self.begin_attempt(now))
     }
 
     /// Restarts the backoff delay from `now`, so that a slow connection attempt does not shorten the delay.

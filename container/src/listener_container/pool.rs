@@ -90,12 +90,18 @@ impl Pool {
 
     /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
     pub(super) fn add_missing(&mut self) -> Option<u64> {
-        (self.workers.len() < self.concurrency.lower()).then(|| self.add())
+        if self.workers.len() >= self.concurrency.lower() {
+            return None;
+        }
+        Some(self.add())
     }
 
     /// Adds a worker if none is available and the pool is below its maximum size. Returns the new worker's id.
     pub(super) fn add_if_none_available(&mut self) -> Option<u64> {
-        self.may_grow().then(|| self.add())
+        if !self.may_grow() {
+            return None;
+        }
+        Some(self.add())
     }
 
     pub(super) fn may_grow(&self) -> bool {

@@ -352,7 +352,11 @@ impl Drop for Settler {
 impl Finished {
     fn observe_reply(&mut self, error: Option<&Error>) {
         if let (Some(observation), Some(id)) = (self.reply.take(), self.input.reply_id()) {
-            observation.finish(&error.map_or_else(|| Ok(id.clone()), |error| Err(error.clone())));
+            let result = match error {
+                Some(error) => Err(error.clone()),
+                None => Ok(id.clone()),
+            };
+            observation.finish(&result);
         }
     }
 }

@@ -120,7 +120,8 @@ impl Shared {
         let failures = self.connection_failures.load(Ordering::Relaxed);
         let has_given_up =
             self.settings.options.maximum_recovery_attempts.is_some_and(|limit| failures > limit);
-        self.connector.failure().filter(|_| is_running || has_given_up)
+        let failure = self.connector.failure();
+        if is_running || has_given_up { failure } else { None }
     }
 
     pub(super) fn state(&self) -> ContainerState {

@@ -19,7 +19,10 @@ pub(super) fn start(listener: &str, settings: &ContainerSettings, deliveries: &[
     if LevelFilter::current() < LevelFilter::INFO {
         return Span::none();
     }
-    let single = deliveries.first().filter(|_| deliveries.len() == 1);
+    let single = match deliveries {
+        [only] => Some(only),
+        _ => None,
+    };
     let span = info_span!(
         target: SPAN_TARGET,
         parent: None,

@@ -459,8 +459,10 @@ impl Worker {
         } else if self.shared.listener.batch {
             // The prefetch window must hold a whole batch, because its messages are acknowledged together.
             Some(settings.prefetch.unwrap_or_else(|| self.fixed_prefetch()).max(settings.options.batch_size))
+        } else if settings.acknowledge == AckMode::Manual {
+            Some(settings.prefetch.unwrap_or(self.fixed_prefetch()))
         } else {
-            settings.prefetch.or((settings.acknowledge == AckMode::Manual).then(|| self.fixed_prefetch()))
+            settings.prefetch
         }
     }
 
