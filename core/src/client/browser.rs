@@ -93,8 +93,10 @@ impl QueueBrowser {
             drop(connection.submit(Command::GrantCredit { subscription: self.subscription, credit }));
         }
         let Dispatch { message, delivery_count, .. } = dispatch;
-        let has_expired = message.headers().is_expired(connection.clock().now());
-        (!has_expired).then(|| Arc::unwrap_or_clone(message).received(delivery_count))
+        if message.headers().is_expired(connection.clock().now()) {
+            return None;
+        }
+        Some(Arc::unwrap_or_clone(message).received(delivery_count))
     }
 }
 

@@ -265,7 +265,10 @@ impl ConnectionInner {
         if self.closed.load(Ordering::Acquire) {
             return Err(Error::closed(operation, "connection"));
         }
-        self.sink.failure().map_or(Ok(()), |error| Err(error.into()))
+        match self.sink.failure() {
+            Some(error) => Err(error.into()),
+            None => Ok(()),
+        }
     }
 
     pub(super) fn submit(&self, command: Command) -> Receipt {

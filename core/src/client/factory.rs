@@ -243,7 +243,9 @@ impl ConnectionFactory {
     /// Returns [`Error::IllegalState`] if the client id is empty, exceeds 1,024 bytes or contains a control
     /// character, or [`Error::Provider`] if the broker is unreachable or rejects the connection.
     pub async fn create_connection(&self) -> Result<Connection, Error> {
-        if let Some((id, violation)) = self.client_id().and_then(|id| Some((id, validate_name(id)?))) {
+        if let Some(id) = self.client_id()
+            && let Some(violation) = validate_name(id)
+        {
             let reason = format!("invalid client id `{}`: {violation}", sanitize(id));
             return Err(Error::IllegalState { operation: "create_connection", reason });
         }

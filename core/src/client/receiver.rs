@@ -134,7 +134,9 @@ impl Receiver {
     /// Tops up the broker's credit so that the broker can dispatch one message per pending `receive` call.
     /// Applies only to pull consumers.
     fn grant(&self, session: &SessionInner) {
-        if let Some(pull) = self.pull.as_deref().filter(|_| session.connection().sink().is_started()) {
+        if let Some(pull) = self.pull.as_deref()
+            && session.connection().sink().is_started()
+        {
             pull.lock().grant_missing(session, self.subscription);
         }
     }

@@ -279,8 +279,12 @@ impl FactoryUrl {
         if target.trim_matches('/').is_empty() {
             return Err(UrlError::NoTarget { url: address.to_owned() });
         }
-        let is_failover = scheme.eq_ignore_ascii_case(failover::SCHEME);
-        let (failover, rest) = is_failover.then(|| FailoverUrl::parse(address, query)).transpose()?.unzip();
+        let (failover, rest) = if scheme.eq_ignore_ascii_case(failover::SCHEME) {
+            let (failover, rest) = FailoverUrl::parse(address, query)?;
+            (Some(failover), Some(rest))
+        } else {
+            (None, None)
+        };
         let mut options = Options::default();
         read_options(address, rest.as_deref().unwrap_or(query), OPTIONS, &[PASSWORD], &mut options)?;
         if options.password.is_some() && options.password_source.is_some() {

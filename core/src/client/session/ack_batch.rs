@@ -62,8 +62,8 @@ impl SessionInner {
     /// Flushes the batched acks of one consumer.
     pub(in crate::client) fn flush_consumer_acks(&self, subscription: SubscriptionId) -> Vec<Receipt> {
         let state = &mut *self.state.lock();
-        let tracker = state.subscriptions.get_mut(&subscription);
-        tracker.map_or_else(Vec::new, |tracker| self.flush_with_receipts(subscription, tracker))
+        let Some(tracker) = state.subscriptions.get_mut(&subscription) else { return Vec::new() };
+        self.flush_with_receipts(subscription, tracker)
     }
 
     /// Sends any `MarkDelivered` commands and batched acks that are due. Called before a consumer waits for

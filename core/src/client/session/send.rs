@@ -137,7 +137,8 @@ impl SessionInner {
                     Ok(_) => {}
                 }
                 guard.disarm();
-                return Ok(outcome.map(|_| id)?);
+                outcome?;
+                return Ok(id);
             }
         }
         // A send can complete without suspending, so a tight send loop could otherwise starve other tasks.
@@ -200,7 +201,8 @@ impl SessionInner {
         if state.anonymous_producer.as_ref().is_some_and(|anonymous| anonymous.id() == producer) {
             state.pipeline.last_sequence = id.sequence;
         }
-        let transaction = (self.mode == AcknowledgeMode::Transacted).then(|| self.transaction(state));
+        let transaction =
+            if self.mode == AcknowledgeMode::Transacted { Some(self.transaction(state)) } else { None };
         let mut timeout = options.timeout.or(self.connection.factory().send_timeout());
         let completion = match window_size {
             Some(_) if identity.window.try_reserve(message.size()) => {
@@ -208,7 +210,10 @@ impl SessionInner {
                 Completion::Plain
             }
             Some(bytes) => Completion::OpensWindow(identity, bytes),
-            None => transaction.clone().map_or(Completion::Plain, Completion::Transacted),
+            None => match &transaction {
+                Some(transaction) => Completion::Transacted(transaction.clone()),
+                None => Completion::Plain,
+            },
         };
         if !self.connection.supports(Capability::Scheduling) && needs_scheduler(&message) {
             return Ok((

@@ -146,9 +146,12 @@ impl SessionInner {
         // Hold the session lock so that a rollback finds the delivery in either the buffer or the tracker.
         let mut state = self.state.lock();
         let SessionState { subscriptions, unsettled, pipeline, .. } = &mut *state;
-        let Some(tracker) = subscriptions.get_mut(&subscription).filter(|_| self.is_open()) else {
+        let Some(tracker) = subscriptions.get_mut(&subscription) else {
             return Err(CloseReason::Closed);
         };
+        if !self.is_open() {
+            return Err(CloseReason::Closed);
+        }
         self.replenish_credit(subscription, tracker);
         let mut expired = 0;
         let dispatch = loop {

@@ -173,13 +173,18 @@ impl Session {
             // The messages that this consumer receives join the handler's transaction.
             inner.take_turn(operation, HeldSends::Submit).await?;
         }
-        let requirements = [
-            options.selector.is_some().then_some(Capability::Selectors),
-            destination.is_wildcard().then_some(Capability::Wildcards),
-            destination.is_composite().then_some(Capability::CompositeDestinations),
-            destination.consumer_retroactive().then_some(Capability::RetroactiveConsumers),
-        ];
-        requirements.into_iter().flatten().try_for_each(|capability| self.check_supported(capability))?;
+        if options.selector.is_some() {
+            self.check_supported(Capability::Selectors)?;
+        }
+        if destination.is_wildcard() {
+            self.check_supported(Capability::Wildcards)?;
+        }
+        if destination.is_composite() {
+            self.check_supported(Capability::CompositeDestinations)?;
+        }
+        if destination.consumer_retroactive() {
+            self.check_supported(Capability::RetroactiveConsumers)?;
+        }
         let factory = inner.connection.factory();
         let is_durable = kind.is_durable();
         let mut configured = options.prefetch.or(destination.consumer_prefetch());
@@ -190,16 +195,16 @@ impl Session {
         {
             configured = Some(limit.unwrap_or(fixed));
         }
-        let adaptive = (options.adaptive_prefetch && configured.is_none() && limit != Some(0)).then(|| {
+        let adaptive = if options.adaptive_prefetch && configured.is_none() && limit != Some(0) {
             let holds_failed_messages =
                 options.redelivery.iter().chain(factory.redelivery()).find_map(|it| it.non_blocking)
                     == Some(true)
                     && self.check_supported(Capability::BrokerRedelivery).is_err();
-            AdaptivePrefetch::new(
-                if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 },
-                limit,
-            )
-        });
+            let minimum = if holds_failed_messages { MIN_LOCAL_REDELIVERY_PREFETCH } else { 1 };
+            Some(AdaptivePrefetch::new(minimum, limit))
+        } else {
+            None
+        };
         let configured = configured.or(adaptive.as_ref().map(AdaptivePrefetch::initial)).or(limit);
         let default = if is_durable { factory.durable_prefetch() } else { factory.prefetch(destination) };
         let prefetch = configured.unwrap_or(default);
@@ -340,8 +345,7 @@ impl Session {
 }
 
 pub(super) fn check_name(operation: &'static str, name: &str) -> Result<(), Error> {
-    validate_name(name).map_or(Ok(()), |violation| {
-        let reason = format!("invalid subscription name `{}`: {violation}", sanitize(name));
-        Err(Error::IllegalState { operation, reason })
-    })
+    let Some(violation) = validate_name(name) else { return Ok(()) };
+    let reason = format!("invalid subscription name `{}`: {violation}", sanitize(name));
+    Err(Error::IllegalState { operation, reason })
 }

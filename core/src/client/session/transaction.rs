@@ -124,17 +124,20 @@ impl SessionInner {
     ) -> Vec<Receipt> {
         // The session stays associated with an XA branch until `XaSession::end`, which then rolls it back.
         let is_xa = matches!(state.transaction, Some(TransactionId::Xa(_)));
-        state.rollback_only = is_xa.then(|| "a received message was released".to_owned());
-        let rollback = state.transaction.take_if(|_| !is_xa).map(|transaction| {
+        state.rollback_only = if is_xa { Some("a received message was released".to_owned()) } else { None };
+        let rollback = if !is_xa && let Some(transaction) = state.transaction.take() {
             let cause = Some(cause.clone());
-            self.connection.submit(Command::Rollback { transaction, cause })
-        });
-        let release = release.and_then(|(subscription, number, kind)| {
-            self.settle_one_locked(state, subscription, number, kind)
-        });
+            Some(self.connection.submit(Command::Rollback { transaction, cause }))
+        } else {
+            None
+        };
+        let mut released = None;
+        if let Some((subscription, number, kind)) = release {
+            released = self.settle_one_locked(state, subscription, number, kind);
+        }
         let redeliver = AckKind::Redelivered { delay: None, cause };
         let (mut receipts, _) = self.settle_ranges(state, &redeliver, None);
-        receipts.extend(release);
+        receipts.extend(released);
         receipts.extend(rollback);
         receipts
     }
