@@ -218,10 +218,13 @@ impl Machine {
             }
             // A message sent directly to the dead-letter queue has no original destination. If it is parked
             // (withheld from consumers), retry it in the same queue.
-            AdminAction::Retry => message.original_destination().or_else(|| {
-                let is_parked = self.destinations.entry(at).is_some_and(Entry::is_parked);
-                message.headers().destination.clone().filter(|_| is_parked)
-            }),
+            AdminAction::Retry => match message.original_destination() {
+                Some(original) => Some(original),
+                None if self.destinations.entry(at).is_some_and(Entry::is_parked) => {
+                    message.headers().destination.clone()
+                }
+                None => None,
+            },
             AdminAction::Move(to) | AdminAction::Copy(to) => Some(to.clone()),
         };
         let destination = destination.filter(|to| !internal::is_internal(to));
@@ -260,7 +263,9 @@ impl Machine {
             // The target destination does not store the message, so enqueue it there before removing the
             // original from the store.
             self.complete_admin_transfer(request, routed, source);
-            removal.into_iter().for_each(|removal| self.writes.record(removal));
+            if let Some(removal) = removal {
+                self.writes.record(removal);
+            }
         }
     }
 

@@ -34,7 +34,9 @@ impl Machine {
         session: SessionId,
         destination: Option<Destination>,
     ) {
-        if let Some((destination, id)) = destination.zip(self.clients.connection_id(key.0).ok()) {
+        if let Ok(id) = self.clients.connection_id(key.0)
+            && let Some(destination) = destination
+        {
             self.advisories.open(EndpointKey::Producer(key), Endpoint::new(id.clone(), session, destination));
         }
     }
@@ -47,7 +49,11 @@ impl Machine {
         let endpoint = Endpoint {
             client_id: self.clients.client_id(connection).cloned(),
             selector: subscribe.selector.clone(),
-            subscription_name: subscribe.kind.name().filter(|_| subscribe.kind.is_durable()).cloned(),
+            subscription_name: if subscribe.kind.is_durable() {
+                subscribe.kind.name().cloned()
+            } else {
+                None
+            },
             priority: subscribe.priority,
             ..Endpoint::new(id.clone(), subscribe.session, subscribe.destination.clone())
         };
@@ -66,7 +72,9 @@ impl Machine {
             self.connections().into_iter().filter_map(|it| connection_notice(it, true)).collect();
         existing.extend(self.destinations.list().iter().filter_map(|it| Notice::destination(it, true)));
         existing.extend(self.advisories.existing_endpoints());
-        existing.iter().for_each(|notice| self.enqueue_notice(notice, Some(key)));
+        for notice in &existing {
+            self.enqueue_notice(notice, Some(key));
+        }
         self.schedule_slow_consumer_check();
     }
 
@@ -86,8 +94,10 @@ impl Machine {
         self.advisories.publish(|| {
             let entry = self.destinations.entry(at)?;
             let message_id = entry.body().and_then(|it| it.headers().jms_message_id());
-            let subject =
-                &Some(self.destinations.queue(at.queue)?.source_of(entry)).filter(|it| !is_internal(it))?;
+            let subject = &self.destinations.queue(at.queue)?.source_of(entry);
+            if is_internal(subject) {
+                return None;
+            }
             let destination = subject.clone();
             if is_expired {
                 Notice::new(AdvisoryTopic::Expired, subject, Advisory::Expired { destination, message_id })
@@ -129,8 +139,12 @@ impl Machine {
     /// Enqueues the pending advisories. Returns whether there were any.
     pub(super) fn flush_advisories(&mut self) -> bool {
         while let Some((destination, exists)) = self.destinations.pop_change() {
-            self.advisories
-                .publish(|| Notice::destination(&destination, exists).filter(|_| !is_internal(&destination)));
+            self.advisories.publish(|| {
+                if is_internal(&destination) {
+                    return None;
+                }
+                Notice::destination(&destination, exists)
+            });
         }
         let mut has_published = false;
         while let Some(notice) = self.advisories.pop_pending() {

@@ -58,7 +58,9 @@ impl Machine {
             match step {
                 BrowseStep::Deliver(dispatch) => self.clients.push_delivery(key.0, dispatch),
                 BrowseStep::Load(loads) => {
-                    loads.into_iter().for_each(|(id, at)| self.pager.load_for_browser(id, at, key));
+                    for (id, at) in loads {
+                        self.pager.load_for_browser(id, at, key);
+                    }
                 }
                 BrowseStep::Skip if skips == 0 => return self.timers.postpone(Timer::ResumeBrowse(key)),
                 BrowseStep::Skip => skips -= 1,

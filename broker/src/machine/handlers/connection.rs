@@ -22,7 +22,9 @@ impl Machine {
         if self.clients.has_producer(key) {
             return Err(already_exists("producer", key.1));
         }
-        destination.into_iter().try_for_each(check_sendable)?;
+        if let Some(destination) = destination {
+            check_sendable(destination)?;
+        }
         self.destinations.temporaries().check_exists(destination)?;
         let bytes = destination.map_or(0, footprint::of_destination);
         let charge = self.clients.charge(key.0, Resource::Sessions, bytes)?;

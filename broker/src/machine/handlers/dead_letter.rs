@@ -101,7 +101,9 @@ impl Machine {
             None
         };
         let message = Arc::new(message);
-        self.context.effects().dead_letters.extend(failure.map(|_| Arc::clone(&message)));
+        if failure.is_some() {
+            self.context.effects().dead_letters.push(Arc::clone(&message));
+        }
         let routed = self.route(message, target, NO_CONNECTION);
         self.store_dead_letter(routed, source);
     }

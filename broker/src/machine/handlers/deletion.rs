@@ -67,8 +67,10 @@ impl Machine {
                     .and_then(|name| self.durables.get(name))
                     .is_some_and(|it| !it.is_stored)
         };
-        (self.destinations.incoming(target) > 0 || queues().any(is_busy))
-            .then_some("a transaction or an unconfirmed write refers to it; retry the deletion later")
+        if self.destinations.incoming(target) > 0 || queues().any(is_busy) {
+            return Some("a transaction or an unconfirmed write refers to it; retry the deletion later");
+        }
+        None
     }
 
     fn remove_destination(&mut self, destination: &Destination) {
@@ -84,7 +86,9 @@ impl Machine {
             Some(topic) => {
                 let names: Vec<_> =
                     self.destinations.queues_of(topic).filter_map(Queue::durable_name).cloned().collect();
-                names.into_iter().for_each(|name| self.remove_subscription(name));
+                for name in names {
+                    self.remove_subscription(name);
+                }
             }
             None => {}
         }
@@ -125,7 +129,9 @@ impl Machine {
             .take(MAX_CHANGES)
             .cloned()
             .collect();
-        idle.iter().for_each(|destination| self.remove_destination(destination));
+        for destination in &idle {
+            self.remove_destination(destination);
+        }
         if self.clean_up_subscriptions().max(idle.len()) == MAX_CHANGES {
             self.timers.insert(now.saturating_add(MIN_INTERVAL), Timer::Cleanup);
         } else {

@@ -183,8 +183,10 @@ impl Machine {
     /// Does nothing if the message is already flagged as redelivered. That flag may not be on disk yet, so
     /// recovery may need the bit to restore it.
     pub(super) fn unmark(&mut self, consumer: ConsumerKey, at: EntryKey) {
-        let entry = self.destinations.queue(at.queue).and_then(|queue| queue.stored_entry(at.position));
-        if let Some(entry) = entry.filter(|entry| entry.delivery_count() == 1) {
+        if let Some(queue) = self.destinations.queue(at.queue)
+            && let Some(entry) = queue.stored_entry(at.position)
+            && entry.delivery_count() == 1
+        {
             self.marks.set(entry.message().id(), false);
             self.marks.hold(consumer);
         }
@@ -206,8 +208,9 @@ impl Machine {
     fn report_slow_consumers(&mut self, queue: QueueKey) {
         let Some(queue) = self.destinations.queue_mut(queue).expected() else { return };
         for key in queue.dispatcher_mut().take_stalled() {
-            let consumer = self.clients.consumer_mut(key).expected();
-            if let Some(event) = consumer.and_then(|it| it.report_if_slow(queue, self.context.now())) {
+            if let Some(consumer) = self.clients.consumer_mut(key).expected()
+                && let Some(event) = consumer.report_if_slow(queue, self.context.now())
+            {
                 self.context.effects().slow_consumers.push((key.0, event));
             }
         }
@@ -233,7 +236,9 @@ impl Machine {
         };
         for (key, requests) in self.clients.take_dispatched(queue, is_filling, self.context.now()) {
             self.sync_dispatcher(key);
-            requests.into_iter().for_each(|request| self.confirm(request, Ok(Confirmation::Done)));
+            for request in requests {
+                self.confirm(request, Ok(Confirmation::Done));
+            }
         }
     }
 }

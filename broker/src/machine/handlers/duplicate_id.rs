@@ -45,10 +45,8 @@ impl Machine {
             _ => self.confirm(request.id, Ok(Confirmation::Done)),
         }
         self.report_discard(&key.scope.destination, DiscardReason::Duplicate);
-        if let Some(count) = self
-            .destinations
-            .find(&key.scope.destination)
-            .and_then(|to| self.destinations.duplicate_count(to))
+        if let Some(target) = self.destinations.find(&key.scope.destination)
+            && let Some(count) = self.destinations.duplicate_count(target)
         {
             *count += 1;
         }
@@ -64,17 +62,30 @@ impl Machine {
         let transaction = send.transaction.as_ref().map(|id| transaction_key(request.connection, id));
         let (message_id, now, mark) = (send_id(&send.message), self.context.now(), self.writes.mark());
         self.accept_send(request, send);
-        let record = self.writes.append_since(mark).map(|(operations, waiters)| {
+        let mut record = None;
+        if let Some((operations, waiters)) = self.writes.append_since(mark) {
             let stored = self.cache.next_id();
-            let enclosing =
-                transaction.as_ref().and_then(|key| Some(self.transactions.get_mut(key)?.enlist_store()));
+            let enclosing = if let Some(transaction) = &transaction
+                && let Some(open) = self.transactions.get_mut(transaction)
+            {
+                Some(open.enlist_store())
+            } else {
+                None
+            };
             operations.extend(key.to_record(stored, now, enclosing));
-            waiters.continuations.extend(transaction.is_none().then(|| OnStored::DuplicateId(key.clone())));
-            stored
-        });
-        match transaction.map(Claim::Transaction).or(record.and(message_id).map(Claim::Write)) {
-            Some(claim) => self.duplicate_ids.claim(key, claim, record),
-            None => self.remember_duplicate_id(key, now, None),
+            if transaction.is_none() {
+                waiters.continuations.push(OnStored::DuplicateId(key.clone()));
+            }
+            record = Some(stored);
+        }
+        if let Some(transaction) = transaction {
+            self.duplicate_ids.claim(key, Claim::Transaction(transaction), record);
+        } else if record.is_some()
+            && let Some(id) = message_id
+        {
+            self.duplicate_ids.claim(key, Claim::Write(id), record);
+        } else {
+            self.remember_duplicate_id(key, now, None);
         }
     }
 

@@ -23,7 +23,10 @@ impl Machine {
         {
             return Some(Resource::Store);
         }
-        self.must_wait_for_memory(request, send).then_some(Resource::Memory)
+        if self.must_wait_for_memory(request, send) {
+            return Some(Resource::Memory);
+        }
+        None
     }
 
     pub(super) fn is_store_full_for(&self, sender: ConnectionKey, message: &Message) -> bool {
@@ -78,8 +81,8 @@ impl Machine {
             return self.reject_full(&blocked, resource);
         }
         self.timers.insert(request.deadline, Timer::SendTimeout(request.number));
-        if let Some(transaction) =
-            blocked.transaction().and_then(|it| self.transactions.get_mut(&it).expected())
+        if let Some(key) = blocked.transaction()
+            && let Some(transaction) = self.transactions.get_mut(&key).expected()
         {
             transaction.add_blocked_send(request.number);
         }
@@ -184,8 +187,8 @@ impl Machine {
     /// Fails a blocked send, either because the send timed out or because its destination is configured to
     /// reject sends when full.
     pub(super) fn fail_blocked_send(&mut self, number: u64) {
-        let resource =
-            self.admission.memory_waiters().get(number).map_or(Resource::Store, |_| Resource::Memory);
+        let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
+        let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);

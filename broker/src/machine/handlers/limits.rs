@@ -350,8 +350,10 @@ impl Machine {
                 let topic = queue.destination().clone();
                 return self.close_slow_subscriber(key, &topic, &reason(self));
             }
-            let head = queue.backlog().first_ready().filter(|_| !self.destinations.is_being_replaced(key));
-            let Some(position) = head else { return };
+            let Some(position) = queue.backlog().first_ready() else { return };
+            if self.destinations.is_being_replaced(key) {
+                return;
+            }
             if queue.backlog().get(position).is_none() {
                 // The queue is trimmed again when the page has been scanned.
                 return self.scan_page(key.at(position), None);
@@ -368,7 +370,9 @@ impl Machine {
             format!("dropping the oldest messages: {}", reason(it))
         });
         self.discard(at, DiscardReason::Evicted);
-        self.destinations.queue_mut(key).into_iter().for_each(Queue::count_eviction);
+        if let Some(queue) = self.destinations.queue_mut(key) {
+            queue.count_eviction();
+        }
         self.schedule_queue(key);
         self.admission.recheck();
     }
@@ -447,9 +451,14 @@ impl Machine {
     /// Emits a flow control warning about `destination`. The warning also names the slowest consumer of
     /// `cause`, the destination whose backlog caused the problem.
     pub(super) fn warn(&mut self, destination: Destination, cause: Option<Target>, text: String) {
-        let cause = cause.filter(|target| self.destinations.name(*target).is_some());
-        let queue = cause.and_then(|target| self.destinations.longest_queue(target));
-        let consumer = queue.map_or_else(|| "none".to_owned(), |queue| self.describe_slowest_consumer(queue));
+        let consumer = if let Some(target) = cause
+            && self.destinations.name(target).is_some()
+            && let Some(queue) = self.destinations.longest_queue(target)
+        {
+            self.describe_slowest_consumer(queue)
+        } else {
+            "none".to_owned()
+        };
         self.context.effects().flow_warnings.push(FlowWarning { destination, consumer, text });
     }
 

@@ -72,8 +72,12 @@ impl Machine {
         let Some(queue) = self.destinations.queue_mut(at.queue).expected() else { return };
         let Some(start) = queue.backlog().pages().key_of(at.position).expected() else { return };
         let page = PageKey(at.queue.at(start));
-        self.context.effects().scan.extend(queue.begin_scan(start).map(|range| (page, range)));
-        waiter.into_iter().for_each(|waiter| self.pager.await_scan(page, waiter));
+        if let Some(range) = queue.begin_scan(start) {
+            self.context.effects().scan.push((page, range));
+        }
+        if let Some(waiter) = waiter {
+            self.pager.await_scan(page, waiter);
+        }
     }
 
     pub(super) fn on_scanned(&mut self, page: PageKey, result: Result<Vec<RecoveredMessage>, StoreError>) {

@@ -238,7 +238,9 @@ impl Machine {
                 self.quarantine(at, id, error);
             }
         }
-        due_browsers.into_iter().for_each(|key| self.poll_browser(key));
+        for key in due_browsers {
+            self.poll_browser(key);
+        }
     }
 
     /// Finishes paging in a message that its queue requested. `body` is `None` if the read failed.

@@ -215,8 +215,14 @@ impl Machine {
     ) -> Result<Option<Charge>, ProviderError> {
         let Some(account) = self.clients.account(connection) else { return Ok(None) };
         let amount = weight(footprint::of_durable(name, &subscribe.destination, subscribe.selector.as_ref()));
-        let replaced = self.durables.get(name).and_then(|it| self.destinations.queue(it.queue));
-        let freed = replaced.and_then(|queue| queue.usage().charge()).map_or(0, Charge::amount);
+        let freed = if let Some(replaced) = self.durables.get(name)
+            && let Some(queue) = self.destinations.queue(replaced.queue)
+            && let Some(charge) = queue.usage().charge()
+        {
+            charge.amount()
+        } else {
+            0
+        };
         if amount > freed {
             account.check(Resource::DurableSubscriptions, amount - freed)?;
         }

@@ -85,9 +85,12 @@ impl Machine {
             for to in self.destinations.forwards(&member) {
                 if to.is_topic() {
                     // A wildcard subscriber needs to know the topic to which the message was published.
-                    targets.extend(self.destinations.find(&to).expected().map(|it| (it, member.clone())));
-                } else if !skips_queues {
-                    targets.extend(self.destinations.find_or_create(&to).expected().map(|it| (it, to)));
+                    if let Some(topic) = self.destinations.find(&to).expected() {
+                        targets.push((topic, member.clone()));
+                    }
+                } else if !skips_queues && let Some(queue) = self.destinations.find_or_create(&to).expected()
+                {
+                    targets.push((queue, to));
                 }
             }
         }
@@ -142,7 +145,10 @@ impl Machine {
 
     /// Enqueues the retained messages for a new subscription, if its consumer is retroactive.
     pub(super) fn replay_retained(&mut self, key: QueueKey, subscribe: &Subscribe) {
-        let Some(queue) = self.destinations.queue(key).filter(|_| subscribe.is_retroactive) else { return };
+        let Some(queue) = self.destinations.queue(key) else { return };
+        if !subscribe.is_retroactive {
+            return;
+        }
         let (target, is_persistent) = (queue.target(), queue.is_persistent());
         for mut message in self.retained.matching(&subscribe.destination) {
             let is_selected = subscribe.selector.as_ref().is_none_or(|it| it.matches_delivery(&message, 1));

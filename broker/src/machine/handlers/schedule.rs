@@ -258,7 +258,7 @@ impl Machine {
             (entry.message().id(), entry.job_time(), entry.firings(), self.context.now());
         let (schedule, count) =
             (Schedule::of(job).ok().flatten().unwrap_or_default(), job::deliveries(job, firings) + 1);
-        let next = self.scheduler.calendar().next(&schedule, count, due, now);
+        let mut next = self.scheduler.calendar().next(&schedule, count, due, now);
         let message = job::delivery(job, target, &schedule, count, now);
         let cron_cost = if schedule.cron.is_some() { CRON_COST } else { 0 };
         self.context.budget().charge(2 * COPY_COST + cron_cost + message.header_size() as u64);
@@ -276,8 +276,8 @@ impl Machine {
         let routed = self.route_send(Arc::new(message), NO_CONNECTION);
         if routed.is_none() {
             self.report_discard(target, DiscardReason::TemporaryDeleted);
+            next = None;
         }
-        let next = next.filter(|_| routed.is_some());
         // A full store accepts a move, but not a copy.
         let reason = if next.is_some() { EnqueueReason::Copied } else { EnqueueReason::MovedIn };
         // It is too late to cancel the last firing, so its job is in flight.
@@ -293,7 +293,9 @@ impl Machine {
                 StoreOperation::Remove { stored, reason: RemoveReason::MovedOut, transaction: None };
             (EntryState::InFlight, removal)
         };
-        self.destinations.backlog_mut(at.queue).into_iter().for_each(|it| it.set_state(at.position, state));
+        if let Some(backlog) = self.destinations.backlog_mut(at.queue) {
+            backlog.set_state(at.position, state);
+        }
         let append =
             routed.as_ref().and_then(|routed| self.destinations.append_operation(routed, reason, || None));
         let operations = std::iter::once(update).chain(append).collect();
@@ -333,7 +335,9 @@ impl Machine {
         let Firing { job: at, routed, next, newest_subscription, .. } = firing;
         self.schedule_queue(at.queue);
         if !is_stored {
-            routed.into_iter().for_each(|routed| self.cache.release_routed(routed));
+            if let Some(routed) = routed {
+                self.cache.release_routed(routed);
+            }
             return self.postpone_job(at, self.context.now().saturating_add(RETRY_DELAY), 0);
         }
         if let Some(next) = next {

@@ -3,13 +3,16 @@
 //! Non-persistent messages are enqueued immediately. Persistent messages are enqueued once they are stored.
 //! Transacted messages are enqueued on commit.
 //!
+//! A non-transacted send normally passes through `send`, `accept_original` (in `duplicate_id`), `accept_send`,
+//! `on_send_stored` if the message is stored, `enqueue_routed` and `enqueue`.
+//!
 //! A topic message is matched against durable subscriptions when it is sent, and against non-durable
 //! subscriptions when it is enqueued.
 
 use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
-use corriere_core::{DiscardReason, Message};
+use corriere_core::{DiscardReason, Message, MessageId};
 
 use super::routing::check_sendable;
 use super::transaction::rolled_back;
@@ -19,7 +22,7 @@ use crate::machine::budget::MESSAGE_COST;
 use crate::machine::cache::{MessageRef, RoutedMessage, SpillState};
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::{Expected, invalid_destination, not_found};
-use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, transaction_key};
+use crate::machine::ids::{ConnectionKey, QueueKey, RequestId, Target, TransactionKey, transaction_key};
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
@@ -33,14 +36,16 @@ impl Machine {
         request: RequestId,
         mut send: SendMessage,
     ) -> Result<(), ProviderError> {
-        self.validate_send(connection, &send).inspect_err(|error| {
-            self.fail_active_transaction(connection, send.transaction.as_ref(), error);
-        })?;
+        if let Err(error) = self.validate_send(connection, &send) {
+            self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
+            return Err(error);
+        }
         // A missing temporary destination rejects the send but does not fail its transaction.
         self.destinations.temporaries().check_exists(send.message.headers().destination.as_ref())?;
-        self.prepare_send(connection, &mut send.message).inspect_err(|error| {
-            self.fail_active_transaction(connection, send.transaction.as_ref(), error);
-        })?;
+        if let Err(error) = self.prepare_send(connection, &mut send.message) {
+            self.fail_active_transaction(connection, send.transaction.as_ref(), &error);
+            return Err(error);
+        }
         let request = self.admission.register(connection, request, &send, self.context.now());
         // A resent message needs no quota, because its original has been charged.
         if self.handle_duplicate(request, &send) {
@@ -50,10 +55,11 @@ impl Machine {
             self.reject_send(request, &send, &error);
             return Ok(());
         }
-        match self.missing_resource(&request, &send) {
-            Some(resource) => self.block_send(request, send, resource),
-            None => self.accept_original(request, send),
+        if let Some(resource) = self.missing_resource(&request, &send) {
+            self.block_send(request, send, resource);
+            return Ok(());
         }
+        self.accept_original(request, send);
         Ok(())
     }
 
@@ -90,12 +96,11 @@ impl Machine {
     /// Returns whether a message from `sender` would be written to the store.
     pub(super) fn needs_store(&self, sender: ConnectionKey, message: &Message) -> bool {
         let headers = message.headers();
-        let destination =
-            headers.destination.as_ref().filter(|to| headers.is_persistent() && !to.is_temporary());
-        destination.is_some_and(|to| {
-            !to.is_topic()
-                || self.destinations.recipients(to).any(|to| self.stores_copy(sender, &to, message))
-        })
+        let Some(to) = &headers.destination else { return false };
+        if !headers.is_persistent() || to.is_temporary() {
+            return false;
+        }
+        !to.is_topic() || self.destinations.recipients(to).any(|to| self.stores_copy(sender, &to, message))
     }
 
     /// If `message` has the same id as an earlier send, returns the state of that original send. Only
@@ -156,39 +161,55 @@ impl Machine {
     /// non-transacted message is persisted if necessary and then enqueued.
     pub(super) fn accept_send(&mut self, request: SendRequest, send: SendMessage) {
         let (message, used_before) = (send.message, self.cache.used());
-        let routed = self.route_send(Arc::clone(&message), request.connection);
-        let Some((mut routed, id)) = routed.zip(message.headers().message_id.as_ref()).expected() else {
+        let routed = self.route_send(Arc::clone(&message), request.connection).expected();
+        let id = message.headers().message_id.as_ref().expected();
+        let (Some(mut routed), Some(id)) = (routed, id) else {
             return self.confirm(request.id, Err(no_destination()));
         };
         routed.charge = self.charge_job(request.connection, &message);
         self.charge_allowance(request.connection, &routed);
-        if let Some(key) = send.transaction.map(|id| transaction_key(request.connection, &id)) {
-            let Some(transaction) = self.transactions.get_mut(&key).expected() else {
-                self.cache.release_routed(routed);
-                return self.confirm(request.id, Err(not_found("transaction", key.1)));
-            };
-            let enlist = || Some(transaction.enlist_store());
-            if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist) {
-                self.writes.record(append);
-            }
-            // Each destination's copy is paged out separately.
-            let parts = routed.split().map(|routed| {
-                if self.destinations.stored_copies(&routed).next().is_none() {
-                    return (routed, None);
-                }
-                let stored = routed.message.id();
-                self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
-                (routed, Some(qualify(sender(&message), id)))
-            });
-            self.transactions.add_send(&key, self.cache.used() - used_before, parts);
-        } else {
-            if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
-                self.dedup.begin_storing(qualify(sender(&message), id));
-                self.writes.record(append);
-                return self.writes.on_complete(OnStored::Send { routed, message, request });
-            }
-            self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
+        if let Some(transaction) = &send.transaction {
+            let key = transaction_key(request.connection, transaction);
+            return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
         }
+        if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, || None) {
+            self.dedup.begin_storing(qualify(sender(&message), id));
+            self.writes.record(append);
+            return self.writes.on_complete(OnStored::Send { routed, message, request });
+        }
+        self.enqueue_routed(routed, EnqueueReason::Sent, Some(request.connection));
+        self.confirm(request.id, Ok(Confirmation::Done));
+    }
+
+    /// Adds a routed message to the transaction `key`. `used_before` is the cache's memory usage before the
+    /// message was routed.
+    fn accept_transacted_send(
+        &mut self,
+        request: SendRequest,
+        key: &TransactionKey,
+        routed: RoutedMessage,
+        message: &Message,
+        id: &MessageId,
+        used_before: u64,
+    ) {
+        let Some(transaction) = self.transactions.get_mut(key).expected() else {
+            self.cache.release_routed(routed);
+            return self.confirm(request.id, Err(not_found("transaction", &key.1)));
+        };
+        let enlist = || Some(transaction.enlist_store());
+        if let Some(append) = self.destinations.append_operation(&routed, EnqueueReason::Sent, enlist) {
+            self.writes.record(append);
+        }
+        // Each destination's copy is paged out separately.
+        let parts = routed.split().map(|routed| {
+            if self.destinations.stored_copies(&routed).next().is_none() {
+                return (routed, None);
+            }
+            let stored = routed.message.id();
+            self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
+            (routed, Some(qualify(sender(message), id)))
+        });
+        self.transactions.add_send(key, self.cache.used() - used_before, parts);
         self.confirm(request.id, Ok(Confirmation::Done));
     }
 
@@ -255,7 +276,9 @@ impl Machine {
                 Err(ProviderError::Store { reason: error.to_string() })
             }
         };
-        resends.into_iter().for_each(|resend| self.confirm(resend.id, result.clone()));
+        for resend in resends {
+            self.confirm(resend.id, result.clone());
+        }
         self.confirm(request.id, result);
     }
 

@@ -403,8 +403,9 @@ impl Machine {
                 }
             }
         }
+        let error = if is_tolerated { None } else { error };
         if let Some(request) = waiters.request
-            && let Some(result) = self.writes.count_down(request, error.filter(|_| !is_tolerated))
+            && let Some(result) = self.writes.count_down(request, error)
         {
             self.confirm(request, result.map(|()| Confirmation::Done));
         }

@@ -52,7 +52,9 @@ impl Machine {
             None => self.destinations.bind_consumer(key, destination),
         };
         self.clients.add_consumer(Consumer::new(key, subscribe, charge))?;
-        queues.into_iter().for_each(|queue| self.attach(key, queue));
+        for queue in queues {
+            self.attach(key, queue);
+        }
         if !subscribe.kind.is_durable() {
             if self.bind_new_queues() {
                 self.writes.on_complete(OnStored::ConsumerOpened { consumer: key, request });
@@ -203,8 +205,10 @@ impl Machine {
         // The subscription may have been deleted during the write.
         let name = self.destinations.queue(queue).and_then(Queue::durable_name).cloned();
         let Some(error) = error else {
-            for replaced in name.map(|name| self.durables.mark_stored(&name, queue)).unwrap_or_default() {
-                self.delete_queue(replaced, DiscardReason::SubscriptionReplaced);
+            if let Some(name) = name {
+                for replaced in self.durables.mark_stored(&name, queue) {
+                    self.delete_queue(replaced, DiscardReason::SubscriptionReplaced);
+                }
             }
             return self.clients.confirm_after_dispatch(consumer, request);
         };
@@ -261,8 +265,11 @@ impl Machine {
     /// Fails if the durable subscription has unacknowledged messages. The subscription must not be deleted in
     /// that state, because a session or transaction could still return those messages to it.
     fn check_settled(&self, name: &SubscriptionName) -> Result<(), ProviderError> {
-        let queue = self.durables.get(name).and_then(|it| self.destinations.queue(it.queue).expected());
-        let Some(queue) = queue.filter(|queue| queue.stats().in_flight > 0) else { return Ok(()) };
+        let Some(durable) = self.durables.get(name) else { return Ok(()) };
+        let Some(queue) = self.destinations.queue(durable.queue).expected() else { return Ok(()) };
+        if queue.stats().in_flight == 0 {
+            return Ok(());
+        }
         let holder = match queue.dispatcher().consumers().next() {
             Some((connection, _)) => self.clients.describe(connection),
             None => "a prepared transaction".to_owned(),

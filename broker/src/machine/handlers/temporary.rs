@@ -69,7 +69,9 @@ impl Machine {
     pub(super) fn remove_temporary(&mut self, owner: ConnectionKey, destination: &Destination) {
         for queue in self.destinations.remove_temporary(destination) {
             self.delete_queue(queue, DiscardReason::TemporaryDeleted);
-            self.clients.browsers_of(owner, queue).into_iter().for_each(|key| self.poll_browser(key));
+            for key in self.clients.browsers_of(owner, queue) {
+                self.poll_browser(key);
+            }
         }
         self.context.effects().notifications.extend(self.destinations.temporaries().notify(destination));
         for number in self.admission.blocked_to(destination) {

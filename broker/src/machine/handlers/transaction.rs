@@ -256,7 +256,9 @@ impl Machine {
         let cause = cause.cloned().unwrap_or_else(|| Cause::failure("the transaction was rolled back"));
         // Sort so that messages reach the dead-letter queue in their original order.
         work.acks.sort_by_key(|ack| ack.at);
-        work.acks.into_iter().for_each(|ack| self.undo_ack(ack, &cause));
+        for ack in work.acks {
+            self.undo_ack(ack, &cause);
+        }
     }
 
     /// Undoes a transacted acknowledgement during rollback. If the consumer is still open, the message
