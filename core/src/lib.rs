@@ -22,6 +22,8 @@ pub mod xa;
 
 // Utilities for the other Corriere crates. Not public API.
 #[doc(hidden)]
+pub mod attempts;
+#[doc(hidden)]
 pub mod nearest;
 #[doc(hidden)]
 pub mod panic;

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::attempts::Attempts;
 use corriere_core::provider::{Ack, AckKind, Cause, CauseKind, Command, Credit, Dispatch, Subscribe};
 use corriere_core::{Message, RedeliveryPolicy, SessionId, SubscriptionId};
 use lapin::BasicProperties;
@@ -27,17 +28,14 @@ pub(super) struct Entry {
     pub(super) tag: Tag,
     pub(super) message: Arc<Message>,
     pub(super) properties: Box<BasicProperties>,
-    /// The number of failed attempts, including the times that RabbitMQ requeued the message.
-    pub(super) failures: u32,
-    /// Whether the message is flagged as redelivered even if `failures` is 0.
-    is_redelivered: bool,
-    has_failed_conversion: bool,
+    /// The failed attempts, including the times that RabbitMQ requeued the message.
+    pub(super) attempts: Attempts,
 }
 
 impl Entry {
     pub(super) fn new(tag: Tag, message: Message, properties: BasicProperties, failures: u32) -> Self {
         let (message, properties) = (Arc::new(message), Box::new(properties));
-        Self { tag, message, properties, failures, is_redelivered: false, has_failed_conversion: false }
+        Self { tag, message, properties, attempts: Attempts::new(failures) }
     }
 }
 
@@ -162,8 +160,8 @@ impl Dispatcher {
                     consumer.recall(&mut self.ready);
                     consumer.is_open = false;
                     for mut entry in std::mem::take(&mut consumer.delivered).into_values() {
-                        entry.failures = entry.failures.saturating_add(1);
-                        if consumer.policy.is_exhausted(entry.failures) {
+                        entry.attempts.count_failure();
+                        if consumer.policy.is_exhausted(entry.attempts.failures()) {
                             self.dead_letters.push((
                                 entry,
                                 Cause::failure("the session closed without acknowledging the message"),
@@ -197,9 +195,10 @@ impl Dispatcher {
                 self.acks.extend(entries.map(|entry| entry.tag));
             }
             AckKind::Poison { cause } => {
-                self.dead_letters.extend(entries.map(|entry| {
-                    (Entry { failures: entry.failures.saturating_add(1), ..entry }, cause.clone())
-                }));
+                for mut entry in entries {
+                    entry.attempts.count_failure();
+                    self.dead_letters.push((entry, cause.clone()));
+                }
             }
             AckKind::Undeliverable { reason } => {
                 self.dead_letters.extend(entries.map(|entry| (entry, Cause::failure(Arc::clone(reason)))));
@@ -237,11 +236,10 @@ impl Dispatcher {
                 break;
             };
             let entry = next.remove();
-            if consumer.policy.is_exhausted(entry.failures.saturating_sub(REQUEUE_MARGIN)) {
-                let cause = format!(
-                    "RabbitMQ requeued the message {} times; it may crash its consumers",
-                    entry.failures
-                );
+            let failures = entry.attempts.failures();
+            if consumer.policy.is_exhausted(failures.saturating_sub(REQUEUE_MARGIN)) {
+                let cause =
+                    format!("RabbitMQ requeued the message {failures} times; it may crash its consumers");
                 self.dead_letters.push((entry, Cause::failure(cause)));
                 continue;
             }
@@ -252,7 +250,7 @@ impl Dispatcher {
                 number: consumer.last_number,
                 epoch: consumer.epoch,
                 message: Arc::clone(&entry.message),
-                delivery_count: entry.failures.max(entry.is_redelivered.into()).saturating_add(1),
+                delivery_count: entry.attempts.delivery_count(),
             });
             consumer.prefetched.push_back((consumer.last_number, entry));
         }
@@ -304,19 +302,12 @@ impl Dispatcher {
 
 /// Records a failed attempt. Returns the policy's redelivery delay, or `None` if no attempts are left.
 fn record_failure(entry: &mut Entry, kind: CauseKind, policy: &RedeliveryPolicy) -> Option<Duration> {
-    match kind {
-        CauseKind::Conversion if !entry.has_failed_conversion && entry.failures == 0 => {
-            entry.has_failed_conversion = true;
-            Some(Duration::ZERO)
-        }
-        CauseKind::Resource | CauseKind::Overtaken => {
-            entry.is_redelivered = true;
-            Some(policy.initial_delay)
-        }
-        CauseKind::Conversion | CauseKind::Failure => {
-            entry.failures = entry.failures.saturating_add(1);
-            (!policy.is_exhausted(entry.failures))
-                .then(|| policy.delay_with_jitter(entry.failures, entry.tag.arrival))
-        }
-    }
+    let (kind, delay) = match kind {
+        // RabbitMQ does not record that a conversion has failed, so any earlier failure may have been one.
+        CauseKind::Conversion if entry.attempts.failures() > 0 => (CauseKind::Failure, None),
+        CauseKind::Conversion | CauseKind::Failure => (kind, None),
+        // This provider flags the message as redelivered in both cases, and applies no jitter.
+        CauseKind::Resource | CauseKind::Overtaken => (CauseKind::Overtaken, Some(policy.initial_delay)),
+    };
+    entry.attempts.record_failure(kind, delay, policy, entry.tag.arrival).delay()
 }

@@ -331,8 +331,9 @@ impl Task {
 /// tag once RabbitMQ has confirmed the copy. Returns `None` if the connection closes first, in which case
 /// RabbitMQ requeues the original.
 async fn dead_letter(context: Arc<Context>, publisher: Publisher, entry: Entry, cause: Cause) -> Option<Tag> {
+    let failures = entry.attempts.failures();
     loop {
-        let result = match message::dead_letter(&entry.message, &entry.properties, &cause, entry.failures) {
+        let result = match message::dead_letter(&entry.message, &entry.properties, &cause, failures) {
             Ok(letter) => {
                 let (sender, result) = oneshot::channel();
                 publisher.publish(Batch { messages: vec![letter], ..Batch::default() }, |result| {

@@ -4,7 +4,8 @@ use std::hash::{DefaultHasher, Hash, Hasher};
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{Cause, CauseKind};
+use corriere_core::attempts::{Attempts, FailureOutcome};
+use corriere_core::provider::Cause;
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
@@ -17,10 +18,7 @@ const FAR_FUTURE: Duration = Duration::from_secs(30 * 365 * 24 * 60 * 60);
 pub(super) struct UnackedMessage {
     pub(super) id: MessageId,
     pub(super) message: Arc<Message>,
-    pub(super) failures: u32,
-    conversion_failed: bool,
-    /// Whether the message is flagged as redelivered even if `failures` is 0.
-    pub(super) is_redelivered: bool,
+    pub(super) attempts: Attempts,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
     /// The delivery number that was assigned when the message was last delivered.
@@ -28,28 +26,19 @@ pub(super) struct UnackedMessage {
     pub(super) was_delivered: bool,
 }
 
-pub(super) enum FailureOutcome {
-    Counted,
-    NotCounted,
-    Exhausted,
-}
-
 impl UnackedMessage {
     pub(super) fn new(id: MessageId, message: Message, failures: u32) -> Self {
         Self {
             id,
             message: Arc::new(message),
-            failures,
-            conversion_failed: false,
-            is_redelivered: false,
+            attempts: Attempts::new(failures),
             not_before: None,
             number: 0,
             was_delivered: false,
         }
     }
 
-    /// Records a failed delivery attempt and decides whether and when to redeliver the message. Applies the
-    /// same redelivery rules as the Corriere broker.
+    /// Records a failed delivery attempt and decides whether and when to redeliver the message.
     pub(super) fn fail(
         &mut self,
         policy: &RedeliveryPolicy,
@@ -57,31 +46,14 @@ impl UnackedMessage {
         cause: &Cause,
         now: Instant,
     ) -> FailureOutcome {
-        let is_counted = match cause.kind {
-            CauseKind::Failure => true,
-            CauseKind::Conversion => std::mem::replace(&mut self.conversion_failed, true),
-            CauseKind::Resource | CauseKind::Overtaken => false,
-        };
-        self.is_redelivered |= cause.kind == CauseKind::Overtaken;
-        self.failures = self.failures.saturating_add(u32::from(is_counted));
-        let seed = jitter_seed(&self.id);
-        let delay = match cause.kind {
-            CauseKind::Conversion if !is_counted => None,
-            CauseKind::Failure | CauseKind::Conversion => {
-                Some(delay.unwrap_or_else(|| policy.delay_with_jitter(self.failures, seed)))
+        let outcome = self.attempts.record_failure(cause.kind, delay, policy, jitter_seed(&self.id));
+        self.not_before = match outcome.delay() {
+            Some(delay) if !delay.is_zero() => {
+                Some(now.checked_add(delay).unwrap_or_else(|| now + FAR_FUTURE))
             }
-            CauseKind::Resource | CauseKind::Overtaken => {
-                Some(delay.unwrap_or_else(|| policy.delay_with_jitter(1, seed)))
-            }
+            _ => None,
         };
-        self.not_before = delay
-            .filter(|delay| !delay.is_zero())
-            .map(|delay| now.checked_add(delay).unwrap_or_else(|| now + FAR_FUTURE));
-        match is_counted {
-            true if policy.is_exhausted(self.failures) => FailureOutcome::Exhausted,
-            true => FailureOutcome::Counted,
-            false => FailureOutcome::NotCounted,
-        }
+        outcome
     }
 }
 

@@ -14,12 +14,13 @@ use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_core::attempts::FailureOutcome;
 use corriere_core::id::{SessionId, SubscriptionId};
 use corriere_core::provider::{Cause, Confirmer, Dispatch};
 use corriere_core::{Message, RedeliveryPolicy};
 use tokio::time::Instant;
 
-use self::entry::{FailureOutcome, UnackedMessage};
+use self::entry::UnackedMessage;
 use super::pull::Pull;
 use crate::codec::structures::{ConsumerId, Destination, MessageId};
 use crate::number_map::NumberMap;
@@ -183,7 +184,7 @@ impl Subscription {
             number: entry.number,
             epoch: self.epoch,
             message: Arc::clone(&entry.message),
-            delivery_count: entry.failures.max(entry.is_redelivered.into()).saturating_add(1),
+            delivery_count: entry.attempts.delivery_count(),
         })
     }
 
@@ -322,8 +323,8 @@ impl Subscription {
             let Some(entry) = self.unacked.get_mut(arrival) else { continue };
             match entry.fail(policy, delay, cause, now) {
                 FailureOutcome::Exhausted => exhausted.push(arrival),
-                FailureOutcome::Counted => retained.push(arrival),
-                FailureOutcome::NotCounted => {}
+                FailureOutcome::Counted(_) => retained.push(arrival),
+                FailureOutcome::NotCounted(_) => {}
             }
             released.due.extend(entry.not_before);
             if !self.is_closed {

@@ -1,0 +1,117 @@
+//! Client-side redelivery, for providers whose broker does not apply the redelivery policy.
+
+use std::time::Duration;
+
+use crate::provider::CauseKind;
+use crate::redelivery::RedeliveryPolicy;
+
+/// The failed delivery attempts of one message, counted by the rules of [`CauseKind`].
+///
+/// This type performs no I/O and reads no clock. The provider keeps the message, calls [`Self::record_failure`]
+/// when a consumer releases it, and then redelivers or dead-letters it as the result says.
+#[derive(Debug)]
+pub struct Attempts {
+    failures: u32,
+    has_failed_conversion: bool,
+    /// Whether the message is flagged as redelivered even if `failures` is 0.
+    is_redelivered: bool,
+}
+
+/// What a provider must do with a message after a failed attempt.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum FailureOutcome {
+    /// Redeliver the message after this delay. The failure counts towards the redelivery limit.
+    Counted(Duration),
+    /// Redeliver the message after this delay. The failure does not count towards the redelivery limit.
+    NotCounted(Duration),
+    /// Dead-letter the message.
+    Exhausted,
+}
+
+impl FailureOutcome {
+    /// Returns the redelivery delay, or `None` if the message has no redeliveries left.
+    #[must_use]
+    pub fn delay(self) -> Option<Duration> {
+        match self {
+            Self::Counted(delay) | Self::NotCounted(delay) => Some(delay),
+            Self::Exhausted => None,
+        }
+    }
+}
+
+impl Attempts {
+    /// Starts from the number of `failures` that the broker reported with the message.
+    #[must_use]
+    pub fn new(failures: u32) -> Self {
+        Self { failures, has_failed_conversion: false, is_redelivered: false }
+    }
+
+    /// Returns the number of failures that count towards the redelivery limit.
+    #[must_use]
+    pub fn failures(&self) -> u32 {
+        self.failures
+    }
+
+    /// Returns the [`delivery_count`](crate::provider::Dispatch::delivery_count) of the next delivery.
+    #[must_use]
+    pub fn delivery_count(&self) -> u32 {
+        self.failures.max(u32::from(self.is_redelivered)).saturating_add(1)
+    }
+
+    /// Counts a failure whatever its cause.
+    pub fn count_failure(&mut self) {
+        self.failures = self.failures.saturating_add(1);
+    }
+
+    /// Records a failed attempt. `delay` replaces the policy's delay, and `seed` determines the jitter.
+    pub fn record_failure(
+        &mut self,
+        kind: CauseKind,
+        delay: Option<Duration>,
+        policy: &RedeliveryPolicy,
+        seed: u64,
+    ) -> FailureOutcome {
+        let delay_after = |failures| delay.unwrap_or_else(|| policy.delay_with_jitter(failures, seed));
+        match kind {
+            CauseKind::Conversion if !self.has_failed_conversion => {
+                self.has_failed_conversion = true;
+                FailureOutcome::NotCounted(Duration::ZERO)
+            }
+            CauseKind::Resource => FailureOutcome::NotCounted(delay_after(1)),
+            CauseKind::Overtaken => {
+                self.is_redelivered = true;
+                FailureOutcome::NotCounted(delay_after(1))
+            }
+            CauseKind::Conversion | CauseKind::Failure => {
+                self.count_failure();
+                if policy.is_exhausted(self.failures) {
+                    return FailureOutcome::Exhausted;
+                }
+                FailureOutcome::Counted(delay_after(self.failures))
+            }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_failures_of_the_message_count_towards_the_limit() {
+        let policy = RedeliveryPolicy { maximum_redeliveries: Some(2), ..RedeliveryPolicy::default() };
+        let requested = Duration::from_secs(7);
+        let mut attempts = Attempts::new(0);
+        for (kind, delay, outcome, delivery_count) in [
+            (CauseKind::Conversion, Some(requested), FailureOutcome::NotCounted(Duration::ZERO), 1),
+            (CauseKind::Resource, None, FailureOutcome::NotCounted(policy.initial_delay), 1),
+            (CauseKind::Overtaken, Some(requested), FailureOutcome::NotCounted(requested), 2),
+            (CauseKind::Conversion, None, FailureOutcome::Counted(policy.initial_delay), 2),
+            (CauseKind::Failure, Some(requested), FailureOutcome::Counted(requested), 3),
+            (CauseKind::Failure, None, FailureOutcome::Exhausted, 4),
+        ] {
+            assert_eq!(attempts.record_failure(kind, delay, &policy, 0), outcome, "{kind:?}");
+            assert_eq!(attempts.delivery_count(), delivery_count, "{kind:?}");
+        }
+    }
+}
