@@ -32,6 +32,7 @@
 pub mod acceptor;
 mod client;
 mod codec;
+mod dialect;
 mod durable;
 pub mod extensions;
 mod fuzzing;

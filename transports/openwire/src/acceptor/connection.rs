@@ -24,7 +24,7 @@ use super::shutdown::{CloseReason, reject_handshake};
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
 use crate::codec::{Structure, structures as wire};
-use crate::extensions;
+use crate::dialect::Dialect;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 
 /// The maximum number of commands that the event loop takes from the read buffer before it checks whether the
@@ -65,8 +65,7 @@ impl Upstream {
 pub(super) struct Connection {
     pub(super) shared: Arc<Shared>,
     pub(super) peer: SocketAddr,
-    /// Whether the client supports Corriere's [`extensions`].
-    pub(super) is_corriere: bool,
+    pub(super) dialect: Dialect,
     pub(super) deliveries: Arc<Deliveries>,
     pub(super) upstream: Option<Upstream>,
     /// The JMS client id, if the client set one.
@@ -126,12 +125,12 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     reader.set_max_frame_size(SMALL_FRAME_BYTES);
     let deliveries =
         Arc::new(Deliveries::new(sender, shared.options.max_pulled_messages, shared.temporaries.clone()));
-    let is_corriere = extensions::is_supported_by(&negotiated.properties);
+    let dialect = Dialect::of(&negotiated.properties);
     deliveries.send_notification(shared.broker_info());
     let write_loop = WriteLoop {
         shared: Arc::clone(&shared),
         deliveries: Arc::clone(&deliveries),
-        is_corriere,
+        dialect,
         keep_alive: negotiated.maximum_inactivity.map(|inactivity| inactivity / 3),
     };
     let mut writer_task = JoinSet::new();
@@ -140,7 +139,7 @@ pub(super) async fn serve(shared: Arc<Shared>, stream: Stream, client: Arc<Clien
     let mut connection = Connection {
         shared,
         peer,
-        is_corriere,
+        dialect,
         deliveries,
         upstream: None,
         client_id: None,

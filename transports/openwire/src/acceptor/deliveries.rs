@@ -20,6 +20,7 @@ use super::write_backlog::{ITEM_BYTES, WriteBacklog};
 use crate::codec::Structure;
 use crate::codec::conversion::ConversionError;
 use crate::codec::structures as wire;
+use crate::dialect::Dialect;
 use crate::link::{Outbox, OutboxItem};
 
 /// An item that is queued to be written to the client's socket.
@@ -130,11 +131,11 @@ pub(super) struct Consumer {
 }
 
 impl Consumer {
-    pub(super) fn new(info: &wire::ConsumerInfo, is_corriere: bool) -> Self {
+    pub(super) fn new(info: &wire::ConsumerInfo, dialect: Dialect) -> Self {
         let has_window = prefetch(info.prefetch_size).is_some();
         // A Corriere browser uses pulls for flow control and never acknowledges.
-        let acknowledges = !(info.browser && is_corriere && !has_window);
-        let pulls = !(info.browser || is_corriere || has_window);
+        let acknowledges = !(info.browser && dialect.has_explicit_credit() && !has_window);
+        let pulls = !(info.browser || dialect.has_explicit_credit() || has_window);
         Self {
             id: info.consumer_id.clone(),
             destination: info.destination.clone(),
@@ -147,7 +148,7 @@ impl Consumer {
             grants: Grants::default(),
             undeliverable_log: UndeliverableLog::default(),
             buffered: Some(Vec::new()),
-            unreported_bytes: (!is_corriere).then_some(0),
+            unreported_bytes: if dialect.reports_deliveries() { None } else { Some(0) },
         }
     }
 
@@ -408,17 +409,17 @@ impl DeliverySink for Deliveries {
 impl Delivery {
     /// Converts the delivery into a `MessageDispatch`. For a Corriere client, the command also carries the
     /// subscription epoch.
-    pub(super) fn to_structure(&self, is_corriere: bool) -> Result<Structure, ConversionError> {
+    pub(super) fn to_structure(&self, dialect: Dialect) -> Result<Structure, ConversionError> {
         let Dispatch { message, delivery_count, epoch, .. } = &self.dispatch;
         let redeliveries = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
-        let mut message = wire::Message::for_peer(message, is_corriere)?;
+        let mut message = wire::Message::for_peer(message, dialect.keeps_amqp_sections())?;
         message.redelivery_counter = redeliveries;
         message.original_destination = self.dispatch.message.original_destination().as_ref().map(Into::into);
         if let Some(id) = &mut message.message_id {
             id.broker_sequence_id = self.sequence;
         }
         let dispatch = wire::MessageDispatch {
-            command_id: if is_corriere { epoch.cast_signed() } else { 0 },
+            command_id: if dialect.has_broker_redelivery() { epoch.cast_signed() } else { 0 },
             consumer_id: self.consumer.clone(),
             destination: message.destination.clone(),
             message: Some(message),

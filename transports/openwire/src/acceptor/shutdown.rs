@@ -330,8 +330,11 @@ impl Connection {
             self.deliveries.lock().consumers.iter().filter(|(_, it)| !it.is_browser)
         {
             commands.extend(consumer.unacked.flag_up_to(subscription, LAST_DELIVERED_UNKNOWN));
-            let oldest = consumer.unacked.oldest().filter(|_| !self.is_corriere);
-            commands.extend(oldest.map(|number| Command::MarkDelivered { subscription, number }));
+            if !self.dialect.reports_deliveries()
+                && let Some(number) = consumer.unacked.oldest()
+            {
+                commands.push(Command::MarkDelivered { subscription, number });
+            }
         }
         if let Some(upstream) = &self.upstream {
             commands.into_iter().for_each(|command| upstream.provider.submit_oneway(command));

@@ -5,12 +5,13 @@ use std::time::Duration;
 
 use super::deliveries::{Deliveries, Outgoing};
 use super::shared::Shared;
+use crate::dialect::Dialect;
 use crate::link::{CommandWriter, LinkError, drain_outbox};
 
 pub(super) struct WriteLoop {
     pub(super) shared: Arc<Shared>,
     pub(super) deliveries: Arc<Deliveries>,
-    pub(super) is_corriere: bool,
+    pub(super) dialect: Dialect,
     /// Idle time after which a keep-alive is sent.
     pub(super) keep_alive: Option<Duration>,
 }
@@ -21,7 +22,7 @@ impl WriteLoop {
     /// # Errors
     /// Fails on a socket error, or if a response exceeds the client's maximum frame size.
     pub(super) async fn run(self, mut writer: CommandWriter) -> Result<(), LinkError> {
-        let Self { shared, deliveries, is_corriere, keep_alive } = self;
+        let Self { shared, deliveries, dialect, keep_alive } = self;
         let encode = |outgoing: Outgoing, writer: &mut CommandWriter| {
             deliveries.write_backlog.remove(outgoing.backlog_bytes());
             match outgoing {
@@ -34,7 +35,7 @@ impl WriteLoop {
                 Outgoing::Advisory(advisory) => writer.put(&shared.advisory_publisher.dispatch(&advisory))?,
                 Outgoing::Delivery(mut delivery) => {
                     shared.advisory_publisher.stamp(&mut delivery.dispatch.message);
-                    let written = match delivery.to_structure(is_corriere) {
+                    let written = match delivery.to_structure(dialect) {
                         Ok(structure) => writer.put(&structure).map_err(|error| error.to_string()),
                         Err(error) => Err(error.to_string()),
                     };

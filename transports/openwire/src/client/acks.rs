@@ -65,7 +65,7 @@ impl State {
                 self.schedule_dispatch(id, released.due);
                 // Report local redeliveries, which ActiveMQ may record.
                 drop(self.send_acks(id, &released.retained, &AckTemplate::new(AckType::Redelivered), false));
-                if self.peer.is_corriere {
+                if self.peer.dialect.has_broker_redelivery() {
                     let cause = Some(RedeliveryRequest { delay, cause }.to_throwable());
                     let template = AckTemplate { cause, ..AckTemplate::new(AckType::Redelivered) };
                     self.send_acks(id, released.returned.as_slice(), &template, wants_response)
@@ -112,7 +112,7 @@ impl State {
         cause: &Cause,
         wants_response: bool,
     ) -> Receipt {
-        let cause = if self.peer.is_corriere {
+        let cause = if self.peer.dialect.has_failure_details() {
             RedeliveryRequest { delay: None, cause: cause.clone() }.to_throwable()
         } else {
             java_throwable(&cause.text)
@@ -185,7 +185,11 @@ impl State {
     }
 
     fn undeliverable_cause(&self, reason: &str) -> Throwable {
-        if self.peer.is_corriere { extensions::undeliverable(reason) } else { java_throwable(reason) }
+        if self.peer.dialect.has_failure_details() {
+            extensions::undeliverable(reason)
+        } else {
+            java_throwable(reason)
+        }
     }
 
     /// Removes a closed subscription once all its deliveries are settled.

@@ -166,7 +166,7 @@ impl State {
             Credit::Explicit => (0, None),
         };
         let overrides = subscribe.redelivery.unwrap_or_default();
-        let (flow, redelivery, additional_predicate) = if self.peer.is_corriere {
+        let (flow, redelivery, additional_predicate) = if self.peer.dialect.has_broker_redelivery() {
             let extensions = ConsumerExtensions {
                 extension,
                 is_default_credit: subscribe.is_default_credit,
@@ -220,7 +220,7 @@ impl State {
                 reason: "only a queue can be browsed".to_owned(),
             });
         }
-        let (flow, prefetch_size) = if self.peer.is_corriere {
+        let (flow, prefetch_size) = if self.peer.dialect.has_explicit_credit() {
             (Flow::BrokerManaged { drains: VecDeque::new(), is_browser: true }, 0)
         } else {
             (Flow::Browser { credit: 0, is_finished: false, is_reported: false }, BROWSER_PREFETCH)
@@ -280,7 +280,7 @@ impl State {
         };
         // On a Corriere broker, also request a drain, so that the receipt completes only after the first
         // prefetched messages have arrived.
-        let needs_drain = self.peer.is_corriere && info.prefetch_size > 0;
+        let needs_drain = self.peer.dialect.has_explicit_credit() && info.prefetch_size > 0;
         if needs_drain {
             self.request_with(info, None, context, PendingAction::SubscriptionOpened(subscription));
             return self.drain(subscription);

@@ -16,6 +16,7 @@ use super::state::Peer;
 use crate::codec::Structure;
 use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};
 use crate::codec::structures::{ConnectionId, ConnectionInfo, WireFormatInfo};
+use crate::dialect::Dialect;
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 
@@ -55,8 +56,8 @@ pub(super) async fn connect(
     let client_id = options.client_id.clone();
     let close_timeout = options.close_timeout.unwrap_or(DEFAULT_CLOSE_TIMEOUT);
     send_connection_info(address, &mut link, connection.clone(), options).await?;
-    let is_corriere = extensions::is_supported_by(&link.negotiated.properties);
-    let peer = Peer { url: address.to_string(), connection, client_id, is_corriere };
+    let dialect = Dialect::of(&link.negotiated.properties);
+    let peer = Peer { url: address.to_string(), connection, client_id, dialect };
     Ok(TcpConnection::start(peer, link, sink, close_timeout))
 }
 

@@ -116,7 +116,7 @@ impl State {
                 .map(|subscription| subscription.settle(dispatch.number, dispatch.number))
                 .unwrap_or_default();
             self.effects.deliveries.push(dispatch);
-            if !self.peer.is_corriere {
+            if !self.peer.dialect.has_explicit_credit() {
                 // ActiveMQ sends more messages only after an ack. Corriere uses explicit credit instead.
                 drop(self.send_acks(id, &browsed, &AckTemplate::new(AckType::Standard), false));
             }

@@ -24,8 +24,10 @@ impl State {
     /// Returns the reserved client id for shared subscriptions. Fails unless the broker is Corriere, because
     /// ActiveMQ would create an unshared subscription instead.
     pub(super) fn shared_client_id(&self) -> Result<Arc<str>, ProviderError> {
-        let client_id = self.peer.is_corriere.then(|| SHARED_CLIENT_ID.into());
-        client_id.ok_or(ProviderError::Unsupported(Capability::SharedSubscriptions))
+        if !self.peer.dialect.has_shared_subscriptions() {
+            return Err(ProviderError::Unsupported(Capability::SharedSubscriptions));
+        }
+        Ok(SHARED_CLIENT_ID.into())
     }
 
     pub(super) fn unsubscribe(&mut self, client_id: Arc<str>, name: Arc<str>) -> Receipt {
@@ -57,7 +59,8 @@ impl State {
             // A topic whose name is invalid here cannot receive messages from this client either.
             let Some(Ok(destination)) = info.destination.map(|it| it.to_core()) else { continue };
             // Corriere omits the client id of the requester, and ActiveMQ does not.
-            let is_own = !self.peer.is_corriere && info.client_id == self.peer.client_id;
+            let is_own =
+                !self.peer.dialect.has_subscription_queries() && info.client_id == self.peer.client_id;
             let client_id = if is_own { None } else { info.client_id };
             let name = info.subscription_name.unwrap_or_default();
             listed.push(ListedSubscription { client_id, name, destination });

@@ -20,7 +20,7 @@ impl State {
         prefetch: u32,
         extension: Option<u32>,
     ) -> Result<Receipt, ProviderError> {
-        let is_corriere = self.peer.is_corriere;
+        let dialect = self.peer.dialect;
         let subscription = self.subscription(id)?;
         let size = i32::try_from(prefetch).unwrap_or(i32::MAX);
         let (consumer_id, destination) =
@@ -29,7 +29,7 @@ impl State {
         if !subscription.has_window {
             return Ok(done());
         }
-        if is_corriere {
+        if dialect.has_consumer_extensions() {
             let extensions = ConsumerExtensions { extension, ..ConsumerExtensions::default() };
             let info = ConsumerInfo {
                 response_required: true,
@@ -62,10 +62,10 @@ impl State {
         let id = SubscriptionId(consumer.value.cast_unsigned());
         let known = self.subscriptions.get_mut(&id).filter(|subscription| subscription.consumer == *consumer);
         let Some(subscription) = known else { return };
-        let is_corriere = self.peer.is_corriere;
+        let dialect = self.peer.dialect;
         match u32::try_from(control.prefetch) {
             _ if control.close => self.end_subscription(id, "the broker has closed the consumer"),
-            Ok(unacknowledged) if control.stop && is_corriere => {
+            Ok(unacknowledged) if control.stop && dialect.has_slow_consumer_notices() => {
                 if let Ok(destination) = subscription.destination.to_core() {
                     self.on_slow_consumer(id, destination, unacknowledged);
                 }

@@ -24,7 +24,7 @@ const MAX_UNCONFIRMED_WINDOWS: usize = 2;
 impl State {
     pub(super) fn send(&mut self, send: SendMessage) -> Result<Receipt, ProviderError> {
         let SendMessage { producer, mut message, transaction, timeout } = send;
-        if !self.peer.is_corriere {
+        if !self.peer.dialect.has_delivery_time() {
             convert_delivery_time(&mut message)?;
         }
         let producer_id = match self.producers.get(&producer) {
@@ -37,7 +37,7 @@ impl State {
         let must_not_block = transaction.is_some() && timeout == Some(Duration::ZERO);
         let (ends_window, response_required) = if must_not_block {
             // Other brokers may commit a transaction even though they rejected one of its asynchronous sends.
-            (false, !self.peer.is_corriere)
+            (false, !self.peer.dialect.has_droppable_sends())
         } else if transaction.is_some() {
             self.async_send_bytes = self.async_send_bytes.saturating_add(message.size());
             let ends_window = self.async_send_bytes >= MAX_ASYNC_SEND_BYTES;
@@ -46,14 +46,16 @@ impl State {
             (false, headers.is_persistent() || timeout != Some(SendMessage::NO_TIMEOUT))
         };
         let mut wire_message =
-            Message::for_peer(&message, self.peer.is_corriere).map_err(|error| ProviderError::Remote {
-                exception: ProviderError::CLIENT_SIDE.to_owned(),
-                reason: error.to_string(),
+            Message::for_peer(&message, self.peer.dialect.keeps_amqp_sections()).map_err(|error| {
+                ProviderError::Remote {
+                    exception: ProviderError::CLIENT_SIDE.to_owned(),
+                    reason: error.to_string(),
+                }
             })?;
         wire_message.producer_id = Some(producer_id);
         wire_message.transaction_id = transaction_id;
         wire_message.response_required = response_required;
-        wire_message.droppable = must_not_block && self.peer.is_corriere;
+        wire_message.droppable = must_not_block && self.peer.dialect.has_droppable_sends();
         if !response_required {
             self.has_unconfirmed_send |= transaction.is_none();
             self.send_oneway(Structure::Message(wire_message));
@@ -84,7 +86,7 @@ impl State {
     pub(super) fn prepare_resend(&self, message: &mut Arc<corriere_core::Message>) {
         let headers = message.headers();
         let has_topic = headers.destination.as_ref().is_some_and(|to| to.members().any(|it| it.is_topic()));
-        if self.peer.is_corriere || !headers.is_persistent() || !has_topic {
+        if self.peer.dialect.accepts_repeated_ids() || !headers.is_persistent() || !has_topic {
             return;
         }
         let headers = Arc::make_mut(message).headers_mut();

@@ -18,6 +18,7 @@ use crate::codec::Structure;
 use crate::codec::structures::{
     ConnectionId, ConsumerId, ProducerId as WireProducerId, SessionId as WireSessionId,
 };
+use crate::dialect::Dialect;
 use crate::link::Outbox;
 
 /// Details of the remote broker, and the ids by which the broker knows this connection.
@@ -27,8 +28,7 @@ pub(super) struct Peer {
     pub(super) connection: ConnectionId,
     /// The client id configured by the application, if any.
     pub(super) client_id: Option<Arc<str>>,
-    /// Whether the broker supports Corriere's extensions, including broker-side redelivery.
-    pub(super) is_corriere: bool,
+    pub(super) dialect: Dialect,
 }
 
 impl Peer {
@@ -53,8 +53,12 @@ impl Peer {
             Capability::AsyncSend,
             Capability::Authentication,
         ];
-        capabilities.extend(self.is_corriere.then_some(Capability::BrokerRedelivery));
-        capabilities.extend(self.is_corriere.then_some(Capability::SharedSubscriptions));
+        if self.dialect.has_broker_redelivery() {
+            capabilities.push(Capability::BrokerRedelivery);
+        }
+        if self.dialect.has_shared_subscriptions() {
+            capabilities.push(Capability::SharedSubscriptions);
+        }
         Capabilities::of(&capabilities)
     }
 }

@@ -107,7 +107,7 @@ impl Connection {
     /// listener failed to process. The count is also ignored for DELIVERED acks and for Corriere clients.
     fn covers_whole_range(&self, ack: &wire::MessageAck, consumer: &Consumer) -> bool {
         let is_topic = consumer.destination.as_ref().is_some_and(is_topic);
-        self.is_corriere
+        self.dialect.has_exact_acks()
             || ack.transaction_id.is_some()
             || (is_topic && !consumer.is_durable)
             || ack.ack_type == AckType::Delivered
@@ -123,7 +123,7 @@ impl Connection {
         ack: &wire::MessageAck,
         transaction: Option<&TransactionId>,
     ) {
-        if transaction.is_some() && !self.is_corriere {
+        if transaction.is_some() && !self.dialect.has_exact_acks() {
             let rejection = Rejection::illegal_state(format_args!(
                 "transaction acknowledges messages that were not dispatched to consumer {} on this \
                  connection",
@@ -158,7 +158,9 @@ impl Connection {
         };
         // A Corriere client has already advanced its epoch, so the provider must too, even for an empty
         // range.
-        let begins_epoch = self.is_corriere && ack.ack_type == AckType::Redelivered && !consumer.is_browser;
+        let begins_epoch = self.dialect.has_broker_redelivery()
+            && ack.ack_type == AckType::Redelivered
+            && !consumer.is_browser;
         first_range = first_range.or(begins_epoch.then_some(EMPTY_RANGE));
         if let (AckType::Poison, Some((first, last)), None) = (ack.ack_type, first_range, second_range)
             && consumer.unacked.is_rolled_back(last)
@@ -192,7 +194,7 @@ impl Connection {
         let kind = match ack.ack_type {
             AckType::Poison => extensions::decode_poison_ack(ack.poison_cause.as_ref()),
             AckType::Standard => AckKind::Standard,
-            AckType::Redelivered if self.is_corriere => {
+            AckType::Redelivered if self.dialect.has_broker_redelivery() => {
                 let RedeliveryRequest { delay, cause } =
                     RedeliveryRequest::from_throwable(ack.poison_cause.as_ref());
                 AckKind::Redelivered { delay, cause }

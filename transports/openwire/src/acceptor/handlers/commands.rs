@@ -55,7 +55,9 @@ impl Connection {
             Structure::DestinationInfo(info) => self.change_destination(&info, responder),
             Structure::RemoveSubscriptionInfo(info) => self.unsubscribe(&info, responder),
             Structure::ConsumerControl(control) => self.handle_consumer_control(&control, responder),
-            Structure::BrokerInfo(info) if info.network_connection && self.is_corriere => {
+            Structure::BrokerInfo(info)
+                if info.network_connection && self.dialect.has_subscription_queries() =>
+            {
                 self.submit(Command::ListSubscriptions, PendingAction::SubscriptionsListed(responder))
             }
             Structure::BrokerInfo(info) if info.network_connection || info.duplex_connection => {

@@ -68,7 +68,10 @@ impl Connection {
         let known = self.consumers.get(&key).copied().filter(|number| state.consumers.contains_key(number));
         let exists = known.is_some() || state.advisory_consumers.contains(id);
         drop(state);
-        if let Some(known) = known.filter(|_| self.is_corriere && !info.browser) {
+        if let Some(known) = known
+            && self.dialect.has_consumer_extensions()
+            && !info.browser
+        {
             return self.set_prefetch(known, &info, responder);
         }
         if exists {
@@ -93,7 +96,7 @@ impl Connection {
                 .submit(Command::WatchEvents, PendingAction::WatchStarted { consumer, interest, responder });
         }
         check_supported(&info)?;
-        if info.additional_predicate.is_some() && !self.is_corriere {
+        if info.additional_predicate.is_some() && !self.dialect.has_consumer_extensions() {
             return Err(Rejection::unsupported("additional predicates"));
         }
         if let Some(name) = durable_name(&info) {
@@ -109,12 +112,12 @@ impl Connection {
             Command::OpenSubscription(Box::new(subscribe))
         };
         self.consumers.insert(key, subscription);
-        let consumer = Consumer::new(&info, self.is_corriere);
+        let consumer = Consumer::new(&info, self.dialect);
         self.deliveries.lock().consumers.insert(subscription, consumer);
         let provider = self.provider()?;
         let receipt = provider.submit(command);
         if info.browser {
-            let credit = prefetch(info.prefetch_size).or((!self.is_corriere).then_some(1));
+            let credit = prefetch(info.prefetch_size).or((!self.dialect.has_explicit_credit()).then_some(1));
             if let Some(credit) = credit {
                 provider.submit_oneway(Command::GrantCredit { subscription, credit });
             }
@@ -137,7 +140,7 @@ impl Connection {
         session: SessionId,
         destination: Destination,
     ) -> Result<Subscribe, Rejection> {
-        let extensions = if self.is_corriere {
+        let extensions = if self.dialect.has_consumer_extensions() {
             ConsumerExtensions::from_structure(info.additional_predicate.as_ref())?
         } else {
             ConsumerExtensions {
@@ -229,7 +232,7 @@ impl Connection {
             self.respond_ok(responder);
             return Ok(());
         };
-        if self.is_corriere {
+        if self.dialect.has_explicit_credit() {
             let request = pull_credit(pull.timeout).map_or(Request::Drain, Request::Grant);
             let mut state = self.deliveries.lock();
             let consumer = state.consumers.get_mut(&subscription);
@@ -303,7 +306,7 @@ impl Connection {
     pub(crate) fn on_drained(&mut self, subscription: SubscriptionId) {
         let mut state = self.deliveries.lock();
         let Some(consumer) = state.consumers.get_mut(&subscription) else { return };
-        if self.is_corriere {
+        if self.dialect.has_explicit_credit() {
             consumer.grants.on_drained();
             drop(state);
             self.forward_credit(subscription);
@@ -352,7 +355,7 @@ impl Connection {
         let unsettled = unacked.oldest().filter(|oldest| *oldest <= last_delivered && !consumer.is_browser);
         let flag = unacked.flag_up_to(subscription, last).filter(|_| last == LAST_DELIVERED_UNKNOWN);
         unacked.close(last_delivered);
-        if !self.is_corriere || consumer.is_browser || unacked.is_done() {
+        if !self.dialect.acknowledges_after_close() || consumer.is_browser || unacked.is_done() {
             state.consumers.remove(&subscription);
             self.consumers.remove(&key);
         }
@@ -361,7 +364,7 @@ impl Connection {
         if let Some(flag) = flag {
             provider.submit_oneway(flag);
         }
-        let close = if unsettled.is_some() && !self.is_corriere {
+        let close = if unsettled.is_some() && !self.dialect.acknowledges_after_close() {
             // Requeue now, as ActiveMQ does, instead of waiting for the session to close.
             let cause = Cause::failure("consumer closed before acknowledging the message");
             Command::AbortSubscription { subscription, last_delivered, cause }

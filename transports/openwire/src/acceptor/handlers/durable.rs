@@ -49,7 +49,7 @@ impl Connection {
             return reject(format!("cannot remove `{name}`: durable subscriptions are not supported"));
         }
         let owner = info.client_id.as_deref().unwrap_or_default();
-        if self.is_corriere && owner == SHARED_CLIENT_ID {
+        if self.dialect.has_shared_subscriptions() && owner == SHARED_CLIENT_ID {
             return self.submit(Command::UnsubscribeShared { name }, PendingAction::Respond(responder));
         }
         if !owner.is_empty() && self.client_id.as_deref() != Some(owner) {

@@ -20,7 +20,10 @@ impl Connection {
         responder: Responder,
     ) -> Result<(), Rejection> {
         let is_prefetch_change = !(control.close || control.flush || control.start || control.stop);
-        let consumer_id = control.consumer_id.as_ref().filter(|_| is_prefetch_change && !self.is_corriere);
+        let consumer_id = control
+            .consumer_id
+            .as_ref()
+            .filter(|_| is_prefetch_change && !self.dialect.has_consumer_extensions());
         let Some(id) = consumer_id else {
             self.respond_ok(responder);
             return Ok(());
@@ -85,7 +88,7 @@ impl Connection {
             peer = %self.peer, client_id = self.client_id(), %consumer, %destination, unacknowledged,
             "slow consumer: prefetch window is full of unacknowledged messages"
         );
-        if self.is_corriere {
+        if self.dialect.has_slow_consumer_notices() {
             self.deliveries.send_notification(extensions::slow_consumer_notice(
                 consumer.clone(),
                 destination,

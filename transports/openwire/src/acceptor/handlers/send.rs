@@ -128,8 +128,10 @@ impl Connection {
         let transaction = self.transactions.resolve(message.transaction_id.as_ref())?;
         self.transactions.record_work(transaction.as_ref());
         let producer_ack = self.producer_ack(message, responder).map(Box::new);
-        let must_not_block =
-            self.is_corriere && message.droppable && transaction.is_some() && !responder.is_required;
+        let must_not_block = self.dialect.has_droppable_sends()
+            && message.droppable
+            && transaction.is_some()
+            && !responder.is_required;
         let message = Arc::new(self.decode(message, inflated?)?);
         let headers = message.headers();
         let send_info = SendInfo {
@@ -148,7 +150,7 @@ impl Connection {
         let cost = Cost {
             bytes: message.size(),
             // A Corriere client has a window for each producer, and their sum may exceed the lower limit.
-            is_async_send: !responder.is_required && !self.is_corriere,
+            is_async_send: !responder.is_required && !self.dialect.limits_async_sends(),
             has_no_timeout: timeout == Some(SendMessage::NO_TIMEOUT),
         };
         let send = SendMessage { producer, message, transaction, timeout };

@@ -170,7 +170,7 @@ impl Connection {
         for subscription in consumers {
             self.pull_timers.set(*subscription, None);
             let Some(consumer) = self.deliveries.lock().consumers.remove(subscription) else { continue };
-            if !self.is_corriere {
+            if !self.dialect.reports_deliveries() {
                 let unacked = &consumer.unacked;
                 let delivered = match last {
                     LAST_DELIVERED_UNKNOWN => unacked.oldest(),

@@ -20,13 +20,12 @@ impl Message {
         Self::for_peer(message, false).map(|message| *message)
     }
 
-    /// Like [`Message::from_core`], but passes the original AMQP encoding on to a Corriere peer. Other clients
-    /// would show it as a property of a type that JMS does not allow.
+    /// Like [`Message::from_core`], but passes the original AMQP encoding on if `keeps_amqp_sections` is set.
     ///
     /// The result is boxed because it is expensive to move, and every command holds it in a box.
     pub(crate) fn for_peer(
         message: &corriere_core::Message,
-        is_corriere: bool,
+        keeps_amqp_sections: bool,
     ) -> Result<Box<Self>, ConversionError> {
         let headers = message.headers();
         let (kind, content) = body::write(message.body()).map_err(ConversionError::WriteBody)?;
@@ -53,7 +52,7 @@ impl Message {
             data_structure: Advisory::from_message(message).and_then(advisory::write),
             ..Self::default()
         });
-        let sections = if is_corriere { message.amqp_sections() } else { None };
+        let sections = if keeps_amqp_sections { message.amqp_sections() } else { None };
         converted.set_properties(message.properties(), sections.cloned().map(Value::Bytes).as_ref())?;
         Ok(converted)
     }

@@ -1,0 +1,99 @@
+//! The differences between a Corriere peer and a standard OpenWire peer.
+
+use crate::codec::primitive::PrimitiveMap;
+use crate::extensions;
+
+/// The variant of OpenWire that a connection speaks. Each method names one capability of the [`extensions`].
+#[derive(Clone, Copy, Debug)]
+pub(crate) struct Dialect {
+    is_corriere: bool,
+}
+
+impl Dialect {
+    /// Returns the dialect that the peer's wire format properties advertise.
+    pub(crate) fn of(properties: &PrimitiveMap) -> Self {
+        Self { is_corriere: extensions::is_supported_by(properties) }
+    }
+
+    /// Returns whether the client releases failed messages to the broker, which starts a new epoch. Otherwise
+    /// the client redelivers them locally.
+    pub(crate) fn has_broker_redelivery(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether `poison_cause` holds the kind of failure and the listener, and not only a text.
+    pub(crate) fn has_failure_details(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether `ConsumerInfo` carries Corriere's consumer settings, and whether the client changes
+    /// its prefetch by repeating that command instead of sending `ConsumerControl`.
+    pub(crate) fn has_consumer_extensions(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether `MessagePull` grants credit or requests a drain. A browser then pulls its messages and
+    /// does not acknowledge them.
+    pub(crate) fn has_explicit_credit(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the client reports the messages that reach the application. Otherwise the acceptor has
+    /// to estimate them.
+    pub(crate) fn reports_deliveries(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether an ack always applies to its whole range, and is never replayed after a reconnect.
+    pub(crate) fn has_exact_acks(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the client can still acknowledge the messages of a closed consumer.
+    pub(crate) fn acknowledges_after_close(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether `ConsumerControl` with `stop` reports a slow consumer.
+    pub(crate) fn has_slow_consumer_notices(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the reserved client id denotes shared subscriptions.
+    pub(crate) fn has_shared_subscriptions(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether `BrokerInfo` with `network_connection` is only a request for the durable
+    /// subscriptions. The response then omits the requester's own client id.
+    pub(crate) fn has_subscription_queries(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether a transacted send can be `droppable`: the broker rejects it instead of blocking it,
+    /// and fails the commit.
+    pub(crate) fn has_droppable_sends(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the client limits the asynchronous sends of each producer by itself.
+    pub(crate) fn limits_async_sends(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the broker honours `JMSDeliveryTime`.
+    pub(crate) fn has_delivery_time(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether the broker can safely receive a persistent topic message twice with the same id.
+    pub(crate) fn accepts_repeated_ids(self) -> bool {
+        self.is_corriere
+    }
+
+    /// Returns whether a message carries its original AMQP encoding. Other clients would show it as a
+    /// property of a type that JMS does not allow.
+    pub(crate) fn keeps_amqp_sections(self) -> bool {
+        self.is_corriere
+    }
+}
