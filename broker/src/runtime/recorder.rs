@@ -10,7 +10,7 @@ use std::mem::take;
 use std::sync::Arc;
 
 use corriere_core::SubscriptionId;
-use corriere_core::provider::{Command, DeliverySink, Dispatch, Event};
+use corriere_core::provider::{AcceptorCommand, Command, DeliverySink, Dispatch, Event};
 
 use super::state::Work;
 use crate::machine::{ConnectionKey, ConsumerKey, SlotUpdate};
@@ -30,8 +30,10 @@ impl Follows {
             Command::OpenSubscription(subscribe) => Self::Consumer(subscribe.subscription),
             Command::Acknowledge(ack) => Self::Consumer(ack.subscription),
             Command::CloseSubscription { subscription, .. }
-            | Command::AbortSubscription { subscription, .. }
-            | Command::Requeue { subscription, .. }
+            | Command::Acceptor(
+                AcceptorCommand::AbortSubscription { subscription, .. }
+                | AcceptorCommand::Requeue { subscription, .. },
+            )
             | Command::MarkDelivered { subscription, .. }
             | Command::GrantCredit { subscription, .. }
             | Command::Drain { subscription }

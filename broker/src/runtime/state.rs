@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError,
+    AcceptorCommand, Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event,
+    ProviderError,
 };
 use corriere_core::{Destination, Message, Timestamp};
 use tokio::sync::oneshot;
@@ -174,7 +175,7 @@ impl State {
         }
         let entry = self.connections.get_mut(&connection).ok_or(ProviderError::ConnectionLost)?;
         match command {
-            Command::ReleaseClientId => entry.client_id = None,
+            Command::Acceptor(AcceptorCommand::ReleaseClientId) => entry.client_id = None,
             Command::Close => self.remove_connection(connection),
             _ => {}
         }

@@ -2,7 +2,7 @@
 
 use corriere_broker::machine::{ConnectionKey, RequestId};
 use corriere_broker::{BrokerConfig, DestinationLimits};
-use corriere_core::provider::{AckKind, Command, Confirmation, ProviderError, Subscribe};
+use corriere_core::provider::{AcceptorCommand, AckKind, Command, Confirmation, ProviderError, Subscribe};
 use corriere_core::{Destination, Message, Selector, TransactionId};
 
 use super::harness::*;
@@ -158,7 +158,7 @@ fn blocked_and_later_sends_of_a_rollback_only_transaction_fail_without_waiting()
     let blocked = send_large(&mut harness, connection, message(&orders, 2));
     assert_eq!(harness.outcome(blocked), None);
     let (transaction, reason) = (TransactionId::Local(1), "invalid message".to_owned());
-    harness.call_ok(connection, Command::SetRollbackOnly { transaction, reason });
+    harness.call_ok(connection, Command::Acceptor(AcceptorCommand::SetRollbackOnly { transaction, reason }));
     let later = send_large(&mut harness, connection, message(&orders, 3));
     assert_eq!([blocked, later].map(|send| rollback_reason(&harness, send)), ["invalid message"; 2]);
     assert_eq!(harness.wake_at, None);

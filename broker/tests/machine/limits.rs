@@ -6,7 +6,9 @@ use std::time::Duration;
 use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::{StoreError, StoreOperation};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
-use corriere_core::provider::{AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, SendMessage};
+use corriere_core::provider::{
+    AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, SendMessage,
+};
 use corriere_core::{Destination, DestinationPattern, Message, ProducerId};
 
 use super::harness::*;
@@ -309,7 +311,10 @@ fn in_flight_message_is_not_quarantined_if_a_browser_fails_to_load_it() {
     let (connection, orders) = (harness.connect(), queue("orders"));
     let consumer = harness.consumer(connection, &orders, window(1));
     harness.send(connection, with_size(message(&orders, 1), 3_000));
-    harness.call_ok(connection, Command::MarkWritten { subscription: consumer.subscription, number: 1 });
+    harness.call_ok(
+        connection,
+        Command::Acceptor(AcceptorCommand::MarkWritten { subscription: consumer.subscription, number: 1 }),
+    );
     let browser = harness.browser(connection, &orders);
     harness.grant(browser, 1);
     let stored = harness.loads.remove(0);

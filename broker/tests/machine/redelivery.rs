@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use corriere_core::provider::{AckKind, Cause, CauseKind, Command, Credit};
+use corriere_core::provider::{AcceptorCommand, AckKind, Cause, CauseKind, Command, Credit};
 use corriere_core::{Destination, RedeliveryPolicy};
 
 use super::harness::*;
@@ -480,7 +480,10 @@ fn requeued_failure_is_not_overtaken_even_if_its_consumer_closes() {
         harness.received(consumer);
         let subscription = consumer.subscription;
         for (number, failure) in [(1, Some(Cause::failure("rolled back"))), (2, None), (3, None)] {
-            harness.submit(connection, Command::Requeue { subscription, number, failure });
+            harness.submit(
+                connection,
+                Command::Acceptor(AcceptorCommand::Requeue { subscription, number, failure }),
+            );
         }
         assert!(harness.received(consumer).is_empty());
         if closes {
@@ -506,7 +509,10 @@ fn closing_the_consumer_after_each_requeued_failure_skips_only_the_first_delay()
         let consumer = harness.consumer(connection, &orders, window(10));
         assert_eq!(delivery_counts(&harness.received(consumer)), [(1, count)]);
         let (subscription, failure) = (consumer.subscription, Some(Cause::failure("rolled back")));
-        harness.submit(connection, Command::Requeue { subscription, number: 1, failure });
+        harness.submit(
+            connection,
+            Command::Acceptor(AcceptorCommand::Requeue { subscription, number: 1, failure }),
+        );
         harness.submit(connection, Command::CloseSubscription { subscription, last_delivered: 0 });
     }
     let consumer = harness.consumer(connection, &orders, window(10));

@@ -8,7 +8,7 @@ use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::StoreError;
 use corriere_broker::{BrokerConfig, DestinationLimits};
 use corriere_core::Destination;
-use corriere_core::provider::{AckKind, Command, Dispatch};
+use corriere_core::provider::{AcceptorCommand, AckKind, Command, Dispatch};
 use proptest::prelude::*;
 
 use super::harness::*;
@@ -109,7 +109,7 @@ proptest! {
                 10 => reader.settle_one(harness, poison()),
                 11 => {
                     let Consumer { connection, subscription, .. } = reader.consumer;
-                    harness.call_ok(connection, Command::MarkWritten { subscription, number: u64::MAX });
+                    harness.call_ok(connection, Command::Acceptor(AcceptorCommand::MarkWritten { subscription, number: u64::MAX }));
                 }
                 12 => harness.advance(Duration::from_secs(1)),
                 13 => {

@@ -5,7 +5,7 @@ use std::fmt::Debug;
 use super::ProviderError;
 use crate::destination::Destination;
 
-/// The current permissions of a client, for [`Command::Reauthorize`](super::Command::Reauthorize).
+/// The current permissions of a client, for [`Reauthorize`](super::AcceptorCommand::Reauthorize).
 ///
 /// The provider calls these methods while it holds its lock. They must not block or submit commands.
 pub trait AccessCheck: Debug + Send + Sync {

@@ -12,7 +12,7 @@ use crate::selector::Selector;
 
 /// The total size of a consumer's prefetched messages at which a provider may pause dispatch, even if the
 /// [`Credit::Window`] is not full. A message stops counting towards this limit when it is settled or reported
-/// with [`Command::MarkDelivered`] or [`Command::MarkWritten`].
+/// with [`Command::MarkDelivered`] or [`AcceptorCommand::MarkWritten`].
 pub const MAX_PREFETCH_BYTES: u64 = 2 * 1024 * 1024;
 
 /// A client sends `MarkDelivered` once it has passed this many bytes of messages to the application without
@@ -65,22 +65,6 @@ pub enum Command {
         /// The sequence number of the last delivery that the application received, or 0 if it received none.
         last_delivered: u64,
     },
-    /// Closes a subscription and requeues its unsettled messages. The messages are requeued atomically, so
-    /// that they keep their order.
-    ///
-    /// The provider records a failed delivery attempt for each requeued message that had reached the
-    /// application. Messages that were acknowledged in an open transaction are not requeued and remain part
-    /// of that transaction.
-    ///
-    /// Only the broker's protocol acceptors submit this command.
-    AbortSubscription {
-        /// The subscription to close.
-        subscription: SubscriptionId,
-        /// The number of the last delivery that the application received.
-        last_delivered: u64,
-        /// The failure cause to record for each message that the application received.
-        cause: Cause,
-    },
     /// Sends a message. If broker memory is full, the send waits up to [`SendMessage::timeout`].
     ///
     /// A persistent, non-transacted send completes when the message is durably stored. Any other send
@@ -88,22 +72,6 @@ pub enum Command {
     Send(SendMessage),
     /// Acknowledges or releases deliveries. Completes when the provider has applied the ack.
     Acknowledge(Ack),
-    /// Returns one delivery to its queue. Completes when the provider has requeued the message.
-    ///
-    /// Unlike [`AckKind::Redelivered`](super::AckKind::Redelivered), this command leaves the subscription's
-    /// other deliveries in flight. Only acceptors submit it, for protocols that cannot recall prefetched
-    /// messages.
-    Requeue {
-        /// The subscription that received the message.
-        subscription: SubscriptionId,
-        /// The delivery number of the message to requeue.
-        number: u64,
-        /// The reason why processing failed. If set, the redelivery policy applies: with a blocking policy,
-        /// the message returns to this subscription ahead of all others, or to its queue at once if the
-        /// subscription closes first. If `None`, the message is available to any consumer immediately and its
-        /// delivery count is unchanged.
-        failure: Option<Cause>,
-    },
     /// Notifies the provider that a message has been passed to the application. The provider then extends the
     /// consumer's prefetch window.
     ///
@@ -116,19 +84,6 @@ pub enum Command {
         /// The subscription that received the message.
         subscription: SubscriptionId,
         /// The delivery number. The command is cumulative: it also applies to the subscription's earlier
-        /// deliveries.
-        number: u64,
-    },
-    /// Records that an acceptor wrote deliveries to the network. These deliveries no longer count towards
-    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out.
-    ///
-    /// Acceptors submit this command for third-party clients. Such a client may delay its acks until it has
-    /// received a certain number of messages, so it would stall if the byte limit stopped dispatch first.
-    MarkWritten {
-        /// The subscription whose deliveries were written. The provider ignores the command if this
-        /// subscription does not exist.
-        subscription: SubscriptionId,
-        /// The delivery number of the last message that was written. The command also applies to all earlier
         /// deliveries.
         number: u64,
     },
@@ -165,16 +120,6 @@ pub enum Command {
     Begin {
         /// A client-assigned transaction id.
         transaction: TransactionId,
-    },
-    /// Marks an active transaction rollback-only. Has no effect if the transaction is not active.
-    ///
-    /// Only the broker's protocol acceptors submit this command. They do so when they reject a transacted
-    /// operation themselves, because the provider would otherwise commit the rest of the transaction.
-    SetRollbackOnly {
-        /// The transaction that must not commit.
-        transaction: TransactionId,
-        /// The reason to report when the client requests a commit or a prepare.
-        reason: String,
     },
     /// Dissociates an XA transaction from this connection.
     End {
@@ -270,6 +215,67 @@ pub enum Command {
     /// destinations. The provider sends an event for each existing temporary destination before this command
     /// completes.
     WatchEvents,
+    /// A command that only the broker's protocol acceptors submit. Providers other than the broker reject it.
+    Acceptor(AcceptorCommand),
+    /// Closes the connection. Completes when all of its resources are closed.
+    Close,
+}
+
+/// A request that the broker's protocol acceptors submit on behalf of a remote client.
+#[derive(Clone, Debug)]
+pub enum AcceptorCommand {
+    /// Closes a subscription and requeues its unsettled messages. The messages are requeued atomically, so
+    /// that they keep their order.
+    ///
+    /// The provider records a failed delivery attempt for each requeued message that had reached the
+    /// application. Messages that were acknowledged in an open transaction are not requeued and remain part
+    /// of that transaction.
+    AbortSubscription {
+        /// The subscription to close.
+        subscription: SubscriptionId,
+        /// The number of the last delivery that the application received.
+        last_delivered: u64,
+        /// The failure cause to record for each message that the application received.
+        cause: Cause,
+    },
+    /// Returns one delivery to its queue. Completes when the provider has requeued the message.
+    ///
+    /// Unlike [`AckKind::Redelivered`](super::AckKind::Redelivered), this command leaves the subscription's
+    /// other deliveries in flight. It is for protocols that cannot recall prefetched messages.
+    Requeue {
+        /// The subscription that received the message.
+        subscription: SubscriptionId,
+        /// The delivery number of the message to requeue.
+        number: u64,
+        /// The reason why processing failed. If set, the redelivery policy applies: with a blocking policy,
+        /// the message returns to this subscription ahead of all others, or to its queue at once if the
+        /// subscription closes first. If `None`, the message is available to any consumer immediately and its
+        /// delivery count is unchanged.
+        failure: Option<Cause>,
+    },
+    /// Records that an acceptor wrote deliveries to the network. These deliveries no longer count towards
+    /// [`MAX_PREFETCH_BYTES`], and the provider may page them out.
+    ///
+    /// Acceptors submit this command for third-party clients. Such a client may delay its acks until it has
+    /// received a certain number of messages, so it would stall if the byte limit stopped dispatch first.
+    MarkWritten {
+        /// The subscription whose deliveries were written. The provider ignores the command if this
+        /// subscription does not exist.
+        subscription: SubscriptionId,
+        /// The delivery number of the last message that was written. The command also applies to all earlier
+        /// deliveries.
+        number: u64,
+    },
+    /// Marks an active transaction rollback-only. Has no effect if the transaction is not active.
+    ///
+    /// An acceptor submits this command when it rejects a transacted operation itself, because the provider
+    /// would otherwise commit the rest of the transaction.
+    SetRollbackOnly {
+        /// The transaction that must not commit.
+        transaction: TransactionId,
+        /// The reason to report when the client requests a commit or a prepare.
+        reason: String,
+    },
     /// Lets another connection use this connection's client id, rolls back its active transactions and deletes its
     /// temporary destinations. An acceptor submits this command if its client has
     /// gone, but the connection must stay open for blocked sends. The sessions must already be closed.
@@ -277,8 +283,6 @@ pub enum Command {
     /// Ends the subscriptions, browsers and blocked sends that the client is no longer permitted to have. Only the
     /// broker's network layer submits this command, after the permissions have changed.
     Reauthorize(Arc<dyn AccessCheck>),
-    /// Closes the connection. Completes when all of its resources are closed.
-    Close,
 }
 
 /// The acknowledgement mode of a session.

@@ -30,7 +30,8 @@ pub use access::AccessCheck;
 pub use ack::{Ack, AckKind, Cause, CauseKind};
 pub use capability::{Capabilities, Capability};
 pub use command::{
-    AcknowledgeMode, Command, Credit, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES, SendMessage, Subscribe,
+    AcceptorCommand, AcknowledgeMode, Command, Credit, MAX_PREFETCH_BYTES, PREFETCH_REPORT_BYTES,
+    SendMessage, Subscribe,
 };
 pub use completion::BranchRequest;
 pub use connect_options::{ConnectOptions, Password, RemotePeer, TlsFiles};

@@ -133,8 +133,8 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     peer.request(Peer::remove_info(peer.session_id(1), sequence_of(&dispatches[2]))).await;
     let closed = mock.take_commands();
     for expected in [
-        format!("AbortSubscription {{ subscription: {audit:?}, last_delivered: 2,"),
-        format!("AbortSubscription {{ subscription: {plain:?}, last_delivered: 1,"),
+        format!("Acceptor(AbortSubscription {{ subscription: {audit:?}, last_delivered: 2,"),
+        format!("Acceptor(AbortSubscription {{ subscription: {plain:?}, last_delivered: 1,"),
     ] {
         assert!(closed.iter().any(|command| command.starts_with(&expected)), "{expected}: {closed:?}");
     }

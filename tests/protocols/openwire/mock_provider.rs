@@ -5,8 +5,8 @@ use std::sync::{Arc, Mutex};
 use async_trait::async_trait;
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{
-    Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch, Event, Provider,
-    ProviderConnection, ProviderError, Receipt, Subscribe,
+    AcceptorCommand, Capabilities, Capability, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
+    Event, Provider, ProviderConnection, ProviderError, Receipt, Subscribe,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 
@@ -104,7 +104,9 @@ impl ProviderConnection for Connection {
         match &command {
             Command::OpenSubscription(subscribe) => record(&self.0.opened, subscribe.subscription),
             Command::CloseSubscription { subscription, .. }
-            | Command::AbortSubscription { subscription, .. } => record(&self.0.closed, *subscription),
+            | Command::Acceptor(AcceptorCommand::AbortSubscription { subscription, .. }) => {
+                record(&self.0.closed, *subscription);
+            }
             Command::OpenSession { .. } | Command::OpenProducer { .. } | Command::CloseProducer { .. } => {
                 return Receipt::ready(Ok(Confirmation::Done));
             }

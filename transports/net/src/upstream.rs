@@ -6,8 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
 use corriere_core::provider::{
-    Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, ConnectOptions, DeliverySink, Dispatch,
-    Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
+    AcceptorCommand, Ack, AckKind, AcknowledgeMode, Cause, Command, Confirmation, ConnectOptions,
+    DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt, SendMessage,
 };
 use corriere_core::{
     Clock, ConnectionId, Destination, DestinationKind, Message, MessageId, ProducerId, SessionId,
@@ -219,9 +219,9 @@ fn abort_subscription(
             transaction: None,
         }));
     }
-    connection.submit(Command::AbortSubscription {
+    connection.submit(Command::Acceptor(AcceptorCommand::AbortSubscription {
         subscription,
         last_delivered,
         cause: Cause::failure("the consumer was closed before it acknowledged the message"),
-    })
+    }))
 }

@@ -1,7 +1,7 @@
 //! The machine's entry point, which routes inputs to handlers and collects the effects.
 
 use corriere_core::Timestamp;
-use corriere_core::provider::{Cause, Command, Confirmation, ProviderError};
+use corriere_core::provider::{AcceptorCommand, Cause, Command, Confirmation, ProviderError};
 use corriere_core::quota::Resource;
 
 use crate::internal;
@@ -229,14 +229,8 @@ impl Machine {
                     return Ok(Reply::Now(Confirmation::Done));
                 }
             }
-            Command::Requeue { subscription, number, failure } => {
-                self.requeue_delivery((connection, subscription), number, failure.as_ref())?;
-            }
             Command::MarkDelivered { subscription, number, .. } => {
                 self.mark_delivered((connection, subscription), number)?;
-            }
-            Command::MarkWritten { subscription, number } => {
-                self.mark_written((connection, subscription), number);
             }
             Command::GrantCredit { subscription, credit } => {
                 self.grant_credit((connection, subscription), credit)?;
@@ -256,9 +250,6 @@ impl Machine {
             Command::Begin { transaction } => {
                 let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
                 self.transactions.begin(connection, store_id, transaction, charge)?;
-            }
-            Command::SetRollbackOnly { transaction, reason } => {
-                self.fail_active_transaction(connection, Some(&transaction), &reason);
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
@@ -307,12 +298,6 @@ impl Machine {
             Command::CloseSubscription { subscription, last_delivered: last_delivered_number } => {
                 self.close_consumer((connection, subscription), last_delivered_number)?;
             }
-            Command::AbortSubscription { subscription, last_delivered, cause } => {
-                let key = (connection, subscription);
-                self.clients.try_consumer(key)?.mark_delivered_through(last_delivered);
-                self.attempts.mark_dirty(key);
-                self.abort_consumer(key, &cause);
-            }
             Command::Unsubscribe { name } => {
                 self.unsubscribe(&self.clients.durable_name(connection, &name)?)?;
             }
@@ -335,9 +320,7 @@ impl Machine {
                     .notifications
                     .extend(self.destinations.temporaries().watch(connection));
             }
-            Command::Reauthorize(access) => self.reauthorize(connection, &*access),
-            // The runtime keeps track of client ids.
-            Command::ReleaseClientId => self.release_departed_client(connection),
+            Command::Acceptor(command) => self.handle_acceptor_command(connection, command)?,
             Command::Close => {
                 let cause = Cause::failure("the connection was closed before the message was acknowledged");
                 self.close_connection(connection, &cause);
@@ -345,6 +328,34 @@ impl Machine {
             _ => return Err(not_found("handler for", "this command")),
         }
         Ok(Reply::WhenStored)
+    }
+
+    fn handle_acceptor_command(
+        &mut self,
+        connection: ConnectionKey,
+        command: AcceptorCommand,
+    ) -> Result<(), ProviderError> {
+        match command {
+            AcceptorCommand::AbortSubscription { subscription, last_delivered, cause } => {
+                let key = (connection, subscription);
+                self.clients.try_consumer(key)?.mark_delivered_through(last_delivered);
+                self.attempts.mark_dirty(key);
+                self.abort_consumer(key, &cause);
+            }
+            AcceptorCommand::Requeue { subscription, number, failure } => {
+                self.requeue_delivery((connection, subscription), number, failure.as_ref())?;
+            }
+            AcceptorCommand::MarkWritten { subscription, number } => {
+                self.mark_written((connection, subscription), number);
+            }
+            AcceptorCommand::SetRollbackOnly { transaction, reason } => {
+                self.fail_active_transaction(connection, Some(&transaction), &reason);
+            }
+            AcceptorCommand::Reauthorize(access) => self.reauthorize(connection, &*access),
+            // The runtime keeps track of client ids.
+            AcceptorCommand::ReleaseClientId => self.release_departed_client(connection),
+        }
+        Ok(())
     }
 
     /// Handles a completed store batch by running the follow-up actions (`OnStored`) that were waiting for

@@ -6,7 +6,8 @@ use std::sync::atomic::{AtomicU64, Ordering};
 
 use corriere_core::advisory::CONSUMER_TOPICS;
 use corriere_core::provider::{
-    AccessCheck, Capabilities, Command, ProviderConnection, ProviderError, Receipt, SubscriptionKind,
+    AcceptorCommand, AccessCheck, Capabilities, Command, ProviderConnection, ProviderError, Receipt,
+    SubscriptionKind,
 };
 use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{Destination, Message, TransactionId};
@@ -76,7 +77,8 @@ impl AuthorizedConnection {
         if self.principal.is_revoked() {
             self.eviction.notify_one();
         }
-        self.inner.submit_oneway(Command::Reauthorize(Arc::new(CurrentAccess(self.principal.clone()))));
+        let command = AcceptorCommand::Reauthorize(Arc::new(CurrentAccess(self.principal.clone())));
+        self.inner.submit_oneway(Command::Acceptor(command));
     }
 
     /// Passes `command` to `submit` if it is permitted.
@@ -120,23 +122,25 @@ impl AuthorizedConnection {
             | Command::OpenProducer { destination: None, .. }
             | Command::CloseProducer { .. }
             | Command::CloseSubscription { .. }
-            | Command::AbortSubscription { .. }
             | Command::Acknowledge(_)
-            | Command::Requeue { .. }
             | Command::MarkDelivered { .. }
-            | Command::MarkWritten { .. }
             | Command::GrantCredit { .. }
             | Command::Drain { .. }
             | Command::SetPrefetch { .. }
             | Command::Begin { transaction: TransactionId::Local(_) }
             | Command::Commit { transaction: TransactionId::Local(_), .. }
             | Command::Rollback { transaction: TransactionId::Local(_), .. }
-            | Command::SetRollbackOnly { .. }
             | Command::DeleteTemporary { .. }
             | Command::Unsubscribe { .. }
             | Command::UnsubscribeShared { .. }
             | Command::WatchEvents
-            | Command::ReleaseClientId
+            | Command::Acceptor(
+                AcceptorCommand::AbortSubscription { .. }
+                | AcceptorCommand::Requeue { .. }
+                | AcceptorCommand::MarkWritten { .. }
+                | AcceptorCommand::SetRollbackOnly { .. }
+                | AcceptorCommand::ReleaseClientId,
+            )
             | Command::Close => Ok(()),
             // XA commands can complete the transactions of other users.
             Command::Begin { .. }
@@ -257,7 +261,8 @@ impl AuthorizedConnection {
             {
                 // The provider never sees the denied send, and would commit the rest of the transaction.
                 let (transaction, reason) = (transaction.clone(), denial.to_string());
-                self.inner.submit_oneway(Command::SetRollbackOnly { transaction, reason });
+                let rollback_only = AcceptorCommand::SetRollbackOnly { transaction, reason };
+                self.inner.submit_oneway(Command::Acceptor(rollback_only));
             }
             return Err(denial.into());
         }

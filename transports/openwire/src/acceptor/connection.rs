@@ -4,7 +4,9 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use corriere_core::provider::{Command, Confirmation, ProviderConnection, ProviderError, Receipt};
+use corriere_core::provider::{
+    AcceptorCommand, Command, Confirmation, ProviderConnection, ProviderError, Receipt,
+};
 use corriere_core::{DiscardReason, ProducerId, SessionId, SubscriptionId};
 use corriere_net::driver::{self, Cost, Demand, Driver, Event, Outcome, Output, Pending, SMALL_FRAME_BYTES};
 use corriere_net::{Client, Registration, Stream, shutdown_requested};
@@ -277,7 +279,8 @@ impl Connection {
             }
             ConnectionEvent::Written { subscription, number } => {
                 if let Ok(provider) = self.provider() {
-                    provider.submit_oneway(Command::MarkWritten { subscription, number });
+                    let written = AcceptorCommand::MarkWritten { subscription, number };
+                    provider.submit_oneway(Command::Acceptor(written));
                 }
                 Ok(())
             }

@@ -7,7 +7,7 @@ use std::future::ready;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use corriere_core::provider::Command;
+use corriere_core::provider::{AcceptorCommand, Command};
 use corriere_net::driver::{self, Event, Output};
 use corriere_net::{Stream, shutdown_requested};
 use tokio::sync::watch;
@@ -342,7 +342,7 @@ impl Connection {
         if has_orphaned_sends && (self.is_closed || self.close_all(LAST_DELIVERED_UNKNOWN).is_ok()) {
             // The sends can stay blocked indefinitely, which must not keep a restarted client out.
             if let Some(upstream) = &self.upstream {
-                upstream.provider.submit_oneway(Command::ReleaseClientId);
+                upstream.provider.submit_oneway(Command::Acceptor(AcceptorCommand::ReleaseClientId));
             }
             return;
         }

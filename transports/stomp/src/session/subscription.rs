@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashSet};
 use std::fmt::Display;
 use std::sync::Arc;
 
-use corriere_core::provider::{Ack, AckKind, Command, Dispatch, Receipt};
+use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Command, Dispatch, Receipt};
 use corriere_core::{Destination, MessageId, SubscriptionId, TransactionId};
 use corriere_net::{Upstream, abandon_subscription, release_subscription};
 
@@ -119,7 +119,7 @@ impl Subscription {
                 credit: u32::try_from(last - first + 1).unwrap_or(1),
             },
             Mode::Client | Mode::ClientIndividual => {
-                Command::MarkWritten { subscription: self.id, number: last }
+                Command::Acceptor(AcceptorCommand::MarkWritten { subscription: self.id, number: last })
             }
         });
     }

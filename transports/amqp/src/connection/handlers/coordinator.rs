@@ -1,6 +1,6 @@
 //! Declares, commits and rolls back transactions (AMQP 1.0, part 4).
 
-use corriere_core::provider::{Cause, Command};
+use corriere_core::provider::{AcceptorCommand, Cause, Command};
 use corriere_net::driver::Cost;
 use fe2o3_amqp_types::messaging::Outcome;
 use fe2o3_amqp_types::transaction::Declared;
@@ -145,7 +145,8 @@ impl Connection {
             };
             if delivery.is_settled {
                 let failure = Some(Cause::failure("the transaction was rolled back"));
-                self.upstream.submit_oneway(Command::Requeue { subscription, number, failure });
+                let requeue = AcceptorCommand::Requeue { subscription, number, failure };
+                self.upstream.submit_oneway(Command::Acceptor(requeue));
             } else if let Ok(session) = self.sessions.get(delivery.link.channel) {
                 session.unsettled.insert(delivery.id, Delivery { is_transacted: false, ..delivery });
             }

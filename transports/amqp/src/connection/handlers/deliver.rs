@@ -3,7 +3,7 @@
 use std::mem::take;
 
 use corriere_core::SubscriptionId;
-use corriere_core::provider::{Command, Event};
+use corriere_core::provider::{AcceptorCommand, Command, Event};
 use corriere_net::Inbound;
 use corriere_net::driver::Writer;
 use fe2o3_amqp_types::performatives::Flow;
@@ -171,7 +171,8 @@ impl Connection {
             self.acks.flush(&self.upstream);
         }
         if let Some(number) = last_written {
-            self.upstream.submit_oneway(Command::MarkWritten { subscription: id, number });
+            let written = AcceptorCommand::MarkWritten { subscription: id, number };
+            self.upstream.submit_oneway(Command::Acceptor(written));
         }
         Ok(())
     }
@@ -179,11 +180,8 @@ impl Connection {
     fn request_messages(&mut self, subscription: SubscriptionId) -> Result<()> {
         let Some(consumer) = self.consumers.get_mut(&subscription) else { return Ok(()) };
         while let Some(dispatch) = consumer.pop_excess() {
-            self.upstream.submit_oneway(Command::Requeue {
-                subscription,
-                number: dispatch.number,
-                failure: None,
-            });
+            let requeue = AcceptorCommand::Requeue { subscription, number: dispatch.number, failure: None };
+            self.upstream.submit_oneway(Command::Acceptor(requeue));
         }
         if let Some(flow) = consumer.finish_drain(self.sessions.get(consumer.link.channel)?) {
             self.output.performative(consumer.link.channel, &flow)?;

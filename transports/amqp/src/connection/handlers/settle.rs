@@ -3,7 +3,7 @@
 
 use std::collections::BTreeMap;
 
-use corriere_core::provider::{Ack, AckKind, Cause, Command};
+use corriere_core::provider::{AcceptorCommand, Ack, AckKind, Cause, Command};
 use fe2o3_amqp_types::definitions::Role;
 use fe2o3_amqp_types::messaging::{DeliveryState, Modified, Outcome, Rejected};
 use fe2o3_amqp_types::performatives::Disposition;
@@ -133,7 +133,7 @@ fn command_for(Delivery { subscription, number, .. }: Delivery, outcome: &Outcom
         Command::Acknowledge(Ack { subscription, first: number, last: number, kind, transaction: None })
     };
     let dead_letter = |reason: &str| acknowledge(AckKind::Poison { cause: Cause::failure(reason) });
-    let requeue = |failure| Command::Requeue { subscription, number, failure };
+    let requeue = |failure| Command::Acceptor(AcceptorCommand::Requeue { subscription, number, failure });
     match outcome {
         Outcome::Accepted(_) => acknowledge(AckKind::Individual),
         Outcome::Rejected(Rejected { error }) => {

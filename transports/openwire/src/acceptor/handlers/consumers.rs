@@ -3,7 +3,9 @@
 use std::fmt::Display;
 use std::time::Duration;
 
-use corriere_core::provider::{Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind};
+use corriere_core::provider::{
+    AcceptorCommand, Cause, Command, Credit, ProviderError, Subscribe, SubscriptionKind,
+};
 use corriere_core::{Destination, RedeliveryOverrides, Selector, SessionId, SubscriptionId};
 use tokio::time::Instant;
 
@@ -367,7 +369,7 @@ impl Connection {
         let close = if unsettled.is_some() && !self.dialect.acknowledges_after_close() {
             // Requeue now, as ActiveMQ does, instead of waiting for the session to close.
             let cause = Cause::failure("consumer closed before acknowledging the message");
-            Command::AbortSubscription { subscription, last_delivered, cause }
+            Command::Acceptor(AcceptorCommand::AbortSubscription { subscription, last_delivered, cause })
         } else {
             Command::CloseSubscription { subscription, last_delivered }
         };

@@ -1,6 +1,6 @@
 //! Opens and closes sessions and producers, and handles a client's request to close the connection.
 
-use corriere_core::provider::{AcknowledgeMode, Cause, Command};
+use corriere_core::provider::{AcceptorCommand, AcknowledgeMode, Cause, Command};
 use corriere_core::{ProducerId, SessionId, SubscriptionId};
 
 use super::{PendingAction, Rejection, Responder};
@@ -190,7 +190,11 @@ impl Connection {
                     Command::CloseSubscription { subscription, last_delivered }
                 } else {
                     let cause = Cause::failure("the session was closed before the message was acknowledged");
-                    Command::AbortSubscription { subscription, last_delivered, cause }
+                    Command::Acceptor(AcceptorCommand::AbortSubscription {
+                        subscription,
+                        last_delivered,
+                        cause,
+                    })
                 });
             }
             returned += self.transactions.requeued_count(*subscription, consumer);

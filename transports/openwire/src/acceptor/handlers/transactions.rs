@@ -1,7 +1,7 @@
 //! Handles local and XA transactions. A commit fails if a failover may have lost any of the transaction's acks.
 
 use corriere_core::TransactionId;
-use corriere_core::provider::{Command, Confirmation, ProviderError};
+use corriere_core::provider::{AcceptorCommand, Command, Confirmation, ProviderError};
 
 use super::{Connection, PendingAction, Rejection, Responder};
 use crate::codec::structures::{self as wire, TransactionOperation};
@@ -136,7 +136,8 @@ impl Connection {
     /// because the provider never sees that failure and would allow the commit.
     pub(crate) fn mark_rollback_only(&self, id: Option<&wire::TransactionId>, reason: &impl ToString) {
         if let (Ok(Some(transaction)), Ok(provider)) = (self.transactions.resolve(id), self.provider()) {
-            provider.submit_oneway(Command::SetRollbackOnly { transaction, reason: reason.to_string() });
+            let rollback_only = AcceptorCommand::SetRollbackOnly { transaction, reason: reason.to_string() };
+            provider.submit_oneway(Command::Acceptor(rollback_only));
         }
     }
 
