@@ -231,7 +231,10 @@ fn apply(harness: &mut Harness, operation: &Operation) -> CheckResult {
         }
         Operation::Unsubscribe { connection: pick, name } => {
             if let Some(connection) = connection(harness, pick) {
-                harness.command(connection, Command::Unsubscribe { name: durable_name(name) })?;
+                harness.command(
+                    connection,
+                    Command::Unsubscribe { name: durable_name(name), is_shared: false },
+                )?;
             }
         }
         Operation::Send { session: pick, target, priority, persistent, size, ttl_ms, transacted } => {

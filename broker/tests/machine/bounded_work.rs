@@ -403,7 +403,7 @@ fn durable_selectors_are_limited_so_that_ordinary_messages_are_always_accepted()
     assert!(harness.warnings.iter().any(|it| it.text.contains("scheduled messages are waiting")));
     for (n, consumer) in accepted.into_iter().enumerate() {
         harness.close_session(consumer);
-        harness.call_ok(connection, Command::Unsubscribe { name: n.to_string().into() });
+        harness.call_ok(connection, Command::Unsubscribe { name: n.to_string().into(), is_shared: false });
     }
     harness.advance(Duration::from_secs(1));
     assert_eq!(sequences(&harness.received(simple)), [1], "the scheduled message was lost");

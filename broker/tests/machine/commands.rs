@@ -16,7 +16,10 @@ fn durable_subscription_commands_fail_without_side_effects_if_no_client_id_is_se
     let plain = || subscribe(session, subscription, &orders, window(1));
     let durable =
         corriere_core::provider::Subscribe { kind: SubscriptionKind::Durable("d".into()), ..plain() };
-    for command in [Command::OpenSubscription(Box::new(durable)), Command::Unsubscribe { name: "d".into() }] {
+    for command in [
+        Command::OpenSubscription(Box::new(durable)),
+        Command::Unsubscribe { name: "d".into(), is_shared: false },
+    ] {
         let rejected = harness.call(connection, command);
         assert_eq!(rejected, Err(ProviderError::NoClientId { name: "d".into() }));
     }

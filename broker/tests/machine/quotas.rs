@@ -239,7 +239,7 @@ fn durable_subscription_is_charged_until_it_is_deleted_and_can_be_replaced_at_th
     }
     assert_exceeds(&mut harness, durable(4, "topic://a", "second"), Resource::DurableSubscriptions);
     assert_eq!(eve.used(Resource::Consumers), 0);
-    harness.call_ok(EVE, Command::Unsubscribe { name: "first".into() });
+    harness.call_ok(EVE, Command::Unsubscribe { name: "first".into(), is_shared: false });
     harness.call_ok(EVE, durable(4, "topic://a", "second"));
 }
 

@@ -197,13 +197,10 @@ pub enum Command {
     /// the subscription has a consumer or uncommitted acknowledgements (Jakarta Messaging 3.1, section
     /// 8.3.3).
     Unsubscribe {
-        /// The subscription name, scoped to the connection's client id.
+        /// The subscription name. Unless the subscription is shared, it is scoped to the connection's client id.
         name: Arc<str>,
-    },
-    /// Deletes a shared durable subscription, under the same conditions as [`Command::Unsubscribe`].
-    UnsubscribeShared {
-        /// The subscription name.
-        name: Arc<str>,
+        /// Whether the subscription is shared. Shared and unshared subscriptions have separate namespaces.
+        is_shared: bool,
     },
     /// Lists the durable subscriptions of all clients, including those without a consumer. Completes with
     /// [`Confirmation::Subscriptions`](super::Confirmation::Subscriptions). Corriere also lists the consumer

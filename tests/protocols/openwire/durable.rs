@@ -50,7 +50,7 @@ async fn subscribe_and_unsubscribe_commands_are_forwarded_to_the_provider() {
     mock.take_commands();
     for client_id in [Some("billing"), Some(""), None] {
         peer.request(unsubscribe("audit", client_id)).await;
-        assert_eq!(mock.take_commands(), ["Unsubscribe { name: \"audit\" }"]);
+        assert_eq!(mock.take_commands(), ["Unsubscribe { name: \"audit\", is_shared: false }"]);
     }
 }
 

@@ -122,7 +122,9 @@ impl Model {
                 }
                 ExpectedResponse::NotFound
             }
-            Command::Unsubscribe { name } => return self.unsubscribe(connection, request_id, name),
+            Command::Unsubscribe { name, is_shared: false } => {
+                return self.unsubscribe(connection, request_id, name);
+            }
             Command::Browse { subscription, session, destination, .. } => {
                 self.open_browser(Session { connection, id: *session }, *subscription, destination)
             }

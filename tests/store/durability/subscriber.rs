@@ -174,7 +174,7 @@ impl Client {
     }
 
     pub(crate) async fn unsubscribe(&self, name: &str) -> Result<Confirmation, ProviderError> {
-        self.submit(Command::Unsubscribe { name: name.into() }).await
+        self.submit(Command::Unsubscribe { name: name.into(), is_shared: false }).await
     }
 
     pub(crate) async fn close(self) {

@@ -298,10 +298,14 @@ impl Machine {
             Command::CloseSubscription { subscription, last_delivered: last_delivered_number } => {
                 self.close_consumer((connection, subscription), last_delivered_number)?;
             }
-            Command::Unsubscribe { name } => {
-                self.unsubscribe(&self.clients.durable_name(connection, &name)?)?;
+            Command::Unsubscribe { name, is_shared } => {
+                let name = if is_shared {
+                    SubscriptionName::shared(&name)
+                } else {
+                    self.clients.durable_name(connection, &name)?
+                };
+                self.unsubscribe(&name)?;
             }
-            Command::UnsubscribeShared { name } => self.unsubscribe(&SubscriptionName::shared(&name))?,
             Command::ListSubscriptions => {
                 return Ok(Reply::Now(Confirmation::Subscriptions(self.list_subscriptions(connection))));
             }

@@ -17,7 +17,7 @@ pub(crate) fn prices() -> Destination {
 }
 
 pub(crate) fn unsubscribe(name: &str) -> Command {
-    Command::Unsubscribe { name: name.into() }
+    Command::Unsubscribe { name: name.into(), is_shared: false }
 }
 
 impl Harness {

@@ -80,7 +80,8 @@ impl Session {
     pub async fn unsubscribe_shared(&self, name: &str) -> Result<(), Error> {
         const OPERATION: &str = "unsubscribe_shared";
         self.check_shared(OPERATION, name)?;
-        let unsubscribed = self.inner.connection.submit(Command::UnsubscribeShared { name: name.into() });
+        let unsubscribed =
+            self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: true });
         unsubscribed.await.map(drop).map_err(|error| Error::from_provider(OPERATION, error))
     }
 

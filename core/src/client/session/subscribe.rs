@@ -155,7 +155,8 @@ impl Session {
         self.inner.check_open(OPERATION)?;
         self.check_supported(Capability::DurableSubscriptions)?;
         check_name(OPERATION, name)?;
-        let unsubscribed = self.inner.connection.submit(Command::Unsubscribe { name: name.into() });
+        let unsubscribed =
+            self.inner.connection.submit(Command::Unsubscribe { name: name.into(), is_shared: false });
         unsubscribed.await.map_err(|error| Error::from_provider(OPERATION, error))?;
         Ok(())
     }

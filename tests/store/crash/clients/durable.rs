@@ -77,7 +77,7 @@ impl Harness {
     pub(crate) fn unsubscribe(&mut self, connection: ConnectionKey, number: u8) -> CheckResult {
         let Some(name) = self.clients.name(connection, number) else { return Ok(()) };
         let request_id = self.next_request_id();
-        let command = Command::Unsubscribe { name: name.name.clone() };
+        let command = Command::Unsubscribe { name: name.name.clone(), is_shared: false };
         if self.oracle.record_unsubscribe(&name, request_id) {
             self.submit(connection, request_id, command)?;
         }

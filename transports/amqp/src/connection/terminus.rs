@@ -109,8 +109,8 @@ pub(super) fn shared_name(
 /// Returns the command that deletes a subscription, if the subscription is durable.
 pub(super) fn unsubscribe(kind: SubscriptionKind) -> Option<Command> {
     match kind {
-        SubscriptionKind::Durable(name) => Some(Command::Unsubscribe { name }),
-        SubscriptionKind::SharedDurable(name) => Some(Command::UnsubscribeShared { name }),
+        SubscriptionKind::Durable(name) => Some(Command::Unsubscribe { name, is_shared: false }),
+        SubscriptionKind::SharedDurable(name) => Some(Command::Unsubscribe { name, is_shared: true }),
         SubscriptionKind::Unnamed | SubscriptionKind::Shared(_) => None,
     }
 }

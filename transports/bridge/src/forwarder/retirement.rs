@@ -150,7 +150,7 @@ impl Forwarder<'_> {
         let source = self.source;
         self.operations.push(Box::pin(async move {
             loop {
-                match source.submit(Command::Unsubscribe { name: name.as_str().into() }).await {
+                match source.submit(Command::Unsubscribe { name: name.as_str().into(), is_shared: false }).await {
                     Ok(_) | Err(ProviderError::UnknownSubscription { .. }) => break,
                     // Some of the route's messages are still in transit.
                     Err(ProviderError::SubscriptionInUse { .. }) => tokio::time::sleep(RETRY_DELAY).await,

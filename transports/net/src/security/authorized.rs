@@ -132,7 +132,6 @@ impl AuthorizedConnection {
             | Command::Rollback { transaction: TransactionId::Local(_), .. }
             | Command::DeleteTemporary { .. }
             | Command::Unsubscribe { .. }
-            | Command::UnsubscribeShared { .. }
             | Command::WatchEvents
             | Command::Acceptor(
                 AcceptorCommand::AbortSubscription { .. }
@@ -229,7 +228,7 @@ impl AuthorizedConnection {
     /// replace or delete the subscription.
     fn scope_to_user(&self, mut command: Command) -> Command {
         let name = match &mut command {
-            Command::UnsubscribeShared { name } => name,
+            Command::Unsubscribe { name, is_shared: true } => name,
             Command::OpenSubscription(subscribe) => match &mut subscribe.kind {
                 SubscriptionKind::Shared(name) | SubscriptionKind::SharedDurable(name) => name,
                 SubscriptionKind::Unnamed | SubscriptionKind::Durable(_) => return command,

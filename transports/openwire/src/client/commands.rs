@@ -85,8 +85,10 @@ impl State {
             Command::DeleteTemporary { destination } => self.delete_temporary(&destination),
             Command::WatchEvents => Ok(self.watch_events()),
             Command::Close => Ok(self.close()),
-            Command::Unsubscribe { name } => Ok(self.unsubscribe(self.client_id_for(&name)?, name)),
-            Command::UnsubscribeShared { name } => Ok(self.unsubscribe(self.shared_client_id()?, name)),
+            Command::Unsubscribe { name, is_shared } => {
+                let client_id = if is_shared { self.shared_client_id()? } else { self.client_id_for(&name)? };
+                Ok(self.unsubscribe(client_id, name))
+            }
             Command::ListSubscriptions => Ok(self.list_subscriptions()),
             Command::SetPrefetch { subscription, prefetch, extension } => {
                 self.set_prefetch(subscription, prefetch, extension)

@@ -119,7 +119,7 @@ mod tests {
         };
         assert_eq!(info.subscription_name.as_deref(), Some("audit"));
         assert_eq!((info.client_id.as_deref(), info.no_local), (Some("billing"), true));
-        let unsubscribe = Command::Unsubscribe { name: "audit".into() };
+        let unsubscribe = Command::Unsubscribe { name: "audit".into(), is_shared: false };
         let Structure::RemoveSubscriptionInfo(info) = client.round_trip(&mut peer, unsubscribe).await else {
             panic!("expected RemoveSubscriptionInfo")
         };
@@ -137,8 +137,12 @@ mod tests {
         let other = "the topic has no such thing";
         for (command, exception, message) in [
             (subscribe(), JavaException::Jms, in_use),
-            (Command::Unsubscribe { name: "audit".into() }, JavaException::Jms, in_use),
-            (Command::Unsubscribe { name: "audit".into() }, JavaException::InvalidDestination, unknown),
+            (Command::Unsubscribe { name: "audit".into(), is_shared: false }, JavaException::Jms, in_use),
+            (
+                Command::Unsubscribe { name: "audit".into(), is_shared: false },
+                JavaException::InvalidDestination,
+                unknown,
+            ),
             (subscribe(), JavaException::InvalidDestination, other),
         ] {
             let receipt = client.connection.submit(command);
@@ -159,7 +163,7 @@ mod tests {
         let server = MockBroker::bind().await;
         let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
         client.open_session(&mut peer).await;
-        for command in [subscribe(), Command::Unsubscribe { name: "audit".into() }] {
+        for command in [subscribe(), Command::Unsubscribe { name: "audit".into(), is_shared: false }] {
             let error = client.connection.submit(command).await.unwrap_err();
             assert_eq!(error, ProviderError::NoClientId { name: "audit".to_owned() });
         }

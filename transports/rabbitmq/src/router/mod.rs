@@ -136,11 +136,13 @@ impl Router {
             Command::DeleteTemporary { destination } => {
                 self.subscriptions.delete_temporary(&destination).await
             }
-            Command::Unsubscribe { name } => {
-                self.subscriptions.unsubscribe(&SubscriptionKind::Durable(name)).await
-            }
-            Command::UnsubscribeShared { name } => {
-                self.subscriptions.unsubscribe(&SubscriptionKind::SharedDurable(name)).await
+            Command::Unsubscribe { name, is_shared } => {
+                let kind = if is_shared {
+                    SubscriptionKind::SharedDurable(name)
+                } else {
+                    SubscriptionKind::Durable(name)
+                };
+                self.subscriptions.unsubscribe(&kind).await
             }
             Command::Browse { .. } => Err(ProviderError::Unsupported(Capability::Browse)),
             Command::WatchEvents => Err(ProviderError::Unsupported(Capability::Events)),

@@ -66,7 +66,9 @@ impl Subscriptions {
             Some(subscription.close(upstream, true))
         });
         match (subscribe::durable_name(frame), closed) {
-            (Some(name), _) => Ok(upstream.submit(Command::Unsubscribe { name: name.into() })),
+            (Some(name), _) => {
+                Ok(upstream.submit(Command::Unsubscribe { name: name.into(), is_shared: false }))
+            }
             (None, Some(closed)) => Ok(closed),
             (None, None) => {
                 Err(Error::new(format!("subscription `{}` not found", excerpt(frame.require("id")?))))

@@ -138,13 +138,13 @@ impl Connection {
     /// subscription does not exist, the error is reported when the link is closed.
     fn open_unsubscriber(&mut self, key: LinkKey, attach: &mut Attach) -> Result<LinkRole> {
         let capabilities = attach.desired_capabilities.as_ref();
-        self.sessions.link(key)?.on_close = Some(if has_symbol(capabilities, "shared") {
-            Command::UnsubscribeShared {
-                name: terminus::shared_name(&attach.name, &self.container_id, capabilities).into(),
-            }
+        let is_shared = has_symbol(capabilities, "shared");
+        let name = if is_shared {
+            terminus::shared_name(&attach.name, &self.container_id, capabilities).into()
         } else {
-            Command::Unsubscribe { name: attach.name.as_str().into() }
-        });
+            attach.name.as_str().into()
+        };
+        self.sessions.link(key)?.on_close = Some(Command::Unsubscribe { name, is_shared });
         attach.source =
             Some(Box::new(Source { durable: TerminusDurability::UnsettledState, ..Source::default() }));
         Ok(LinkRole::Unsubscriber)

@@ -49,12 +49,12 @@ impl Connection {
     }
 
     async fn unsubscribe(&mut self, command: Command, role: LinkRole) -> Result<()> {
-        let is_shared = matches!(command, Command::UnsubscribeShared { .. });
+        let is_shared = matches!(command, Command::Unsubscribe { is_shared: true, .. });
         match (self.upstream.submit(command).await, role) {
             // A JMS client with a client id does not specify whether the subscription is shared.
             (Err(ProviderError::UnknownSubscription { name, .. }), LinkRole::Unsubscriber) if !is_shared => {
                 let name = terminus::shared_name(&name, &self.container_id, None).into();
-                self.upstream.submit(Command::UnsubscribeShared { name }).await?;
+                self.upstream.submit(Command::Unsubscribe { name, is_shared: true }).await?;
             }
             // A shared subscription remains for its other consumers.
             (Err(ProviderError::SubscriptionInUse { .. }), LinkRole::Consumer(_)) if is_shared => {}

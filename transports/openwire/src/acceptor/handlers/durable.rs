@@ -50,7 +50,8 @@ impl Connection {
         }
         let owner = info.client_id.as_deref().unwrap_or_default();
         if self.dialect.has_shared_subscriptions() && owner == SHARED_CLIENT_ID {
-            return self.submit(Command::UnsubscribeShared { name }, PendingAction::Respond(responder));
+            return self
+                .submit(Command::Unsubscribe { name, is_shared: true }, PendingAction::Respond(responder));
         }
         if !owner.is_empty() && self.client_id.as_deref() != Some(owner) {
             return reject(format!(
@@ -58,6 +59,6 @@ impl Connection {
                 self.client_id()
             ));
         }
-        self.submit(Command::Unsubscribe { name }, PendingAction::Respond(responder))
+        self.submit(Command::Unsubscribe { name, is_shared: false }, PendingAction::Respond(responder))
     }
 }
