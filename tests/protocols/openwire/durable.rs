@@ -50,7 +50,7 @@ async fn subscribe_and_unsubscribe_commands_are_forwarded_to_the_provider() {
     mock.take_commands();
     for client_id in [Some("billing"), Some(""), None] {
         peer.request(unsubscribe("audit", client_id)).await;
-        assert_eq!(mock.take_commands(), ["Unsubscribe { name: \"audit\" }"]);
+        assert_eq!(mock.take_commands(), ["Unsubscribe { name: \"audit\", is_shared: false }"]);
     }
 }
 
@@ -133,8 +133,8 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
     peer.request(Peer::remove_info(peer.session_id(1), sequence_of(&dispatches[2]))).await;
     let closed = mock.take_commands();
     for expected in [
-        format!("AbortSubscription {{ subscription: {audit:?}, last_delivered: 2,"),
-        format!("AbortSubscription {{ subscription: {plain:?}, last_delivered: 1,"),
+        format!("Acceptor(AbortSubscription {{ subscription: {audit:?}, last_delivered: 2,"),
+        format!("Acceptor(AbortSubscription {{ subscription: {plain:?}, last_delivered: 1,"),
     ] {
         assert!(closed.iter().any(|command| command.starts_with(&expected)), "{expected}: {closed:?}");
     }

@@ -24,8 +24,10 @@ impl State {
     /// Returns the reserved client id for shared subscriptions. Fails unless the broker is Corriere, because
     /// ActiveMQ would create an unshared subscription instead.
     pub(super) fn shared_client_id(&self) -> Result<Arc<str>, ProviderError> {
-        let client_id = self.peer.is_corriere.then(|| SHARED_CLIENT_ID.into());
-        client_id.ok_or(ProviderError::Unsupported(Capability::SharedSubscriptions))
+        if !self.peer.dialect.has_shared_subscriptions() {
+            return Err(ProviderError::Unsupported(Capability::SharedSubscriptions));
+        }
+        Ok(SHARED_CLIENT_ID.into())
     }
 
     pub(super) fn unsubscribe(&mut self, client_id: Arc<str>, name: Arc<str>) -> Receipt {
@@ -57,7 +59,8 @@ impl State {
             // A topic whose name is invalid here cannot receive messages from this client either.
             let Some(Ok(destination)) = info.destination.map(|it| it.to_core()) else { continue };
             // Corriere omits the client id of the requester, and ActiveMQ does not.
-            let is_own = !self.peer.is_corriere && info.client_id == self.peer.client_id;
+            let is_own =
+                !self.peer.dialect.has_subscription_queries() && info.client_id == self.peer.client_id;
             let client_id = if is_own { None } else { info.client_id };
             let name = info.subscription_name.unwrap_or_default();
             listed.push(ListedSubscription { client_id, name, destination });
@@ -116,7 +119,7 @@ mod tests {
         };
         assert_eq!(info.subscription_name.as_deref(), Some("audit"));
         assert_eq!((info.client_id.as_deref(), info.no_local), (Some("billing"), true));
-        let unsubscribe = Command::Unsubscribe { name: "audit".into() };
+        let unsubscribe = Command::Unsubscribe { name: "audit".into(), is_shared: false };
         let Structure::RemoveSubscriptionInfo(info) = client.round_trip(&mut peer, unsubscribe).await else {
             panic!("expected RemoveSubscriptionInfo")
         };
@@ -134,8 +137,12 @@ mod tests {
         let other = "the topic has no such thing";
         for (command, exception, message) in [
             (subscribe(), JavaException::Jms, in_use),
-            (Command::Unsubscribe { name: "audit".into() }, JavaException::Jms, in_use),
-            (Command::Unsubscribe { name: "audit".into() }, JavaException::InvalidDestination, unknown),
+            (Command::Unsubscribe { name: "audit".into(), is_shared: false }, JavaException::Jms, in_use),
+            (
+                Command::Unsubscribe { name: "audit".into(), is_shared: false },
+                JavaException::InvalidDestination,
+                unknown,
+            ),
             (subscribe(), JavaException::InvalidDestination, other),
         ] {
             let receipt = client.connection.submit(command);
@@ -156,7 +163,7 @@ mod tests {
         let server = MockBroker::bind().await;
         let (client, mut peer) = server.connect_pair(&WireFormatOptions::default()).await;
         client.open_session(&mut peer).await;
-        for command in [subscribe(), Command::Unsubscribe { name: "audit".into() }] {
+        for command in [subscribe(), Command::Unsubscribe { name: "audit".into(), is_shared: false }] {
             let error = client.connection.submit(command).await.unwrap_err();
             assert_eq!(error, ProviderError::NoClientId { name: "audit".to_owned() });
         }

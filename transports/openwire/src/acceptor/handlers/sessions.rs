@@ -1,6 +1,6 @@
 //! Opens and closes sessions and producers, and handles a client's request to close the connection.
 
-use corriere_core::provider::{AcknowledgeMode, Cause, Command};
+use corriere_core::provider::{AcceptorCommand, AcknowledgeMode, Cause, Command};
 use corriere_core::{ProducerId, SessionId, SubscriptionId};
 
 use super::{PendingAction, Rejection, Responder};
@@ -170,7 +170,7 @@ impl Connection {
         for subscription in consumers {
             self.pull_timers.set(*subscription, None);
             let Some(consumer) = self.deliveries.lock().consumers.remove(subscription) else { continue };
-            if !self.is_corriere {
+            if !self.dialect.reports_deliveries() {
                 let unacked = &consumer.unacked;
                 let delivered = match last {
                     LAST_DELIVERED_UNKNOWN => unacked.oldest(),
@@ -190,7 +190,11 @@ impl Connection {
                     Command::CloseSubscription { subscription, last_delivered }
                 } else {
                     let cause = Cause::failure("the session was closed before the message was acknowledged");
-                    Command::AbortSubscription { subscription, last_delivered, cause }
+                    Command::Acceptor(AcceptorCommand::AbortSubscription {
+                        subscription,
+                        last_delivered,
+                        cause,
+                    })
                 });
             }
             returned += self.transactions.requeued_count(*subscription, consumer);
