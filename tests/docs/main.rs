@@ -3,6 +3,8 @@
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 mod testing_example;
+#[allow(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
+mod tutorial_example;
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -64,4 +66,15 @@ fn toml_snippets_are_valid_configuration() {
 #[test]
 fn code_block_in_the_testing_guide_is_identical_to_the_testing_example_file() {
     assert_eq!(snippets("docs/guide/testing.md", "rust"), [include_str!("testing_example.rs")]);
+}
+
+/// Like the testing chapter, the tutorial has tests that rustdoc does not run. `tutorial_example.rs` is a copy of
+/// its final program, with these tests in place of `main`.
+#[test]
+fn final_program_of_the_tutorial_is_identical_to_the_tutorial_example_file() {
+    let page = "docs/guide/tutorial.md";
+    let program = snippets(page, "rust,no_run").pop().unwrap();
+    let (service, _main) = program.split_once("#[corriere::main]").unwrap();
+    let tests = snippets(page, "rust").concat();
+    assert_eq!(format!("{service}{tests}"), include_str!("tutorial_example.rs"));
 }
