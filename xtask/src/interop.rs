@@ -9,7 +9,7 @@ use anyhow::{Context, Result, ensure};
 use xshell::{Cmd, Shell, cmd};
 
 use crate::workspace::{Workspace, run_tests};
-use crate::{deny, soak};
+use crate::{book, deny, soak};
 
 /// The Debian packages that the interop tests need, as `(name, command)` pairs. The shell command succeeds if
 /// the package is installed.
@@ -67,6 +67,7 @@ const RABBITMQ4_PACKAGE: &str = "rabbitmq-server=4.2";
 pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     let shell = &workspace.shell;
     deny::run(workspace)?;
+    book::run(workspace)?;
     install_missing(shell, |_| true)?;
     install_node_packages(shell)?;
     build_connection_pool(workspace)?;

@@ -1,5 +1,6 @@
 //! Development tasks, run as `cargo xtask <COMMAND>`.
 
+mod book;
 mod checks;
 mod deny;
 mod dependencies;
@@ -25,6 +26,8 @@ enum Task {
     Interop,
     /// Check the licences, sources and security advisories of the dependencies. `interop` does this too.
     Deny,
+    /// Build the user guide and check the links in the documentation. `interop` does this too.
+    Book,
     /// Run the randomized tests with many seeds, then a long chaos test.
     Soak(soak::Options),
     /// Install ActiveMQ and the other systems to compare against, then run the benchmarks.
@@ -50,6 +53,7 @@ fn run(task: Task) -> Result<()> {
         Task::Test(options) => checks::run(&workspace, &options),
         Task::Interop => interop::run(&workspace),
         Task::Deny => deny::run(&workspace),
+        Task::Book => book::run(&workspace),
         Task::Soak(options) => soak::run(&workspace, &options),
         Task::Bench { args } => bench(&workspace, &args),
     }

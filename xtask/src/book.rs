@@ -1,0 +1,97 @@
+//! `cargo xtask book`: builds the user guide with `mdbook`, and checks the links with `lychee`.
+//!
+//! The guide links to reference pages and examples outside its directory, but `mdbook` reads only one directory.
+//! The book is therefore built from a copy with the layout of the repository, so that the same relative links
+//! work in a repository browser and in the book.
+
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context, Result};
+use xshell::{Shell, cmd};
+
+use crate::interop::{install_from_conda_forge, succeeds};
+use crate::workspace::Workspace;
+
+/// The files and directories that the book can link to.
+const SOURCES: &[&str] = &["SECURITY.md", "benches/README.md", "docs", "examples"];
+/// The pages whose links are checked as a repository browser shows them.
+const MARKDOWN_GLOBS: &[&str] =
+    &["*.md", "admin/console/*.md", "benches/*.md", "docs/**/*.md", "examples/**/*.md"];
+/// Replaces the front page of `mdbook`, a copy of the first chapter whose relative links do not work at the root.
+const FRONT_PAGE: &str =
+    r#"<!DOCTYPE html><meta http-equiv="refresh" content="0; url=docs/guide/getting-started.html">"#;
+
+pub(crate) fn run(workspace: &Workspace) -> Result<()> {
+    let shell = &workspace.shell;
+    let mdbook = find_or_install(workspace, "mdbook", "mdbook=0.5")?;
+    let lychee = find_or_install(workspace, "lychee", "lychee=0.23")?;
+    let check_links = || cmd!(shell, "{lychee} --offline --include-fragments --no-progress");
+
+    check_links().args(MARKDOWN_GLOBS).run().context("a Markdown page has a broken link")?;
+
+    let book = workspace.metadata.target_directory.as_std_path().join("book");
+    copy_sources(shell, &book)?;
+    cmd!(shell, "{mdbook} build {book}").run().context("cannot build the guide")?;
+    let html = book.join("html");
+    shell.write_file(html.join("index.html"), FRONT_PAGE)?;
+
+    // A web server may not list directories, so a link to one needs an index. The links of the 404 page depend on
+    // the address at which the book is served.
+    check_links()
+        .args(["--index-files", "index.html", "--exclude-path", r"404\.html$"])
+        .arg(&html)
+        .run()
+        .context("a link does not work in the book; link to a file, and list Markdown files in SUMMARY.md")
+}
+
+fn find_or_install(workspace: &Workspace, program: &str, package: &str) -> Result<PathBuf> {
+    if succeeds(&workspace.shell.cmd(program).arg("--version")) {
+        return Ok(PathBuf::from(program));
+    }
+    let directory = install_from_conda_forge(workspace, program, package)
+        .with_context(|| format!("cannot install {program}; run `cargo install --locked {program}`"))?;
+    Ok(directory.join("bin").join(program))
+}
+
+/// Creates the input of `mdbook` in the directory `book`.
+fn copy_sources(shell: &Shell, book: &Path) -> Result<()> {
+    let root = book.join("src");
+    shell.remove_path(book)?;
+    for source in SOURCES {
+        copy_recursively(shell, &shell.current_dir().join(source), &root.join(source))?;
+    }
+    shell.copy_file("docs/guide/book.toml", book.join("book.toml"))?;
+    let summary = shell.read_file("docs/guide/SUMMARY.md")?;
+    shell.write_file(root.join("SUMMARY.md"), with_links_from_root(&summary))?;
+    Ok(())
+}
+
+fn copy_recursively(shell: &Shell, from: &Path, to: &Path) -> Result<()> {
+    if !from.is_dir() {
+        // Unlike `copy_file`, `write_file` creates the parent directories.
+        shell.write_file(to, shell.read_binary_file(from)?)?;
+        return Ok(());
+    }
+    for entry in shell.read_dir(from)? {
+        copy_recursively(shell, &entry, &to.join(entry.strip_prefix(from)?))?;
+    }
+    Ok(())
+}
+
+/// Converts links that are relative to `docs/guide` into links that are relative to the repository's root.
+fn with_links_from_root(summary: &str) -> String {
+    summary.replace("](", "](docs/guide/").replace("docs/guide/../", "docs/").replace("docs/../", "")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn summary_links_become_relative_to_the_repository_root() {
+        assert_eq!(
+            with_links_from_root("[a](a.md) [b](../b.md) [c](../../C.md)"),
+            "[a](docs/guide/a.md) [b](docs/b.md) [c](C.md)"
+        );
+    }
+}
