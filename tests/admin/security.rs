@@ -29,7 +29,7 @@ fn users(client: &AdminClient) -> [AdminClient; 4] {
     ["system", "user", "guest", "monitor"].map(|name| client.as_user(name, "secret"))
 }
 
-/// Covers C-53. A wrong password, an unknown user and missing credentials all produce the same error.
+/// A wrong password, an unknown user and missing credentials all produce the same error.
 #[tokio::test(flavor = "multi_thread")]
 async fn every_operation_except_health_probes_requires_credentials() {
     let (_app, client) = start(USERS).await;
@@ -45,7 +45,7 @@ async fn every_operation_except_health_probes_requires_credentials() {
     }
 }
 
-/// Covers C-53. The most specific permission rule takes precedence. A rule for a queue does not
+/// The most specific permission rule takes precedence. A rule for a queue does not
 /// apply to a topic with the same name.
 #[tokio::test(flavor = "multi_thread")]
 async fn each_operation_is_allowed_only_for_users_with_the_required_permissions() {
@@ -111,7 +111,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
     }
 }
 
-/// Covers C-53. The broker dead-letters an expired message even if the sender has no access to the
+/// The broker dead-letters an expired message even if the sender has no access to the
 /// dead-letter queue.
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_letter_is_visible_to_an_administrator_but_not_to_its_unprivileged_sender() {

@@ -78,7 +78,6 @@ fn no_delay(maximum_redeliveries: u32) -> RedeliveryPolicy {
 
 /// Five consumers run one after another. Each one fails to process the first message, and then closes or
 /// disconnects.
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[test]
 fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
     for disconnects in [false, true] {
@@ -123,7 +122,6 @@ fn rollback_does_not_increase_the_delivery_count_of_prefetched_messages() {
     }
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[test]
 fn backoff_is_independent_for_each_poison_message() {
     run_scenario(|harness| {
@@ -169,7 +167,6 @@ fn backoff_is_independent_for_each_poison_message() {
     });
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[test]
 fn next_message_waits_for_the_failed_message_in_blocking_redelivery_mode() {
     run_scenario(|harness| {
@@ -196,7 +193,6 @@ fn next_message_waits_for_the_failed_message_in_blocking_redelivery_mode() {
     });
 }
 
-/// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[test]
 fn consumers_may_ack_out_of_order() {
     for kind in [AckKind::Standard, AckKind::Individual] {
@@ -222,7 +218,6 @@ fn consumers_may_ack_out_of_order() {
     }
 }
 
-/// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[test]
 fn messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order() {
     run_scenario(|harness| {
@@ -246,7 +241,6 @@ fn messages_left_unacked_in_individual_ack_mode_are_redelivered_in_order() {
     });
 }
 
-/// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[test]
 fn prefetch_window_keeps_its_size_across_rollbacks() {
     run_scenario(|harness| {

@@ -68,7 +68,6 @@ fn command_with_an_unknown_id_fails_with_an_error_that_includes_the_id() {
     assert!(harness.machine.destinations().is_empty());
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[test]
 fn broker_rejects_commands_that_reuse_an_existing_id() {
     let mut harness = Harness::new();

@@ -49,7 +49,6 @@ fn matches_property(source: &str, name: &str, value: &str) -> bool {
     Selector::parse(source).unwrap().matches(Message::text("").set_property(name, value).unwrap())
 }
 
-/// Regression test for scenario C-26 (described in `tests/cases/table.rs`).
 #[test]
 fn boolean_operators_use_sql_three_valued_logic() {
     check(
@@ -70,7 +69,6 @@ fn boolean_operators_use_sql_three_valued_logic() {
     );
 }
 
-/// Regression test for scenario C-26 (described in `tests/cases/table.rs`).
 #[test]
 fn comparison_of_incompatible_types_is_false() {
     check(
@@ -90,7 +88,6 @@ fn comparison_of_incompatible_types_is_false() {
     );
 }
 
-/// Regression test for scenario C-26 (described in `tests/cases/table.rs`).
 #[test]
 fn arithmetic_follows_java_rules_for_promotion_and_overflow() {
     check(
@@ -148,7 +145,6 @@ fn preserved_id_is_the_message_id_with_or_without_its_amqp_prefix() {
     }
 }
 
-/// Regression test for scenarios C-28, C-29 (described in `tests/cases/table.rs`).
 #[test]
 fn identifiers_refer_to_headers_and_properties() {
     check(
@@ -164,7 +160,6 @@ fn identifiers_refer_to_headers_and_properties() {
     }
 }
 
-/// Regression test for scenario C-27 (described in `tests/cases/table.rs`).
 #[test]
 fn like_supports_wildcards_and_escape_characters() {
     let (repetitive, long) = (format!("'{}'", "%a".repeat(5000)), "a".repeat(100_000));
@@ -251,7 +246,6 @@ fn selectors_of_maximum_length_or_depth_do_not_overflow_a_1_mib_stack() {
     std::thread::Builder::new().stack_size(1 << 20).spawn(run).unwrap().join().unwrap();
 }
 
-/// Regression test for scenario C-28 (described in `tests/cases/table.rs`).
 #[test]
 fn parse_optional_returns_none_for_a_blank_string() {
     assert_eq!(Selector::parse_optional(""), Ok(None));

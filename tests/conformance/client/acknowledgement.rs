@@ -43,7 +43,6 @@ async fn client_ack_covers_all_messages_received_by_session() {
     );
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn acknowledging_a_message_twice_has_no_further_effect() {
     let broker = TestBroker::start();
@@ -80,7 +79,6 @@ async fn individual_ack_in_client_mode_acknowledges_only_one_message() {
     assert_eq!(broker.drain(&q).await, [nth("m2", 2), first("m3")]);
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn message_can_be_acknowledged_after_its_consumer_is_closed() {
     let broker = TestBroker::start();
@@ -97,7 +95,6 @@ async fn message_can_be_acknowledged_after_its_consumer_is_closed() {
     assert_eq!(broker.drain(&q).await, [first("m2")]);
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn acknowledging_a_message_fails_after_its_session_is_closed() {
     let broker = TestBroker::start();
@@ -118,7 +115,6 @@ async fn acknowledging_a_message_fails_after_its_session_is_closed() {
     assert_eq!(broker.drain(&q).await, [nth("m1", 2)]);
 }
 
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn closing_a_session_marks_messages_as_redelivered_only_if_they_were_received() {
     let broker = TestBroker::start();
@@ -218,7 +214,6 @@ async fn message_is_acknowledged_even_if_the_ack_future_is_dropped() {
     broker.wait_until(&q, |stats| stats.acknowledged == 1).await;
 }
 
-/// Regression test for scenario C-10 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
     let mut settings = crate::support::broker_config();
@@ -246,7 +241,6 @@ async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
     assert_eq!(broker.stats(&q).pending, 0);
 }
 
-/// Regression test for scenario C-10 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn session_recover_redelivers_unacked_messages_in_order_before_new_messages() {
     let broker = TestBroker::start();

@@ -43,7 +43,6 @@ async fn broker_with_poison(
     broker
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn each_message_backs_off_independently_with_non_blocking_redelivery() {
     let broker = broker_with_poison(3, 2.0, None, true).await;
@@ -71,7 +70,6 @@ async fn each_message_backs_off_independently_with_non_blocking_redelivery() {
     assert_eq!((broker.stats(&queue("q")).dead_lettered, broker.stats(&queue("q")).acknowledged), (100, 1));
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer() {
     let broker = broker_with_poison(3, 2.0, None, false).await;
@@ -94,7 +92,6 @@ async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer()
     assert_eq!(broker.stats(&queue("q")).dead_lettered, 100);
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn backoff_is_capped_at_maximum_delay() {
     for non_blocking in [true, false] {
@@ -127,7 +124,6 @@ async fn backoff_is_capped_at_maximum_delay() {
     }
 }
 
-/// Regression test for scenario C-03 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn backoff_without_a_maximum_delay_does_not_overflow() {
     let broker = broker_with_poison(40, 10.0, None, false).await;

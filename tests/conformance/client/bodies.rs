@@ -17,7 +17,6 @@ fn has_body(message: &Message, body: &[u8]) -> bool {
     message.as_bytes().unwrap().as_bytes()[..] == *body
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn bodies_up_to_64_mib_are_intact_after_redelivery_and_dead_lettering() {
     let broker = TestBroker::with_config(corriere_broker::BrokerConfig {
@@ -45,7 +44,6 @@ async fn bodies_up_to_64_mib_are_intact_after_redelivery_and_dead_lettering() {
     assert_eq!(broker.broker.memory_used(), 0);
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn large_messages_are_distributed_between_two_consumers() {
     let broker = TestBroker::with_config(corriere_broker::BrokerConfig {

@@ -141,7 +141,6 @@ async fn close_cascades_to_sessions_producers_and_consumers() {
     assert_eq!(broker.drain(&q).await, [nth("m1", 2), first("m2"), first("m3")]);
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn close_is_idempotent() {
     let broker = TestBroker::start();

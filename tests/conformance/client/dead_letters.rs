@@ -28,7 +28,6 @@ async fn receive_from(broker: &TestBroker, name: &str) -> Delivery {
     next(&consumer).await
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_lettered_message_records_its_original_destination_and_last_failure_cause() {
     let broker = TestBroker::start();
@@ -52,7 +51,6 @@ async fn dead_lettered_message_records_its_original_destination_and_last_failure
     assert_eq!((dead.delivery_count(), dead.headers().redelivered()), (1, false));
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn resent_dead_letter_gets_a_new_delivery_count_and_failure_cause() {
     let broker = TestBroker::start();
@@ -84,7 +82,6 @@ async fn resent_dead_letter_gets_a_new_delivery_count_and_failure_cause() {
     assert_eq!(property(&dead, "JMSXDeliveryCount").as_deref(), Some("3"));
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn expired_message_can_expire_again_after_it_is_resent_from_the_dlq() {
     let broker = TestBroker::start();

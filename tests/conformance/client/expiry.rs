@@ -23,8 +23,6 @@ async fn send_with_ttl(
 }
 
 /// The prefetch buffer holds 100 messages that expire, followed by one message without a time to live.
-///
-/// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
     for mode in [Client, Transacted] {
@@ -33,8 +31,6 @@ async fn expiry_of_prefetched_messages_frees_the_prefetch_window() {
 }
 
 /// Expiring and non-expiring messages alternate in the prefetch buffer.
-///
-/// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn expired_messages_release_their_credit_even_if_interleaved_with_unexpired_messages() {
     for mode in [Client, Transacted] {
@@ -132,7 +128,6 @@ async fn listener_skips_expired_messages() {
     assert_eq!(broker.stats(&q).expired, 5);
 }
 
-/// Regression test for scenario C-19 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn broker_accepts_that_a_message_has_expired_even_if_the_client_clock_is_ahead() {
     let broker = TestBroker::start();

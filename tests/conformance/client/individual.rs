@@ -14,7 +14,6 @@ async fn receive_deliveries(consumer: &Consumer, count: usize) -> Vec<Delivery> 
     deliveries
 }
 
-/// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn closing_the_session_redelivers_only_unacked_messages_in_their_original_order() {
     let broker = TestBroker::start();
@@ -33,7 +32,6 @@ async fn closing_the_session_redelivers_only_unacked_messages_in_their_original_
     assert_eq!(broker.drain(&q).await, expected);
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn acknowledging_a_message_twice_sends_only_one_ack_to_the_broker() {
     let broker = TestBroker::start();
@@ -50,7 +48,6 @@ async fn acknowledging_a_message_twice_sends_only_one_ack_to_the_broker() {
     assert_eq!((broker.stats(&q).acknowledged, broker.stats(&q).pending), (2, 0));
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn individual_ack_fails_after_connection_loss() {
     let broker = TestBroker::start();

@@ -123,8 +123,7 @@ async fn listeners_of_one_session_run_one_at_a_time() {
     assert!(!overlapped.load(Ordering::SeqCst));
 }
 
-/// Regression test for scenario C-08 (described in `tests/cases/table.rs`). Two client-ack sessions consume
-/// from one queue, and the second message is acknowledged before the first.
+/// Two client-ack sessions consume from one queue, and the second message is acknowledged before the first.
 #[tokio::test]
 async fn sessions_sharing_a_queue_can_ack_out_of_dispatch_order() {
     let broker = TestBroker::start();

@@ -12,7 +12,6 @@ fn assert_illegal_state(error: &Error, fragment: &str) {
     assert!(error.to_string().contains(fragment), "{error}");
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn commit_and_rollback_require_transacted_session() {
     let broker = TestBroker::start();
@@ -32,7 +31,6 @@ async fn commit_and_rollback_require_transacted_session() {
     assert_eq!(broker.drain(&q).await, [first("m"), first("m")]);
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn recover_is_rejected_in_transacted_session() {
     let broker = TestBroker::start();
@@ -60,7 +58,6 @@ async fn empty_transaction_can_commit_or_roll_back() {
     }
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn send_with_missing_or_conflicting_destination_fails() {
     let broker = TestBroker::start();
@@ -79,7 +76,6 @@ async fn send_with_missing_or_conflicting_destination_fails() {
     assert_eq!(broker.stats(&queue("other")).enqueued, 0);
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[test]
 fn priority_above_nine_is_rejected() {
     for level in [10, 255] {
@@ -87,7 +83,6 @@ fn priority_above_nine_is_rejected() {
     }
 }
 
-/// Regression test for scenario C-12 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn using_a_closed_resource_returns_an_error_that_names_the_resource() {
     let broker = TestBroker::start();

@@ -24,7 +24,6 @@ const VALID_NAMES: [&str; 14] = [
     "-",
 ];
 
-/// Covers C-43 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn queues_with_unusual_names_support_send_receive_and_dead_lettering() {
     let broker = TestBroker::start();

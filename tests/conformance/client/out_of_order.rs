@@ -8,7 +8,6 @@ use tokio::sync::Notify;
 
 use crate::support::{TestBroker, nth, or_timeout, queue, run_other_tasks, text};
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn ack_from_another_thread_fails_after_the_connection_is_closed() {
     let broker = TestBroker::start();
@@ -27,7 +26,6 @@ async fn ack_from_another_thread_fails_after_the_connection_is_closed() {
     assert_eq!(broker.drain(&q).await, [nth("m5", 2)]);
 }
 
-/// Regression test for scenario C-08 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn listeners_can_ack_out_of_order() {
     let broker = TestBroker::start();

@@ -27,7 +27,6 @@ async fn receive_acknowledges_the_message_only_in_auto_mode() {
     }
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receive_with_a_zero_timeout_returns_immediately() {
     let broker = TestBroker::start();
@@ -41,7 +40,6 @@ async fn receive_with_a_zero_timeout_returns_immediately() {
     }
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receive_times_out_exactly_at_deadline() {
     let broker = TestBroker::start();
@@ -58,7 +56,6 @@ async fn receive_times_out_exactly_at_deadline() {
     }
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receive_with_the_maximum_timeout_does_not_overflow() {
     let broker = TestBroker::start();
@@ -78,7 +75,6 @@ async fn receive_with_the_maximum_timeout_does_not_overflow() {
     }
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn receive_no_wait_returns_a_message_whenever_the_queue_is_not_empty() {
     let broker = TestBroker::start();

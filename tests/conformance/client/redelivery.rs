@@ -11,7 +11,6 @@ use crate::support::{
     run_other_tasks, try_receive_text,
 };
 
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn prefetching_a_message_does_not_increment_its_delivery_count() {
     for closes in [true, false] {

@@ -15,7 +15,6 @@ use crate::support::{
     TestBroker, first, first_deliveries, nth, or_timeout, queue, receive_summaries, send_text,
 };
 
-/// Regression test for scenario C-13 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn commit_fails_and_rolls_back_if_the_broker_rejects_an_ack() {
     let broker = TestBroker::start();

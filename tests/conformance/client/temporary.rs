@@ -111,7 +111,6 @@ async fn commit_discards_a_reply_if_the_requester_has_closed_its_connection() {
     assert_eq!(broker.broker.memory_used(), 0);
 }
 
-/// Covers C-35 (c) and (d), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn other_connections_can_send_to_a_temporary_destination_but_cannot_consume_from_it() {
     let broker = TestBroker::start();
@@ -128,7 +127,6 @@ async fn other_connections_can_send_to_a_temporary_destination_but_cannot_consum
     assert_eq!(try_receive_text(&consumer).await.as_deref(), Some("m1"));
 }
 
-/// Covers C-35 (e), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn deleting_a_temporary_queue_fails_if_it_has_a_consumer_or_is_already_deleted() {
     let broker = TestBroker::start();
@@ -177,7 +175,6 @@ async fn temporary_topic_delivers_to_every_consumer_on_the_owning_connection() {
     }
 }
 
-/// Covers C-35 (f), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn closing_a_requester_connection_does_not_affect_replies_to_other_requesters() {
     let broker = TestBroker::start();

@@ -115,7 +115,6 @@ async fn commit_and_rollback_include_messages_received_by_a_closed_consumer() {
     }
 }
 
-/// Regression test for scenario C-13 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn commit_fails_and_rolls_back_if_a_send_was_rejected() {
     let broker =

@@ -30,7 +30,6 @@ fn assert_in_use(outcome: Result<(), Error>) {
     }
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_fails_for_unknown_subscription() {
     let broker = TestBroker::start();
@@ -59,7 +58,6 @@ async fn unsubscribe_fails_for_unknown_subscription() {
     assert!(broker.broker.durable_subscriptions().is_empty());
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_fails_while_the_subscription_has_an_active_consumer() {
     let broker = TestBroker::start();
@@ -91,7 +89,6 @@ async fn unsubscribe_fails_while_the_subscription_has_an_active_consumer() {
     or_timeout(session.unsubscribe("daily")).await.unwrap();
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_fails_while_a_transaction_is_open() {
     for commits in [true, false] {
@@ -120,7 +117,6 @@ async fn unsubscribe_fails_while_a_transaction_is_open() {
     }
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn durable_subscribe_and_unsubscribe_fail_without_a_client_id_but_leave_the_session_usable() {
     let broker = TestBroker::start();

@@ -6,7 +6,6 @@ use crate::support::{
     TestBroker, first_deliveries, next, nth, or_timeout, queue, receive_summaries, try_receive_text,
 };
 
-/// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn prefetch_window_grows_by_at_most_half_the_prefetch_size_in_client_ack_mode() {
     let broker = TestBroker::start();
@@ -68,7 +67,6 @@ async fn in_flight_messages_never_exceed_the_prefetch_in_auto_mode() {
     }
 }
 
-/// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn rollbacks_do_not_change_the_size_of_the_prefetch_window() {
     let mut settings = crate::support::broker_config();
@@ -94,7 +92,6 @@ async fn rollbacks_do_not_change_the_size_of_the_prefetch_window() {
     assert_eq!(broker.stats(&q).in_flight, 5, "the window size must be unchanged");
 }
 
-/// Regression test for scenario C-23 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn consumer_that_joins_late_gets_a_fair_share_of_the_messages() {
     let broker = TestBroker::start();

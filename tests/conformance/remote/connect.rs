@@ -14,7 +14,6 @@ over_each_peer! {
     connection_reports_the_capabilities_of_its_broker,
 }
 
-/// Regression test for scenario C-34 (described in `tests/cases/table.rs`).
 async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
     let client_id = peer.queue("client").name().to_owned();
     let factory = peer.factory(&format!("jms.clientID={client_id}"));

@@ -12,7 +12,6 @@ over_each_peer! {
 
 const MESSAGES: usize = 30;
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 async fn reconnecting_subscriber_gets_each_message_once_in_order(peer: &Peer) {
     let news = peer.topic("news");
     let client_id = peer.queue("reader").name().to_owned();

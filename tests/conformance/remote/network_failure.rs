@@ -20,7 +20,6 @@ async fn connect(proxy: &FaultProxy) -> Connection {
     connection
 }
 
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages() {
     let peer = Peer::corriere().await;
@@ -50,7 +49,6 @@ async fn disconnect_does_not_increment_the_delivery_count_of_prefetched_messages
     assert_eq!(peer.drain(&q, 0).await, []);
 }
 
-/// Regression test for scenario C-07 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn ack_fails_after_a_disconnect_and_the_message_is_redelivered() {
     let peer = Peer::corriere().await;
@@ -93,8 +91,6 @@ async fn connect_with_retry(factory: &ConnectionFactory) -> Connection {
 
 /// The broker keeps a dead connection's client id reserved until it notices the failure, either through the
 /// closed socket or through the inactivity timeout.
-///
-/// Regression test for scenario C-34 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_dies() {
     for closes_socket in [true, false] {
@@ -150,7 +146,6 @@ async fn broker_frees_the_client_id_and_requeues_the_messages_when_a_connection_
     }
 }
 
-/// Regression test for scenario C-34 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn broker_releases_the_durable_subscription_of_a_dead_connection() {
     let peer = Peer::corriere().await;
@@ -183,7 +178,6 @@ fn body(size: usize) -> Vec<u8> {
     (0..size).map(|index| (index ^ (index >> 8) ^ (index >> 16)) as u8).collect()
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn partially_sent_message_is_discarded() {
     let peer = Peer::corriere().await;
@@ -207,8 +201,6 @@ async fn partially_sent_message_is_discarded() {
 
 /// The connection is cut halfway through a dispatch. The application never receives the message, so the
 /// delivery count must not be incremented.
-///
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn partially_received_message_is_requeued_intact() {
     let peer = Peer::corriere().await;
@@ -236,8 +228,6 @@ async fn partially_received_message_is_requeued_intact() {
 /// Also checks a message that is just under the frame size limit. A dispatch frame is larger than the
 /// corresponding send frame, so the broker can accept a message that is too large to dispatch. The broker
 /// must dead-letter such a message intact.
-///
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn send_that_exceeds_the_frame_limit_fails_but_the_connection_stays_open() {
     let (peer, embedded) = Peer::corriere_with_frame_limit().await;

@@ -28,7 +28,6 @@ async fn round_trip(peer: &Peer, message: &Message) -> Message {
     next(&consumer).await.into_message()
 }
 
-/// Regression test for scenario C-29 (described in `tests/cases/table.rs`).
 async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &Peer) {
     let mut message = Message::text("m");
     for name in ["ok_1", "_a", "$b", "日本", "JMSXAppID", "JMSXGroupID"] {
@@ -69,8 +68,6 @@ async fn valid_property_names_round_trip_and_invalid_names_are_rejected(peer: &P
 
 /// Property names are not validated when a message is decoded, so that properties set by third-party clients
 /// are preserved.
-///
-/// Regression test for scenario C-29 (described in `tests/cases/table.rs`).
 async fn invalid_property_names_round_trip_if_set_without_validation(peer: &Peer) {
     let mut message = Message::text("m");
     for name in ["sentry-trace", "X.Y", "1a", "between"] {
@@ -108,7 +105,6 @@ fn conversion_row(message: &Message, name: &str) -> String {
 }
 
 /// See the conversion table in Jakarta Messaging 3.1, section 3.5.4.
-/// Regression test for scenario C-30 (described in `tests/cases/table.rs`).
 async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Peer) {
     // boolean, byte, short, int, long, float, double, String
     let table = [
@@ -140,7 +136,6 @@ async fn property_types_round_trip_and_follow_the_jms_conversion_table(peer: &Pe
 }
 
 /// A missing property reads as `None` for every type.
-/// Regression test for scenario C-30 (described in `tests/cases/table.rs`).
 async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_none(peer: &Peer) {
     let mut message = Message::text("m");
     for (name, text) in
@@ -179,7 +174,6 @@ async fn string_properties_are_parsed_on_read_and_missing_properties_read_as_non
     assert_eq!(received.property::<String>("missing"), Ok(None));
 }
 
-/// Regression test for scenario C-30 (described in `tests/cases/table.rs`).
 async fn received_message_can_be_cleared_and_resent(peer: &Peer) {
     let mut message = Message::text("m");
     message.set_property("a", 1).unwrap().set_property("b", 1).unwrap();

@@ -111,7 +111,6 @@ impl Sender {
 }
 
 /// Covers a broker that is down at startup, a restart under load and a dropped connection.
-/// Regression test for scenarios C-17, Spring 14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn template_and_container_resume_after_outages_without_duplicates() {
     let lines = LogCapture::global(Level::WARN);
@@ -204,7 +203,6 @@ async fn publish(server: &RestartableBroker, number: u32) {
     or_timeout(template.convert_and_send_to(&prices, &number)).await.unwrap();
 }
 
-/// Regression test for scenario C-17 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn container_with_durable_subscription_gets_each_message_once_across_outages() {
     let mut server = RestartableBroker::new();

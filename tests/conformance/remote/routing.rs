@@ -135,7 +135,6 @@ async fn shared_subscription_divides_messages_among_connections(peer: &Peer) {
     }
 }
 
-/// Covers C-43 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsupported_uses_of_wildcards_and_composites_are_rejected() {
     let session = Peer::vm().session(Auto).await;

@@ -29,7 +29,6 @@ async fn send_pair(session: &Session, destination: &Destination) {
     or_timeout(session.send(destination, &marked, &options)).await.unwrap();
 }
 
-/// Regression test for scenario C-28 (described in `tests/cases/table.rs`).
 async fn selectors_filter_messages_for_queue_consumers_topic_subscribers_and_browsers(peer: &Peer) {
     let session = peer.session(Auto).await;
     let common = "JMSDeliveryMode = 'PERSISTENT' AND JMSType IS NULL AND JMSTimestamp > 0 AND JMSMessageID LIKE 'ID:%'";
@@ -58,8 +57,6 @@ async fn selectors_filter_messages_for_queue_consumers_topic_subscribers_and_bro
 }
 
 /// Spot-checks selector syntax end to end. The unit tests of `Selector` cover the full language.
-///
-/// Regression test for scenarios C-26, C-27, C-29 (described in `tests/cases/table.rs`).
 async fn broker_evaluates_selector_expressions(peer: &Peer) {
     let (session, queue) = (peer.session(Auto).await, peer.queue("q"));
     let mut message = Message::text("m");
@@ -78,7 +75,6 @@ async fn broker_evaluates_selector_expressions(peer: &Peer) {
     }
 }
 
-/// Regression test for scenario C-28 (described in `tests/cases/table.rs`).
 async fn changing_the_selector_recreates_a_durable_subscription(peer: &Peer) {
     let topic = peer.topic("prices");
     let connection = peer.connect(&peer.client_id("billing")).await;

@@ -14,7 +14,6 @@ over_each_peer! {
     missing_null_and_empty_bodies_stay_distinct,
 }
 
-/// Regression test for scenario C-56 (described in `tests/cases/table.rs`).
 async fn text_body_is_still_readable_after_reading_it_as_the_wrong_type(peer: &Peer) {
     for mode in [Auto, DupsOk, Client, Transacted] {
         let q = peer.queue(&format!("{mode:?}"));
@@ -37,7 +36,6 @@ async fn text_body_is_still_readable_after_reading_it_as_the_wrong_type(peer: &P
     }
 }
 
-/// Regression test for scenario C-56 (described in `tests/cases/table.rs`).
 async fn first_conversion_failure_does_not_set_the_redelivered_flag_in_auto_ack_modes(peer: &Peer) {
     // ActiveMQ has no concept of a conversion failure and counts it as a normal delivery.
     if !peer.is_corriere() {
@@ -58,7 +56,6 @@ async fn first_conversion_failure_does_not_set_the_redelivered_flag_in_auto_ack_
     }
 }
 
-/// Regression test for scenario C-56 (described in `tests/cases/table.rs`).
 async fn conversion_failure_increments_the_delivery_count_in_client_and_transacted_modes(peer: &Peer) {
     for mode in [Client, Transacted] {
         let q = peer.queue(&format!("{mode:?}"));
@@ -98,7 +95,6 @@ fn accessor_results(message: &Message) -> String {
     .collect()
 }
 
-/// Regression test for scenario C-56 (described in `tests/cases/table.rs`).
 async fn missing_null_and_empty_bodies_stay_distinct(peer: &Peer) {
     let (mut map, mut stream) = (MapBody::new(), StreamBody::new());
     map.set("null", Value::Null).unwrap();

@@ -47,7 +47,6 @@ fn batch_example_stores_every_reading_except_the_invalid_one() {
     assert_eq!((output.code, stored(&output.stdout), rejected), (Some(0), 249, 1), "{output:?}");
 }
 
-/// Covers C-36 (described in `tests/cases/table.rs`).
 #[test]
 fn request_reply_example_prints_two_quotes_and_a_timeout() {
     let output = Program::start("request_reply", [""; 0]).wait();

@@ -66,7 +66,6 @@ impl Fixture {
     }
 }
 
-/// Regression test for scenario C-57 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn deleted_and_recreated_destination_contains_no_old_messages() {
     let mut fixture = Fixture::new("deletion-explicit").await;
@@ -88,7 +87,6 @@ async fn deleted_and_recreated_destination_contains_no_old_messages() {
     }
 }
 
-/// Regression test for scenario C-57 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn idle_queues_are_removed_from_memory_and_store() {
     let fixture = Fixture::new("deletion-idle").await;
@@ -107,7 +105,6 @@ async fn idle_queues_are_removed_from_memory_and_store() {
     assert_eq!(fixture.crash().await.broker.destinations(), [queue("backlog")]);
 }
 
-/// Regression test for scenario C-57 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn offline_subscriber_timeout_counts_from_the_last_disconnect_even_after_a_restart() {
     let (fixture, prices) = (Fixture::new("deletion-offline").await, Destination::topic("prices").unwrap());

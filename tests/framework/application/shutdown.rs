@@ -52,7 +52,6 @@ async fn stop_waits_for_running_handler() {
     assert!(timeout(TEST_TIMEOUT, stop).await.unwrap().is_clean());
 }
 
-/// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn handlers_that_exceed_the_shutdown_timeout_are_reported_as_abandoned() {
     let (app, _, _gate) = start_with_busy_handler("deadline", "50ms").await;
@@ -61,7 +60,6 @@ async fn handlers_that_exceed_the_shutdown_timeout_are_reported_as_abandoned() {
     assert_eq!(report.abandoned[0].listener, "on_work");
 }
 
-/// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[cfg(unix)]
 #[tokio::test]
 async fn sigterm_triggers_graceful_shutdown() {

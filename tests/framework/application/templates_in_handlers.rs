@@ -139,7 +139,6 @@ async fn run_scenario(listener: ListenerDef, text: &str) -> (Vec<(u64, u64)>, u6
     (seen, dead)
 }
 
-/// Regression test for scenarios C-14, Spring 1 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_after_commit() {
     let (seen, dead) = run_scenario(joins::DEF, "third-time").await;
@@ -148,8 +147,6 @@ async fn messages_sent_by_a_template_in_a_transacted_handler_are_visible_only_af
 
 /// Every delivery attempt is rolled back, so none of the handler's sends may be published. A typical Spring
 /// Boot setup would publish them once per failed attempt.
-///
-/// Regression test for scenarios C-14, Spring 1 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn messages_sent_in_a_transacted_handler_are_discarded_if_the_request_is_dead_lettered() {
     let (seen, dead) = run_scenario(joins::DEF, "poison").await;
@@ -157,8 +154,6 @@ async fn messages_sent_in_a_transacted_handler_are_discarded_if_the_request_is_d
 }
 
 /// A template does not join the listener's transaction if it is detached or uses another connection factory.
-///
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn messages_sent_outside_the_listener_transaction_are_not_rolled_back() {
     for listener in [sends_independently::DEF, detaches::DEF] {
@@ -185,7 +180,6 @@ async fn commits_explicitly(
     }
 }
 
-/// Regression test for scenario Spring 8 (described in `tests/cases/table.rs`).
 #[corriere::test]
 async fn message_sent_after_an_explicit_commit_belongs_to_the_next_transaction(app: TestApp) {
     let app = app.config("[templates.any]").listeners([commits_explicitly::DEF]).start().await;
@@ -215,8 +209,6 @@ async fn receives_indefinitely(
 
 /// A handler that is blocked in a receive with no timeout must not prevent shutdown. In Spring, such a
 /// handler blocks shutdown forever.
-///
-/// Regression test for scenario Spring 15 (described in `tests/cases/table.rs`).
 #[corriere::test]
 async fn handler_blocked_in_receive_is_aborted_when_the_shutdown_timeout_expires(app: TestApp) {
     let started = StartSignal::default();
@@ -244,7 +236,6 @@ async fn fails_with_cause(_text: String, reason: Bean<Reason>) -> Result<(), Lis
     Err(ListenerError::redeliver(reason.0.lock().unwrap().clone()))
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[corriere::test]
 async fn new_failure_cause_is_recorded_when_a_message_is_dead_lettered_again(app: TestApp) {
     let reason = Reason::default();

@@ -283,8 +283,6 @@ fn beans_are_listed_in_the_order_in_which_they_appear_in_the_file() {
 }
 
 /// As in Spring, a receive timeout of 0 means "wait forever" and -1 means "do not wait".
-///
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[test]
 fn receive_timeout_accepts_duration_or_milliseconds() {
     let cases = [

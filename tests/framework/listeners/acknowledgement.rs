@@ -225,8 +225,6 @@ async fn recovers(delivery: Delivery, session: Session, log: Bean<Log>) -> Resul
 }
 
 /// Every call to `recover` must trigger a redelivery, not just the first call.
-///
-/// Regression test for scenario C-10 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn calling_recover_in_a_handler_redelivers_the_message_up_to_the_redelivery_limit() {
     let fixture = Fixture::new().await;

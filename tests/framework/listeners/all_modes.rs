@@ -33,8 +33,6 @@ const EVERY_MODE: [ListenerDef; 4] = [gated::AUTO, gated::CLIENT, gated::TRANSAC
 
 /// A message whose handler fails must be redelivered in every ack mode. Spring loses such a message in the
 /// `AUTO` and `DUPS_OK` modes.
-///
-/// Regression test for scenario Spring 2 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn failed_message_is_redelivered_before_later_messages() {
     for listener in EVERY_MODE {
@@ -54,8 +52,6 @@ async fn failed_message_is_redelivered_before_later_messages() {
 
 /// A message that arrives while the container is stopping must not be lost. Spring's containers can lose such
 /// a message in `AUTO` mode.
-///
-/// Regression test for scenarios C-41, Spring 3 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
     for listener in EVERY_MODE {
@@ -83,7 +79,6 @@ async fn messages_sent_while_the_container_is_stopping_stay_in_the_queue() {
     }
 }
 
-/// Regression test for scenario Spring 3 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn message_sent_concurrently_with_a_stop_is_either_handled_or_left_in_the_queue() {
     for listener in EVERY_MODE {

@@ -61,8 +61,6 @@ impl DeliveryObserver for PanickingObserver {
 
 /// The container keeps its connection even if a handler's error looks like a connection error. Spring
 /// reconnects in that case.
-///
-/// Regression test for scenario Spring 16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn container_does_not_reconnect_after_a_handler_error_or_an_observer_panic() {
     let fixture = Fixture::new().await;

@@ -169,7 +169,6 @@ async fn on_number(number: u64, log: Bean<Log>) {
     log.add(number.to_string());
 }
 
-/// Regression test for scenario C-05 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages() {
     let fixture = Fixture::new().await;

@@ -15,8 +15,6 @@ async fn replies_with_property(name: String) -> Reply<String> {
 
 /// If a handler sets a reply property with an invalid name, the property must not be dropped silently.
 /// Instead, the request is dead-lettered with a failure cause that includes the property name.
-///
-/// Regression test for scenario C-29 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_letter_cause_includes_the_name_of_an_invalid_reply_property() {
     let fixture = Fixture::new().await;
@@ -50,7 +48,6 @@ async fn reads_non_jms_headers(
     log.add(format!("{trace} {dotted}"));
 }
 
-/// Regression test for scenario C-29 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn listener_can_read_properties_whose_names_are_not_valid_in_jms() {
     let fixture = Fixture::new().await;

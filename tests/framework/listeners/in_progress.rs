@@ -11,7 +11,6 @@ async fn starts_job(job: u64, delivery: Delivery, unacked: Bean<UnackedDeliverie
     unacked.0.lock().unwrap().push(delivery);
 }
 
-/// Regression test for scenario C-05 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unconvertible_message_does_not_affect_unacked_messages() {
     let fixture = Fixture::new().await;

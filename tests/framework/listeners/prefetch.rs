@@ -12,7 +12,6 @@ async fn fails_first_message(text: String, delivery: Delivery, log: Bean<Log>) -
     if text == "m1" { Err(ListenerError::redeliver("no")) } else { Ok(()) }
 }
 
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn failing_message_does_not_affect_the_prefetched_messages_behind_it() {
     let fixture = Fixture::new().await;
@@ -44,7 +43,6 @@ async fn gated(text: String, log: Bean<Log>) {
     log.pass_gate().await;
 }
 
-/// Regression test for scenarios C-41, Spring 3 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unchanged() {
     for prefetch in [0, 1, 10] {
@@ -77,8 +75,6 @@ async fn prefetched_messages_are_requeued_on_stop_with_their_delivery_count_unch
 
 /// With a prefetch of 0, an idle container is waiting on a pull request to the broker. That request must not
 /// prevent the container from stopping.
-///
-/// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
     for prefetch in [0, 1, 10] {

@@ -17,7 +17,6 @@ async fn on_message(text: String, log: Bean<Log>) {
     log.add(text);
 }
 
-/// Regression test for scenarios C-17, Spring 14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn container_reconnects_after_broker_restart() {
     let fixture = Fixture::new().await;
@@ -60,7 +59,6 @@ async fn container_reports_no_subscribed_workers_after_the_connection_is_lost() 
     assert_eq!(container.status().subscribed, 0);
 }
 
-/// Regression test for scenarios C-41, Spring 14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn container_can_start_and_stop_while_the_broker_is_unavailable() {
     let fixture = Fixture::new().await;

@@ -36,7 +36,6 @@ async fn jms_reply_to_header_overrides_the_default_reply_destination() {
     assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 3]);
 }
 
-/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn reply_inherits_the_correlation_id_of_the_request_unless_overridden() {
     let fixture = Fixture::new().await;
@@ -88,7 +87,6 @@ async fn sends_in_transaction(
     Ok(text)
 }
 
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transacted_sends_become_visible_when_the_handler_succeeds() {
     let fixture = Fixture::new().await;
@@ -106,7 +104,6 @@ async fn transacted_sends_become_visible_when_the_handler_succeeds() {
     fixture.wait_until_empty("q").await;
 }
 
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transacted_sends_are_discarded_when_the_handler_fails() {
     let fixture = Fixture::new().await;
@@ -131,7 +128,6 @@ async fn sends_outside_transaction(
     if delivery.delivery_count() <= 2 { Err(ListenerError::redeliver("not yet")) } else { Ok(()) }
 }
 
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn sends_on_a_separate_session_are_not_rolled_back_when_the_handler_fails() {
     let fixture = Fixture::new().await;
@@ -297,7 +293,6 @@ async fn transacted_echo(text: String) -> String {
     text
 }
 
-/// Covers C-35 (b), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn reply_to_deleted_temporary_queue_is_dropped_without_retry() {
     for listener in [echo::DEF, transacted_echo::DEF] {

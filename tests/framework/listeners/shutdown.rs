@@ -17,7 +17,6 @@ async fn gated(text: String, log: Bean<Log>) {
     log.add("done");
 }
 
-/// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn stop_waits_for_running_handler() {
     let fixture = Fixture::new().await;
@@ -43,7 +42,6 @@ async fn stop_waits_for_running_handler() {
     assert_eq!(container.status().workers, 0);
 }
 
-/// Regression test for scenario C-41 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn stuck_handler_is_aborted_and_reported_when_the_shutdown_timeout_expires() {
     let fixture = Fixture::new().await;

@@ -80,7 +80,6 @@ async fn sequential_sends_reuse_the_same_session() {
     assert_eq!(second.sequence, first.sequence + 1);
 }
 
-/// Regression test for scenario C-17 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn template_reconnects_after_connection_loss() {
     let fixture = Fixture::start();
@@ -111,8 +110,6 @@ async fn template_connects_after_the_broker_becomes_available() {
 
 /// Only one connection at a time may use a client id. A template's pooled sessions share one connection, so
 /// they do not conflict. A second template opens its own connection, which the broker rejects.
-///
-/// Regression test for scenario C-34 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
     let store = Arc::new(GatedStore::default());

@@ -21,7 +21,6 @@ async fn expect_conversion_error(template: &JmsTemplate) -> ConversionError {
     }
 }
 
-/// Regression test for scenarios C-56, Spring 6 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn first_conversion_failure_does_not_increment_the_delivery_count() {
     let fixture = Fixture::start();
@@ -38,7 +37,6 @@ async fn first_conversion_failure_does_not_increment_the_delivery_count() {
     assert_eq!(message.as_text().unwrap(), Some("many"));
 }
 
-/// Regression test for scenarios C-56, Spring 6 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn message_is_dead_lettered_after_repeated_conversion_failures() {
     let fixture = Fixture::start();
@@ -55,7 +53,6 @@ async fn message_is_dead_lettered_after_repeated_conversion_failures() {
     assert!(cause.contains("u32"), "{cause}");
 }
 
-/// Regression test for scenarios C-56, Spring 6 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn conversion_failure_in_a_transaction_increments_the_delivery_count() {
     let fixture = Fixture::start();
@@ -77,7 +74,6 @@ async fn message_is_acknowledged_after_conversion() {
     assert_eq!(fixture.stats("orders").pending, 0);
 }
 
-/// Regression test for scenarios C-56, Spring 6 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn message_stays_in_the_queue_if_its_body_cannot_be_converted() {
     let mut null_entry = MapBody::new();
@@ -112,7 +108,6 @@ async fn message_stays_in_the_queue_if_its_body_cannot_be_converted() {
     }
 }
 
-/// Regression test for scenario C-56 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn null_and_empty_text_round_trip() {
     let fixture = Fixture::start();

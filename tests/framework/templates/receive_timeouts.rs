@@ -7,7 +7,6 @@ use corriere_templates::ReceiveTimeout;
 
 use crate::support::{Fixture, or_timeout, run_other_tasks, wait_until};
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn no_wait_receive_returns_none_if_the_queue_is_empty() {
     let fixture = Fixture::start();
@@ -18,7 +17,6 @@ async fn no_wait_receive_returns_none_if_the_queue_is_empty() {
     assert!(or_timeout(zero.receive_and_convert::<String>()).await.unwrap().is_none());
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn no_wait_receive_never_misses_a_message_that_is_already_queued() {
     let fixture = Fixture::start();
@@ -30,7 +28,6 @@ async fn no_wait_receive_never_misses_a_message_that_is_already_queued() {
     }
 }
 
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receive_times_out_exactly_at_deadline() {
     let fixture = Fixture::start();
@@ -49,8 +46,6 @@ async fn receive_times_out_exactly_at_deadline() {
 
 /// Very large timeouts, such as the JMS maximum of `i64::MAX` milliseconds, must behave like an indefinite
 /// wait.
-///
-/// Regression test for scenario C-16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receive_without_a_timeout_waits_until_a_message_arrives() {
     let fixture = Fixture::start();

@@ -73,7 +73,6 @@ async fn concurrent_calls_share_one_temporary_queue_and_get_their_own_replies() 
     }
 }
 
-/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread")]
 async fn templates_that_share_a_fixed_reply_queue_get_their_own_replies() {
     let fixture = Fixture::start();
@@ -106,7 +105,6 @@ async fn buffered_replies_are_received_and_acknowledged_together() {
     wait_until("all replies are acknowledged", || fixture.stats("replies").acknowledged == 3).await;
 }
 
-/// Covers C-35 (a), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     let fixture = Fixture::start();
@@ -133,7 +131,6 @@ async fn timed_out_calls_leak_nothing_and_their_late_replies_are_discarded() {
     wait_until("the dropped template's queue is deleted", || temporary_queues(&fixture) == 0).await;
 }
 
-/// Covers C-35 (a), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn cancelled_requests_leak_no_pending_replies_or_temporary_queues() {
     let fixture = Fixture::start();
@@ -151,8 +148,6 @@ async fn cancelled_requests_leak_no_pending_replies_or_temporary_queues() {
 }
 
 /// Checks that each caller receives its own reply, with the correlation id that it set.
-///
-/// Covers C-36 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn each_caller_gets_its_own_reply_even_if_correlation_ids_are_duplicated() {
     let fixture = Fixture::start();
@@ -221,7 +216,6 @@ async fn behind_proxy(fixture: &Fixture) -> (Acceptor, FaultProxy, JmsTemplateBu
     (acceptor, proxy, JmsTemplate::builder(factory).session_pool_size(1).reply_timeout(HANG_TIMEOUT))
 }
 
-/// Covers C-35 (b), described in `tests/cases/table.rs`.
 #[tokio::test]
 async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
     let fixture = Fixture::start();
@@ -241,7 +235,6 @@ async fn replies_can_be_correlated_by_the_message_id_of_the_request() {
     }
 }
 
-/// Regression test for scenario C-35 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn pending_request_fails_if_the_temporary_reply_queue_is_lost() {
     let fixture = Fixture::start();

@@ -170,7 +170,6 @@ async fn dead_lettered_message_can_be_resent_and_expire_again() {
     }
 }
 
-/// Regression test for scenario C-29 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn send_fails_if_a_property_name_is_invalid() {
     let fixture = Fixture::start();

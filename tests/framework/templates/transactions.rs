@@ -58,7 +58,6 @@ fn sent_counts(fixture: &Fixture) -> (u64, u64) {
     (fixture.stats("audit").enqueued, fixture.stats("replies").enqueued)
 }
 
-/// Regression test for scenarios C-14, Spring 8 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn messages_sent_by_a_template_are_part_of_the_handler_transaction() {
     let fixture = Fixture::start();
@@ -75,7 +74,6 @@ async fn messages_sent_by_a_template_are_part_of_the_handler_transaction() {
     assert_eq!(fixture.stats("orders").acknowledged, 1);
 }
 
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn handler_that_always_fails_sends_nothing_and_its_message_is_dead_lettered() {
     let fixture = Fixture::start();
@@ -91,7 +89,6 @@ async fn handler_that_always_fails_sends_nothing_and_its_message_is_dead_lettere
     assert_eq!(fixture.stats("DLQ.orders").pending, 1);
 }
 
-/// Regression test for scenario C-14 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn template_does_not_join_the_transaction_if_it_is_detached_or_uses_another_factory() {
     for detach in [false, true] {
@@ -199,7 +196,6 @@ async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction(
     assert_eq!(fixture.stats("stock").acknowledged, 1);
 }
 
-/// Regression test for scenario Spring 7 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_atomically() {
     let fixture = Fixture::start();
@@ -228,8 +224,6 @@ async fn transacted_template_commits_all_messages_sent_in_an_execute_callback_at
 
 /// A handler can cancel a receive that has no timeout and still commit its transaction. In Spring, such a
 /// receive keeps blocking even after the transaction times out.
-///
-/// Regression test for scenario Spring 15 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
     let fixture = Fixture::start();

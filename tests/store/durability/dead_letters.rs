@@ -32,7 +32,6 @@ async fn resend_dead_letter(broker: &RunningBroker, options: &SendOptions) {
     or_timeout(dead.acknowledge()).await.unwrap();
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_letter_keeps_its_original_destination_and_latest_cause_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
@@ -72,7 +71,6 @@ async fn dead_letter_keeps_its_original_destination_and_latest_cause_across_rest
     }
 }
 
-/// Regression test for scenario C-22 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn expired_message_is_dead_lettered_once_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {

@@ -8,7 +8,6 @@ use crate::support::{
     receive_summaries, sync_with_broker,
 };
 
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
@@ -28,7 +27,6 @@ async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
     }
 }
 
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_graceful_stop() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
@@ -44,7 +42,6 @@ async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_grace
 }
 
 /// If the broker is killed with several messages unacknowledged, all of them are flagged as redelivered.
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
     for shutdown in [Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2), Shutdown::PowerCut(3)] {
@@ -118,7 +115,6 @@ async fn broker_crash_marks_prefetched_messages_as_redelivered_without_using_up_
     broker.stop();
 }
 
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn restart_does_not_increase_the_delivery_count_of_prefetched_messages() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {

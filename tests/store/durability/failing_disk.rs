@@ -28,7 +28,6 @@ async fn send_until_error(broker: &RunningBroker) -> (usize, Option<Error>) {
     (SENDS, None)
 }
 
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn send_fails_on_an_io_error_but_earlier_messages_survive_a_restart() {
     for operation in FAULTS {

@@ -114,7 +114,6 @@ async fn fill_and_drain(mut env: TestEnv, shutdowns: &[Option<Shutdown>]) {
     broker.stop();
 }
 
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn all_messages_can_be_consumed_when_a_real_disk_is_full() {
     let mut env = TestEnv::on_small_disk(size_from_env("CORRIERE_DISK", 12) as u64 * MIB);

@@ -64,7 +64,6 @@ fn names(count: usize) -> Vec<String> {
     (1..=count).map(|number| format!("m{number}")).collect()
 }
 
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
     let mut env = small_store();
@@ -96,8 +95,6 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
 }
 
 /// A send that is blocked by a full store must complete once a consumer drains the queue.
-///
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn blocked_send_resumes_when_space_is_freed() {
     let env = small_store();
@@ -201,7 +198,6 @@ async fn only_sends_fail_when_the_disk_is_full() {
     broker.stop();
 }
 
-/// Regression test for scenario C-13 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     let env = small_store();

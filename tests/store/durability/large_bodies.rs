@@ -55,7 +55,6 @@ fn assert_bounded(broker: &RunningBroker, size: usize, stage: &str) {
     assert!(used <= bound, "{used} bytes are used {stage}; expected at most {bound}");
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn body_stays_intact_through_restarts_redelivery_and_dead_lettering() {
     for size in [0, 1, 10_000_000, 64 * MIB] {
@@ -93,7 +92,6 @@ async fn body_stays_intact_through_restarts_redelivery_and_dead_lettering() {
     }
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn expired_large_message_is_dead_lettered_intact() {
     for size in [1, 10_000_000] {
@@ -113,7 +111,6 @@ async fn expired_large_message_is_dead_lettered_intact() {
     }
 }
 
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn many_large_messages_stay_within_memory_limit() {
     let mut env = on_disk();
@@ -143,7 +140,6 @@ async fn many_large_messages_stay_within_memory_limit() {
 }
 
 /// Sends a large message repeatedly, crashing the broker at a different file operation each time.
-/// Regression test for scenario C-55 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn large_message_is_stored_atomically_if_the_broker_crashes_during_the_send() {
     let message = body(MIB);

@@ -53,7 +53,6 @@ async fn browse(broker: &RunningBroker, name: &str) -> Vec<i32> {
     numbers
 }
 
-/// Regression test for scenario C-54 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn paged_backlog_stays_in_order_across_rollbacks_and_restarts() {
     for (is_prioritized, prefetch) in [(true, 1), (true, 50), (false, 50)] {

@@ -30,8 +30,7 @@ async fn expect_pending(broker: &RunningBroker, destination: &Destination, count
     assert_eq!(broker.counts(destination).pending, count, "{destination}");
 }
 
-/// Covers C-49 (described in `tests/cases/table.rs`). The memory limit and index cache are small, so most of
-/// the messages are paged out.
+/// The memory limit and index cache are small, so most of the messages are paged out.
 #[tokio::test]
 async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
@@ -62,7 +61,6 @@ async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
     }
 }
 
-/// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_at_any_point() {
     for step in 1..=500 {
@@ -103,7 +101,6 @@ async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_a
     panic!("the schedule never completed");
 }
 
-/// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn delay_of_a_scheduled_message_is_measured_from_the_send_rather_than_the_commit() {
     let (env, q) = (TestEnv::simulated(), queue("q"));
@@ -123,7 +120,6 @@ async fn delay_of_a_scheduled_message_is_measured_from_the_send_rather_than_the_
     assert_eq!(broker.drain(&q).await, first_deliveries(1..=3));
 }
 
-/// Covers C-50 and C-51 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
@@ -149,7 +145,6 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     assert_eq!(env.restart(broker, Shutdown::Kill).broker.schedules(), [(bursts, 1)]);
 }
 
-/// Covers C-50 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn invalid_schedule_fails_the_send() {
     let broker = TestEnv::simulated().start();
@@ -176,8 +171,7 @@ async fn invalid_schedule_fails_the_send() {
 }
 
 /// With a JMS delivery delay, the recipients are chosen and the time to live starts when the message is sent.
-/// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due. Covers C-49 and C-50
-/// (described in `tests/cases/table.rs`).
+/// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due.
 #[tokio::test]
 async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules() {
     let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
@@ -206,7 +200,6 @@ async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_r
     assert_eq!((broker.counts(&q).expired, broker.counts(&q).pending), (1, 0));
 }
 
-/// Covers C-49 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_temporary() {
     let (env, q) = (TestEnv::simulated(), queue("a/%2F"));

@@ -19,7 +19,6 @@ async fn with_unreadable(env: &mut TestEnv, last: usize) -> RunningBroker {
     broker
 }
 
-/// Regression test for scenario C-06 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn corrupt_message_is_skipped_when_evaluating_a_selector() {
     let mut env = TestEnv::simulated();
@@ -30,7 +29,6 @@ async fn corrupt_message_is_skipped_when_evaluating_a_selector() {
     broker.stop();
 }
 
-/// Regression test for scenario C-06 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn corrupt_message_is_quarantined_and_delivery_continues() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {

@@ -19,7 +19,6 @@ async fn reader(broker: &RunningBroker) -> Session {
     connection.create_session(Auto).await.unwrap()
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_is_durable_and_frees_disk_space() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {

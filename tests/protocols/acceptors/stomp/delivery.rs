@@ -11,7 +11,6 @@ use tokio::io::AsyncWriteExt;
 use crate::clients::Peer;
 use crate::server::Server;
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn consumer_can_distinguish_text_from_bytes() {
     let server = Server::start("stomp", "").await;
@@ -133,7 +132,6 @@ async fn transacted_nack_is_not_overridden_by_a_later_cumulative_ack() {
         .await;
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_frame_deletes_a_durable_subscription_even_if_it_is_active() {
     let server = Server::start("stomp", "").await;

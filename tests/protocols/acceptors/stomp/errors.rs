@@ -3,7 +3,6 @@
 use crate::clients::Peer;
 use crate::server::Server;
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {
     let server = Server::start("stomp", "").await;
@@ -55,7 +54,6 @@ async fn client_is_rejected_if_its_first_frame_is_late_or_is_not_connect() {
     Peer::open(server.url()).await.read().await.expect("ERROR", "no CONNECT frame");
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn broker_sends_an_error_frame_with_the_reason_before_closing_a_connection() {
     let server = Server::start("stomp", "transport.defaultHeartBeat=100,0").await;

@@ -73,7 +73,6 @@ async fn highest_common_version_is_negotiated(url: &str) {
     Peer::open(url).await.exchange("CONNECT\naccept-version:2.0", "").await.expect("ERROR", "1.2");
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
     let headers = "correlation-id:c\ntype:t\npriority:7\npersistent:true\nexpires:99999999999999\nreply-to:/topic/r\n\
                    content-type:text/xml\nnote:ü\\c\\n\\\\\\r.";
@@ -87,7 +86,6 @@ async fn jms_headers_and_escaped_properties_are_preserved(url: &str) {
     }
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn body_may_contain_nul_if_content_length_is_set(url: &str) {
     let mut peer = Peer::stomp(url).await;
     peer.subscribe("/queue/bodies").await;
@@ -96,7 +94,6 @@ async fn body_may_contain_nul_if_content_length_is_set(url: &str) {
     assert_eq!((message.get("content-length"), message.get("persistent")), (Some("3"), None));
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_defines(url: &str) {
     for (version, received, sent) in [
         ("1.0", "message-id", "message-id"),
@@ -117,7 +114,6 @@ async fn ack_identifies_the_message_by_the_header_that_each_stomp_version_define
     }
 }
 
-/// Covers C-52 (described in `tests/cases/table.rs`).
 async fn ack_of_an_unknown_id_returns_an_error_frame_with_the_receipt_id(url: &str) {
     let mut peer = Peer::stomp_with(url, "accept-version:1.1").await;
     peer.subscribe("/queue/unknown\nack:client").await;

@@ -22,7 +22,6 @@ fn network_options(options: SecurityOptions) -> NetworkOptions {
     NetworkOptions { security: Some(Security::new(options).unwrap()), ..NetworkOptions::default() }
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn all_invalid_credentials_get_the_same_security_error() {
     let app = start_example("credentials").await;

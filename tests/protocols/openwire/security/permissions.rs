@@ -21,7 +21,6 @@ fn is_allowed<T>(result: Result<T, Error>) -> bool {
     }
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     capture_warnings();
@@ -69,7 +68,6 @@ async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     assert!(!logged().contains(PASSWORD));
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     let app = start_example("secure-dlq").await;
@@ -133,7 +131,6 @@ async fn denied_send_rolls_back_its_transaction() {
     assert_eq!(app.broker().unwrap().counts(&queue("TEST.Q")).unwrap_or_default().pending, 0);
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn user_cannot_take_over_another_users_durable_subscription_by_reusing_the_client_id() {
     let app = start_example("durable-owner").await;

@@ -20,7 +20,6 @@ async fn session(app: &Application, user: &str) -> Session {
     connect_as(app, user).await.unwrap().create_session(AcknowledgeMode::Auto).await.unwrap()
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn user_needs_permission_for_every_destination_that_a_name_can_match() {
     let app = start("routing-permissions", CONFIG).await;
