@@ -5,7 +5,7 @@
 use std::future::Future;
 use std::time::{Duration, Instant};
 
-use corriere_core::{Consumer, Delivery, Destination, Message, SendOptions, Session};
+use corriere_core::{Consumer, Delivery, Destination, Message, MessageId, Schedule, SendOptions, Session};
 
 /// Time after which a test is considered hung.
 pub const HANG_TIMEOUT: Duration = Duration::from_secs(120);
@@ -67,6 +67,13 @@ pub fn queue(name: &str) -> Destination {
 /// Sends a text message. Panics if the send fails.
 pub async fn send_text(session: &Session, destination: &Destination, text: &str) {
     or_timeout(session.send(destination, &Message::text(text), &SendOptions::default())).await.unwrap();
+}
+
+/// Sends a text message with a schedule. Panics if the send fails.
+pub async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Schedule) -> MessageId {
+    let mut message = Message::text(text);
+    schedule.apply_to(&mut message);
+    or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
 }
 
 /// Receives the next message. Panics on timeout.

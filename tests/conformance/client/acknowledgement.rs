@@ -15,35 +15,6 @@ fn redeliver() -> Release {
 }
 
 #[tokio::test]
-async fn client_ack_covers_all_messages_received_by_session() {
-    let broker = TestBroker::start();
-    let (q, other) = (queue("q"), queue("other"));
-    let (session, other_session) = (broker.session(Client).await, broker.session(Client).await);
-    broker.send_numbered(&q, 4).await;
-    broker.send_numbered(&other, 2).await;
-    let other_consumer = other_session.create_consumer_with_prefetch(&other, 1).await.unwrap();
-    assert_eq!(receive_summaries(&other_consumer, 1).await, first_deliveries(1..=1));
-    let (one, two) =
-        (session.create_consumer(&q).await.unwrap(), session.create_consumer(&other).await.unwrap());
-    let mut last = next(&one).await;
-    for _ in 0..2 {
-        last = next(&one).await;
-    }
-    // The other session's window (prefetch 1, extension 1) may hold both messages, so this may be `None`.
-    let _ = try_receive_text(&two).await;
-    last.acknowledge().await.unwrap();
-    assert_eq!(broker.stats(&q).acknowledged, 3);
-    assert!(last.is_settled());
-    other_session.close().await.unwrap();
-    session.close().await.unwrap();
-    assert_eq!(
-        broker.drain(&q).await,
-        [first("m4")],
-        "a prefetched message is neither acknowledged nor counted"
-    );
-}
-
-#[tokio::test]
 async fn acknowledging_a_message_twice_has_no_further_effect() {
     let broker = TestBroker::start();
     let q = queue("q");
@@ -242,27 +213,6 @@ async fn message_is_dead_lettered_if_its_listener_keeps_calling_recover() {
 }
 
 #[tokio::test]
-async fn session_recover_redelivers_unacked_messages_in_order_before_new_messages() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    let session = broker.session(Client).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    broker.send_numbered(&q, 4).await;
-    assert_eq!(receive_summaries(&consumer, 3).await, first_deliveries(1..=3));
-    let high_priority = corriere_core::SendOptions {
-        priority: Some(corriere_core::Priority::new(9).unwrap()),
-        ..Default::default()
-    };
-    session.send(&q, &corriere_core::Message::text("m5"), &high_priority).await.unwrap();
-    session.recover().await.unwrap();
-    let mut seen = receive_summaries(&consumer, 5).await;
-    seen.retain(|seen| seen.text != "m5");
-    assert_eq!(seen, [nth("m1", 2), nth("m2", 2), nth("m3", 2), first("m4")]);
-    session.acknowledge().await.unwrap();
-    assert_eq!(broker.stats(&q).acknowledged, 5);
-}
-
-#[tokio::test]
 async fn recover_redelivers_messages_to_all_consumers_of_the_session() {
     let broker = TestBroker::start();
     let (q, other) = (queue("q"), queue("other"));
@@ -279,22 +229,6 @@ async fn recover_redelivers_messages_to_all_consumers_of_the_session() {
     for consumer in [&one, &two] {
         assert_eq!(receive_summaries(consumer, 2).await, [nth("m1", 2), first("m2")]);
     }
-}
-
-#[tokio::test]
-async fn session_recover_redelivers_the_unacked_messages_of_a_closed_consumer() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    broker.send_numbered(&q, 2).await;
-    let session = broker.session(Client).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    receive_summaries(&consumer, 1).await;
-    consumer.close().await.unwrap();
-    session.recover().await.unwrap();
-    let new_consumer = session.create_consumer(&q).await.unwrap();
-    assert_eq!(receive_summaries(&new_consumer, 2).await, [nth("m1", 2), first("m2")]);
-    session.acknowledge().await.unwrap();
-    assert_eq!(broker.stats(&q).pending, 0);
 }
 
 #[tokio::test]

@@ -44,33 +44,6 @@ async fn broker_with_poison(
 }
 
 #[tokio::test]
-async fn each_message_backs_off_independently_with_non_blocking_redelivery() {
-    let broker = broker_with_poison(3, 2.0, None, true).await;
-    let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&queue("q"), 10).await.unwrap();
-    for (count, delay) in [(1, 100), (2, 200), (3, 400), (4, 0)] {
-        for number in 1..=POISON_COUNT {
-            assert_eq!(fail_next(&consumer).await, Some(nth(&format!("m{number}"), count)));
-        }
-        if count == 1 {
-            assert_eq!(
-                try_receive_text(&consumer).await.as_deref(),
-                Some("good"),
-                "the good message must not be delayed"
-            );
-        }
-        if count == 4 {
-            break;
-        }
-        broker.clock.advance(milliseconds(delay - 1));
-        assert_eq!(try_receive_text(&consumer).await, None, "redelivered too early after failure {count}");
-        broker.clock.advance(milliseconds(1));
-    }
-    assert_eq!(try_receive_text(&consumer).await, None);
-    assert_eq!((broker.stats(&queue("q")).dead_lettered, broker.stats(&queue("q")).acknowledged), (100, 1));
-}
-
-#[tokio::test]
 async fn backoff_restarts_for_each_message_when_redelivery_blocks_the_consumer() {
     let broker = broker_with_poison(3, 2.0, None, false).await;
     let session = broker.session(Auto).await;

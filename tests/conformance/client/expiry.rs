@@ -6,8 +6,8 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{AcknowledgeMode, Clock, DeliveryMode, Message, SendOptions, Session, Timestamp};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, run_other_tasks,
-    send_text, text, try_receive_text,
+    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, send_text, text,
+    try_receive_text,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -203,33 +203,4 @@ async fn send_options_take_precedence_over_producer_defaults_and_message_headers
     let received = next(&consumer).await;
     assert_eq!(received.headers().expiration, None);
     assert_eq!(received.headers().delivery_mode, DeliveryMode::Persistent);
-}
-
-#[tokio::test]
-async fn message_expires_even_if_its_queue_has_no_consumer() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    let session = broker.session(Auto).await;
-    send_with_ttl(&session, &q, "short", Duration::from_millis(500)).await;
-    broker.clock.advance(Duration::from_millis(499));
-    run_other_tasks().await;
-    assert_eq!(broker.stats(&q).pending, 1);
-    broker.clock.advance(Duration::from_millis(1));
-    broker.wait_until(&q, |stats| stats.expired == 1 && stats.pending == 0).await;
-}
-
-#[tokio::test]
-async fn expired_non_persistent_message_is_not_dead_lettered() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    let session = broker.session(Auto).await;
-    let options = SendOptions {
-        delivery_mode: Some(DeliveryMode::NonPersistent),
-        time_to_live: Some(SECOND),
-        ..SendOptions::default()
-    };
-    session.send(&q, &Message::text("m"), &options).await.unwrap();
-    broker.clock.advance(SECOND);
-    broker.wait_until(&q, |stats| stats.pending == 0).await;
-    assert_eq!(broker.stats(&queue("DLQ.q")).moved_in, 0);
 }

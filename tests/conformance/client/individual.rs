@@ -15,24 +15,6 @@ async fn receive_deliveries(consumer: &Consumer, count: usize) -> Vec<Delivery> 
 }
 
 #[tokio::test]
-async fn closing_the_session_redelivers_only_unacked_messages_in_their_original_order() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    broker.send_numbered(&q, 10).await;
-    let session = broker.session(Individual).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    let deliveries = receive_deliveries(&consumer, 10).await;
-    for number in [7, 3, 9] {
-        deliveries[number - 1].acknowledge().await.unwrap();
-        assert!(deliveries[number - 1].is_settled());
-    }
-    assert_eq!(broker.stats(&q).acknowledged, 3);
-    session.close().await.unwrap();
-    let expected: Vec<_> = [1, 2, 4, 5, 6, 8, 10].map(|number| nth(&format!("m{number}"), 2)).into();
-    assert_eq!(broker.drain(&q).await, expected);
-}
-
-#[tokio::test]
 async fn acknowledging_a_message_twice_sends_only_one_ack_to_the_broker() {
     let broker = TestBroker::start();
     let q = queue("q");

@@ -28,6 +28,7 @@ mod receive;
 mod recorder;
 mod redelivery;
 mod rejected_acks;
+mod scheduling;
 mod slow_consumers;
 mod support;
 mod temporary;

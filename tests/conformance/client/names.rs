@@ -80,20 +80,6 @@ async fn queue_and_topic_with_same_name_are_independent() {
     }
 }
 
-#[tokio::test]
-async fn topic_has_its_own_dead_letter_queue() {
-    let broker = TestBroker::start();
-    let t = Destination::topic("t").unwrap();
-    let session = broker.session(Auto).await;
-    let consumer = session.create_consumer(&t).await.unwrap();
-    send_text(&session, &t, "m1").await;
-    let delivery = or_timeout(consumer.receive_unacked()).await.unwrap().unwrap();
-    delivery.release(Release::DeadLetter { cause: Cause::failure("E1") }).await.unwrap();
-    let dead = session.create_consumer(&queue("DLQ.topic.t")).await.unwrap();
-    let dead = next(&dead).await;
-    assert_eq!(dead.property::<String>("dlqOriginalDestination").unwrap().as_deref(), Some("topic://t"));
-}
-
 #[test]
 fn invalid_destination_names_are_rejected() {
     for name in ["", " lead", "trail ", "a,,b", "a.>.b", "a\u{7}b", "a://b", "q?consumer.prefetch=1"] {

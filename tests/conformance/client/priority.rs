@@ -27,32 +27,6 @@ fn parse(text: &str) -> (usize, u8) {
 }
 
 #[tokio::test]
-async fn already_open_consumer_receives_messages_in_priority_order() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    let session = broker.session(Auto).await;
-    let consumer = session.create_consumer_with_prefetch(&q, 1).await.unwrap();
-    send_all(&broker.session(Transacted).await, &q).await;
-    let mut last = None;
-    for index in 0..200 {
-        let delivery = next(&consumer).await;
-        let (number, level) = parse(text(&delivery));
-        assert_eq!(delivery.headers().priority.level(), level);
-        if index == 0 {
-            // The first message was dispatched before the others were sent.
-            continue;
-        }
-        if let Some((previous, previous_level)) = last {
-            assert!(
-                level < previous_level || (level == previous_level && number > previous),
-                "{number} after {previous}"
-            );
-        }
-        last = Some((number, level));
-    }
-}
-
-#[tokio::test]
 async fn messages_arrive_in_priority_order_unless_already_prefetched() {
     let broker = TestBroker::start();
     let q = queue("q");

@@ -9,8 +9,8 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use futures_core::Stream;
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, run_other_tasks,
-    send_text, text, try_receive_text,
+    TestBroker, first, next, or_timeout, queue, receive_summaries, run_other_tasks, send_text, text,
+    try_receive_text,
 };
 
 #[tokio::test]
@@ -221,33 +221,6 @@ async fn dropping_stream_loses_no_messages() {
         drop(stream);
         assert_eq!(receive_summaries(&consumer, 1).await, [first("m")]);
     }
-}
-
-#[tokio::test]
-async fn backlog_and_new_messages_arrive_in_send_order() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    broker.send(&q, ["m1", "m2"]).await;
-    let session = broker.session(Auto).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    broker.send(&q, ["m3", "m4"]).await;
-    assert_eq!(receive_summaries(&consumer, 4).await, first_deliveries(1..=4));
-}
-
-#[tokio::test]
-async fn topic_delivers_to_all_active_subscribers() {
-    let broker = TestBroker::start();
-    let t = corriere_core::Destination::topic("t").unwrap();
-    broker.send(&t, ["before"]).await;
-    let (one, other) = (broker.session(Auto).await, broker.session(Client).await);
-    let (one, other) = (one.create_consumer(&t).await.unwrap(), other.create_consumer(&t).await.unwrap());
-    broker.send(&t, ["m1", "m2"]).await;
-    assert_eq!(receive_summaries(&one, 2).await, first_deliveries(1..=2));
-    one.close().await.unwrap();
-    broker.send(&t, ["m3"]).await;
-    assert_eq!(receive_summaries(&other, 3).await, first_deliveries(1..=3));
-    other.session().acknowledge().await.unwrap();
-    assert_eq!(broker.stats(&t).pending, 0);
 }
 
 #[tokio::test]

@@ -45,6 +45,11 @@ impl TestBroker {
         self.connect().await.create_session(mode).await.unwrap()
     }
 
+    /// Creates a consumer on a new session.
+    pub(crate) async fn consumer(&self, mode: AcknowledgeMode, destination: &Destination) -> Consumer {
+        self.session(mode).await.create_consumer(destination).await.unwrap()
+    }
+
     /// Sends text messages over a new connection.
     pub(crate) async fn send<const N: usize>(&self, destination: &Destination, texts: [&str; N]) {
         let session = self.session(AcknowledgeMode::Auto).await;

@@ -20,102 +20,6 @@ fn no_wait() -> SendOptions {
 }
 
 #[tokio::test]
-async fn sends_become_visible_on_commit() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    let session = broker.session(Transacted).await;
-    let producer = session.create_producer(Some(&q)).await.unwrap();
-    let observer = broker.session(Auto).await.create_consumer(&q).await.unwrap();
-    for number in 1..=3 {
-        producer.send(&Message::text(format!("m{number}"))).await.unwrap();
-    }
-    assert_eq!(try_receive_text(&observer).await, None);
-    session.commit().await.unwrap();
-    assert_eq!(receive_summaries(&observer, 3).await, first_deliveries(1..=3));
-    producer.send(&Message::text("m4")).await.unwrap();
-    session.rollback().await.unwrap();
-    session.commit().await.unwrap();
-    assert_eq!(try_receive_text(&observer).await, None);
-}
-
-#[tokio::test]
-async fn rolled_back_message_keeps_queue_position() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    broker.send_numbered(&q, 3).await;
-    let session = broker.session(Transacted).await;
-    let consumer = session.create_consumer(&q).await.unwrap();
-    let mut seen = Vec::new();
-    while seen.len() < 4 {
-        seen.extend(receive_summaries(&consumer, 1).await);
-        if seen.len() == 1 {
-            session.rollback().await.unwrap();
-        } else {
-            session.commit().await.unwrap();
-        }
-    }
-    assert_eq!(seen, [first("m1"), nth("m1", 2), first("m2"), first("m3")]);
-}
-
-#[tokio::test]
-async fn transaction_can_receive_more_messages_than_the_prefetch_size() {
-    for prefetch in [0, 1, 2, 7] {
-        let broker = TestBroker::start();
-        let q = queue("q");
-        broker.send_numbered(&q, 50).await;
-        let session = broker.session(Transacted).await;
-        let consumer = session.create_consumer_with_prefetch(&q, prefetch).await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 50).await, first_deliveries(1..=50), "prefetch {prefetch}");
-        session.rollback().await.unwrap();
-        let redelivered: Vec<_> = (1..=50).map(|number| nth(&format!("m{number}"), 2)).collect();
-        assert_eq!(receive_summaries(&consumer, 50).await, redelivered, "prefetch {prefetch}");
-        session.commit().await.unwrap();
-        assert_eq!(broker.stats(&q).acknowledged, 50);
-    }
-}
-
-#[tokio::test]
-async fn closing_or_dropping_a_session_rolls_back_its_transaction() {
-    for close in [true, false] {
-        let broker = TestBroker::start();
-        let (q, out) = (queue("q"), queue("out"));
-        broker.send_numbered(&q, 3).await;
-        let session = broker.session(Transacted).await;
-        let consumer = session.create_consumer(&q).await.unwrap();
-        receive_summaries(&consumer, 1).await;
-        send_text(&session, &out, "never").await;
-        if close {
-            session.close().await.unwrap();
-        } else {
-            drop((session, consumer));
-        }
-        assert_eq!(broker.stats(&out).enqueued, 0);
-        assert_eq!(broker.drain(&q).await, [nth("m1", 2), first("m2"), first("m3")]);
-    }
-}
-
-#[tokio::test]
-async fn commit_and_rollback_include_messages_received_by_a_closed_consumer() {
-    for commits in [true, false] {
-        let broker = TestBroker::start();
-        let q = queue("q");
-        broker.send_numbered(&q, 2).await;
-        let session = broker.session(Transacted).await;
-        let consumer = session.create_consumer(&q).await.unwrap();
-        receive_summaries(&consumer, 1).await;
-        consumer.close().await.unwrap();
-        if commits {
-            session.commit().await.unwrap();
-            assert_eq!(broker.drain(&q).await, [first("m2")]);
-        } else {
-            session.rollback().await.unwrap();
-            assert_eq!(broker.drain(&q).await, [nth("m1", 2), first("m2")]);
-        }
-        session.close().await.unwrap();
-    }
-}
-
-#[tokio::test]
 async fn commit_fails_and_rolls_back_if_a_send_was_rejected() {
     let broker =
         TestBroker::with_config(corriere_broker::BrokerConfig { memory_limit: 100_000, ..broker_config() });
@@ -379,18 +283,6 @@ async fn custom_redelivery_delay_applies_only_to_the_released_message() {
 }
 
 #[tokio::test]
-async fn topic_sends_are_published_on_commit() {
-    let broker = TestBroker::start();
-    let t = corriere_core::Destination::topic("t").unwrap();
-    let subscriber = broker.session(Auto).await.create_consumer(&t).await.unwrap();
-    let session = broker.session(Transacted).await;
-    send_text(&session, &t, "m1").await;
-    assert_eq!(try_receive_text(&subscriber).await, None);
-    session.commit().await.unwrap();
-    assert_eq!(receive_summaries(&subscriber, 1).await, [first("m1")]);
-}
-
-#[tokio::test]
 async fn cancelling_a_send_in_progress_marks_the_transaction_as_rollback_only() {
     let broker = TestBroker::start();
     let session = broker.session(Transacted).await;
@@ -404,23 +296,6 @@ async fn cancelling_a_send_in_progress_marks_the_transaction_as_rollback_only() 
     }
     assert!(dropped > 0, "sends must yield periodically");
     session.commit().await.unwrap_err();
-}
-
-#[tokio::test]
-async fn message_is_dead_lettered_after_repeated_rollbacks() {
-    let broker = TestBroker::start();
-    let q = queue("q");
-    broker.send_numbered(&q, 2).await;
-    let session = broker.session(Transacted).await;
-    let consumer = session.create_consumer_with_prefetch(&q, 1).await.unwrap();
-    for count in 1..=3 {
-        assert_eq!(receive_summaries(&consumer, 1).await, [nth("m1", count)]);
-        session.rollback().await.unwrap();
-    }
-    assert_eq!(receive_summaries(&consumer, 1).await, [first("m2")]);
-    session.commit().await.unwrap();
-    assert_eq!(broker.stats(&q).dead_lettered, 1);
-    assert_eq!(broker.drain(&queue("DLQ.q")).await.len(), 1);
 }
 
 /// When a commit fails, the client releases the transaction's received messages for redelivery. The

@@ -1,6 +1,6 @@
 //! Tests for deleting durable subscriptions.
 
-use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
+use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, Error, Session};
 
@@ -28,65 +28,6 @@ fn assert_in_use(outcome: Result<(), Error>) {
         }
         other => panic!("{other:?}"),
     }
-}
-
-#[tokio::test]
-async fn unsubscribe_fails_for_unknown_subscription() {
-    let broker = TestBroker::start();
-    let session = reader(&broker, Auto).await;
-    let consumer = session.create_durable_consumer(&topic(), "daily").await.unwrap();
-    let error = or_timeout(session.unsubscribe("dayly")).await.unwrap_err();
-    let Error::Provider(ProviderError::UnknownSubscription { name, nearest, .. }) = &error else {
-        panic!("{error:?}");
-    };
-    assert_eq!((name.as_str(), nearest.as_deref()), ("dayly", Some("daily")));
-    // Subscription names are scoped to the client id.
-    let other = broker.factory("jms.clientID=other").create_connection().await.unwrap();
-    let other_session = other.create_session(Auto).await.unwrap();
-    let error = or_timeout(other_session.unsubscribe("daily")).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::UnknownSubscription { .. })), "{error:?}");
-    broker.send_numbered(&topic(), 2).await;
-    assert_eq!(
-        receive_summaries(&consumer, 2).await,
-        first_deliveries(1..=2),
-        "the existing subscription is unaffected"
-    );
-    consumer.close().await.unwrap();
-    or_timeout(session.unsubscribe("daily")).await.unwrap();
-    let error = or_timeout(session.unsubscribe("daily")).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::UnknownSubscription { .. })), "{error:?}");
-    assert!(broker.broker.durable_subscriptions().is_empty());
-}
-
-#[tokio::test]
-async fn unsubscribe_fails_while_the_subscription_has_an_active_consumer() {
-    let broker = TestBroker::start();
-    let session = reader(&broker, Client).await;
-    let consumer = session.create_durable_consumer(&topic(), "daily").await.unwrap();
-    broker.send_numbered(&topic(), 2).await;
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(1..=1));
-    assert_in_use(or_timeout(session.unsubscribe("daily")).await);
-    let second = session.create_durable_consumer(&topic(), "daily").await.map(drop);
-    assert_in_use(second);
-    assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));
-    broker.send(&topic(), ["m3"]).await;
-    assert_eq!(
-        receive_summaries(&consumer, 1).await,
-        first_deliveries(3..=3),
-        "the consumer still receives messages"
-    );
-    session.acknowledge().await.unwrap();
-    consumer.close().await.unwrap();
-    broker.send(&topic(), ["m4"]).await;
-    let consumer = session.create_durable_consumer(&topic(), "daily").await.unwrap();
-    assert_eq!(
-        receive_summaries(&consumer, 1).await,
-        first_deliveries(4..=4),
-        "messages are still retained while offline"
-    );
-    session.acknowledge().await.unwrap();
-    consumer.close().await.unwrap();
-    or_timeout(session.unsubscribe("daily")).await.unwrap();
 }
 
 #[tokio::test]

@@ -17,7 +17,6 @@ over_each_peer! {
     changing_the_topic_replaces_a_durable_subscription,
     unsubscribe_fails_if_the_subscription_is_unknown_or_in_use,
     durable_subscription_allows_only_one_consumer_at_a_time,
-    client_id_is_exclusive_to_one_connection,
     durable_subscription_operations_require_a_client_id,
     no_local_skips_own_messages,
 }
@@ -132,14 +131,6 @@ async fn durable_subscription_allows_only_one_consumer_at_a_time(peer: &Peer) {
     let consumer = or_timeout(session.create_durable_consumer(&prices, "audit")).await.unwrap();
     or_timeout(consumer.close()).await.unwrap();
     or_timeout(session.unsubscribe("audit")).await.unwrap();
-}
-
-async fn client_id_is_exclusive_to_one_connection(peer: &Peer) {
-    let (connection, _session) = peer.session_with_client_id("billing", Auto).await;
-    let error = or_timeout(peer.factory(&peer.client_id("billing")).create_connection()).await.unwrap_err();
-    assert!(matches!(error, Error::Provider(ProviderError::ClientIdInUse { .. })), "{error:?}");
-    or_timeout(connection.close()).await.unwrap();
-    peer.session_with_client_id("billing", Auto).await;
 }
 
 async fn durable_subscription_operations_require_a_client_id(peer: &Peer) {

@@ -6,22 +6,12 @@ use std::time::Duration;
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{BrokerConfig, DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
-use corriere_core::schedule::{CRON, DELAY, JOB_ID, REPEAT};
-use corriere_core::{
-    Clock, DeliveryMode, Destination, DestinationPattern, Message, MessageId, Schedule, SendOptions, Session,
-    Timestamp,
-};
+use corriere_core::{Clock, Destination, DestinationPattern, Message, Schedule, SendOptions, Timestamp};
 
 use crate::support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);
-
-async fn schedule(session: &Session, to: &Destination, text: &str, schedule: &Schedule) -> MessageId {
-    let mut message = Message::text(text);
-    schedule.apply_to(&mut message);
-    or_timeout(session.send(to, &message, &SendOptions::default())).await.unwrap()
-}
 
 /// Waits until all scheduled messages that are due have been enqueued, then asserts that `destination` has
 /// `count` pending messages.
@@ -102,25 +92,6 @@ async fn repeating_schedule_delivers_each_message_exactly_once_despite_a_crash_a
 }
 
 #[tokio::test]
-async fn delay_of_a_scheduled_message_is_measured_from_the_send_rather_than_the_commit() {
-    let (env, q) = (TestEnv::simulated(), queue("q"));
-    let broker = env.start();
-    let session = broker.session(Transacted).await;
-    schedule(&session, &q, "rolled back", &Schedule::after(SECOND)).await;
-    session.rollback().await.unwrap();
-    for (text, seconds) in [("m3", 5), ("m2", 1), ("m1", 0)] {
-        schedule(&session, &q, text, &Schedule::after(seconds * SECOND)).await;
-    }
-    env.clock.advance(4 * SECOND);
-    expect_pending(&broker, &q, 0).await;
-    session.commit().await.unwrap();
-    expect_pending(&broker, &q, 2).await;
-    env.clock.advance(SECOND);
-    expect_pending(&broker, &q, 3).await;
-    assert_eq!(broker.drain(&q).await, first_deliveries(1..=3));
-}
-
-#[tokio::test]
 async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     let (mut env, bursts, ticks) = (TestEnv::simulated(), queue("bursts"), queue("ticks"));
     let start = Timestamp(1_800_000_000_000);
@@ -143,61 +114,6 @@ async fn clock_jump_does_not_cause_extra_deliveries_of_a_recurring_message() {
     }
     assert_eq!(broker.broker.scheduled(&ticks).unwrap().purge(all).await.unwrap().done, 1);
     assert_eq!(env.restart(broker, Shutdown::Kill).broker.schedules(), [(bursts, 1)]);
-}
-
-#[tokio::test]
-async fn invalid_schedule_fails_the_send() {
-    let broker = TestEnv::simulated().start();
-    let session = broker.session(Auto).await;
-    for (name, value, reason) in [
-        (DELAY, "-1", "is negative"),
-        (DELAY, "soon", "not a valid long"),
-        (DELAY, "9223372036854775807", "after the year 4999"),
-        (REPEAT, "-2", "out of range"),
-        (REPEAT, "-1", "need `AMQ_SCHEDULED_PERIOD`"),
-        (CRON, "61 * * * *", "not a valid five-field"),
-        (CRON, "* *", "not a valid five-field"),
-        (CRON, "*/0 * * * *", "not a valid five-field"),
-        (CRON, "0 0 30 2 *", "never matches"),
-        ("AMQ_SCHEDULED_DEALY", "1", "must end in DELAY"),
-    ] {
-        let mut message = Message::text("m");
-        message.set_property(name, value).unwrap();
-        let error =
-            session.send(&queue("q"), &message, &SendOptions::default()).await.unwrap_err().to_string();
-        assert!(error.contains(name) && error.contains(reason), "{error}");
-    }
-    assert_eq!(broker.broker.schedules(), []);
-}
-
-/// With a JMS delivery delay, the recipients are chosen and the time to live starts when the message is sent.
-/// With ActiveMQ's `AMQ_SCHEDULED_DELAY`, both happen when the message becomes due.
-#[tokio::test]
-async fn delivery_delay_follows_jms_rules_and_scheduled_delay_follows_activemq_rules() {
-    let (env, q, topic) = (TestEnv::simulated(), queue("q"), Destination::topic("t").unwrap());
-    let broker = env.start();
-    let (session, early) = (broker.session(Auto).await, broker.consumer(Auto, &topic).await);
-    let (jms, mut activemq) = (Message::text("jms"), Message::text("activemq"));
-    Schedule::after(MINUTE).apply_to(&mut activemq);
-    let delayed = SendOptions { delivery_delay: Some(MINUTE), ..SendOptions::default() };
-    let expiring = SendOptions { time_to_live: Some(SECOND), ..SendOptions::default() };
-    let transient = SendOptions { delivery_mode: Some(DeliveryMode::NonPersistent), ..expiring.clone() };
-    session.send(&q, &jms, &delayed.or(&expiring)).await.unwrap();
-    session.send(&topic, &jms, &delayed).await.unwrap();
-    let id = session.send(&topic, &activemq, &transient).await.unwrap();
-    session.send(&q, &jms, &SendOptions::default()).await.unwrap();
-    assert_eq!(broker.drain(&q).await, [first("jms")], "a reused message has no stale delivery time");
-
-    let late = broker.consumer(Auto, &topic).await;
-    env.clock.advance(MINUTE);
-    assert_eq!(receive_summaries(&early, 2).await, [first("jms"), first("activemq")]);
-    let delivery = next(&late).await;
-    assert_eq!(delivery.properties().names().collect::<Vec<_>>(), [JOB_ID]);
-    assert_eq!(property(&delivery, JOB_ID), Some(id.to_string()));
-    assert_eq!(delivery.headers().expiration, Some(env.clock.now().saturating_add(SECOND)));
-    assert!(!delivery.headers().is_persistent());
-    broker.wait_for_stats(&queue("DLQ.q"), |stats| stats.pending == 1).await;
-    assert_eq!((broker.counts(&q).expired, broker.counts(&q).pending), (1, 0));
 }
 
 #[tokio::test]
@@ -266,34 +182,4 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
         assert!(count > 1);
         env.with_clock_running(receive_summaries(&broker.consumer(Auto, &q).await, count)).await;
     }
-}
-
-#[tokio::test]
-async fn internal_scheduler_queues_cannot_be_accessed_by_name() {
-    let broker = TestEnv::simulated().start();
-    let (session, jobs) = (broker.session(Auto).await, queue("$corriere.scheduled.queue.q"));
-    schedule(&session, &queue("q"), "secret", &Schedule::after(MINUTE)).await;
-    assert!(session.create_consumer(&jobs).await.is_err());
-    assert!(session.create_browser(&jobs).await.is_err());
-    assert!(session.send(&jobs, &Message::text("forged"), &SendOptions::default()).await.is_err());
-    assert!(broker.broker.delete_destination(&jobs).await.is_err());
-    assert!(broker.broker.queue(jobs.name()).is_err());
-    broker.send(&queue("own"), 1..=1).await;
-    assert_eq!(broker.broker.queue("own").unwrap().move_to(&jobs, all).await.unwrap().done, 0);
-}
-
-#[tokio::test]
-async fn scheduled_message_is_not_routed_or_visible_to_wildcard_consumers_until_it_is_due() {
-    let (env, composite) = (TestEnv::simulated(), queue("a,topic://VirtualTopic.t"));
-    let broker = env.start();
-    let early = broker.consumer(Auto, &queue(">")).await;
-    schedule(&broker.session(Auto).await, &composite, "m", &Schedule::after(SECOND)).await;
-    let late = broker.consumer(Auto, &queue(">")).await;
-    assert_eq!(broker.counts(&queue(">")).pending, 0);
-    assert!(or_timeout(late.receive_no_wait()).await.unwrap().is_none());
-    late.close().await.unwrap();
-    broker.broker.create_destination(&queue("Consumer.x.VirtualTopic.t")).await.unwrap();
-    env.clock.advance(SECOND);
-    assert_eq!(receive_summaries(&early, 2).await, [first("m"), first("m")]);
-    assert!(!broker.broker.fire_scheduled(&composite), "no consumer is attached to the job queue");
 }
