@@ -1,6 +1,8 @@
 //! The message store interface. The broker submits batches of operations and receives one completion per
 //! batch.
 
+#[cfg(feature = "testing")]
+mod fake;
 mod memory;
 mod recovered;
 
@@ -16,6 +18,9 @@ use corriere_core::{Destination, Message, Timestamp};
 use thiserror::Error;
 
 pub use crate::producers::{RecentProducers, Sequences, send_id};
+#[cfg(feature = "testing")]
+#[doc(hidden)]
+pub use fake::FakeStore;
 pub use memory::MemoryStore;
 pub use recovered::{
     LifetimeStats, PageSummary, PreparedTransaction, Recovered, RecoveredMessage, RecoveredQueue,

@@ -1,14 +1,13 @@
 //! Tests how the broker loads the stored duplicate ids after a restart.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::message::DUPLICATE_ID;
 use corriere_core::{AcknowledgeMode, Clock, ConnectionFactory, Message, SendOptions};
 
-use crate::support::{CountingStore, orders, with_timeout};
+use crate::support::{counting_journal, orders, with_timeout};
 
 #[tokio::test]
 async fn broker_starts_before_it_has_loaded_the_duplicate_ids_and_still_detects_duplicates() {
@@ -16,11 +15,11 @@ async fn broker_starts_before_it_has_loaded_the_duplicate_ids_and_still_detects_
     let files = SimFileSystem::new();
     // The second run repeats the first run's ids, newest first, and then sends a message without an id.
     for (ids, enqueued) in [((0..IDS).collect::<Vec<_>>(), IDS + 1), ((0..IDS).rev().collect(), 1)] {
-        let store = CountingStore::open(&files);
+        let store = counting_journal(&files);
         let broker =
             Broker::start("ids", BrokerConfig::default(), Arc::clone(&store) as _, Clock::system()).unwrap();
         // This runtime has a single thread, so no background task has run yet.
-        assert_eq!(store.loaded.load(Ordering::Relaxed), 0);
+        assert_eq!(store.take_reads()[0], 0);
         let connection = ConnectionFactory::from_url("vm://ids").unwrap().create_connection().await.unwrap();
         let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
         for id in ids {

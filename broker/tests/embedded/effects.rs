@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{MessageStore, StoreError};
+use corriere_broker::store::{FakeStore, MemoryStore, MessageStore, StoreError};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     AckKind, Command, DeliverySink, Dispatch, Event, Provider, ProviderConnection, ProviderError, Receipt,
@@ -33,7 +33,7 @@ impl std::task::Wake for QueryingWaker {
 async fn waker_can_call_the_broker_without_deadlock_when_the_connection_is_lost() {
     for stops in [true, false] {
         let name = format!("asks_{stops}");
-        let store = Arc::new(SlowStore::default()) as Arc<dyn MessageStore>;
+        let store = FakeStore::stalled() as Arc<dyn MessageStore>;
         let broker = Broker::start(&name, BrokerConfig::default(), store, Clock::system()).unwrap();
         let (connection, _sink) = connect(&name).await;
         let mut receipt = pin!(connection.submit(send(message(1))));
@@ -273,7 +273,7 @@ async fn panic_in_a_delivery_sink_drops_the_connection_and_requeues_unacked_mess
 
 #[tokio::test]
 async fn pending_commands_do_not_hang_when_the_delivery_sink_panics() {
-    let store = Arc::new(SlowStore::default());
+    let store = FakeStore::stalled();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let _broker = Broker::start("own_panic", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
     let (bad, sink) = connect("own_panic").await;
@@ -283,14 +283,14 @@ async fn pending_commands_do_not_hang_when_the_delivery_sink_panics() {
     transient.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
     assert_eq!(with_timeout(bad.submit(send(transient))).await, DONE, "sent before its delivery failed");
     assert_eq!(with_timeout(stored).await, Err(ProviderError::ConnectionLost));
-    store.complete(&Ok(()));
+    store.complete_held(&Ok(()));
 }
 
 #[tokio::test]
 async fn send_fails_and_broker_stops_if_the_store_panics() {
-    let broker =
-        Broker::start("panicking_store", BrokerConfig::default(), Arc::new(PanickingStore), Clock::system())
-            .unwrap();
+    let store = FakeStore::around(MemoryStore);
+    store.panic_on_write();
+    let broker = Broker::start("panicking_store", BrokerConfig::default(), store, Clock::system()).unwrap();
     let (connection, _sink) = connect("panicking_store").await;
     assert_eq!(
         with_timeout(connection.submit(send(message(1)))).await,
@@ -300,7 +300,7 @@ async fn send_fails_and_broker_stops_if_the_store_panics() {
 
 #[tokio::test]
 async fn store_can_complete_writes_on_another_thread() {
-    let store = Arc::new(SlowStore::default());
+    let store = FakeStore::stalled();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let _broker = Broker::start("slow_store", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
     let (connection, sink) = connect("slow_store").await;
@@ -308,7 +308,7 @@ async fn store_can_complete_writes_on_another_thread() {
     assert!(sink.sequences().is_empty());
     std::thread::spawn({
         let store = Arc::clone(&store);
-        move || store.complete(&Ok(()))
+        move || store.complete_held(&Ok(()))
     })
     .join()
     .unwrap();
@@ -317,7 +317,7 @@ async fn store_can_complete_writes_on_another_thread() {
     }
     assert_eq!(sink.sequences(), [1, 2, 3]);
     let receipt = connection.submit(send(message(4)));
-    store.complete(&Err(StoreError::Io("disk is full".to_owned())));
+    store.complete_held(&Err(StoreError::Io("disk is full".to_owned())));
     assert!(matches!(with_timeout(receipt).await, Err(ProviderError::Store { .. })));
 }
 

@@ -7,10 +7,7 @@ use std::task::{Context, Wake, Waker};
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{
-    Completion, LoadCallback, MemoryStore, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
-    StoreEvent, StoreWatcher, StoredId, WriteBatch,
-};
+use corriere_broker::store::{FakeStore, MessageStore, StoreError, StoreEvent};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
 use corriere_core::provider::{AckKind, Command, DeliverySink, Dispatch, Event, Provider};
@@ -103,38 +100,11 @@ async fn queued_close_command_succeeds_even_if_the_connection_is_dropped() {
     assert_eq!(with_timeout(receipt).await, DONE);
 }
 
-/// A store that panics the first time it records a delivery attempt.
-#[derive(Debug, Default)]
-struct PanickingAttemptStore(Arc<AtomicBool>);
-
-impl MessageStore for PanickingAttemptStore {
-    fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        let has_panicked = Arc::clone(&self.0);
-        let record = move |_, _| assert!(has_panicked.swap(true, Ordering::Relaxed), "injected store panic");
-        Ok(OpenedStore { attempts: Some(Box::new(record)), ..OpenedStore::default() })
-    }
-
-    fn write(&self, _: WriteBatch, completion: Completion) {
-        completion.complete(Ok(()));
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
-}
-
 #[tokio::test]
 async fn broker_stops_if_the_store_panics_while_recording_a_delivery_attempt() {
     let name = "attempt";
-    let store = Arc::new(PanickingAttemptStore::default());
+    let store = FakeStore::in_memory();
+    store.panic_on_attempt();
     let broker = Broker::start(name, BrokerConfig::default(), store, Clock::system()).unwrap();
     let (connection, sink) = connect(name).await;
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
@@ -143,39 +113,6 @@ async fn broker_stops_if_the_store_panics_while_recording_a_delivery_attempt() {
     let failure = with_timeout(broker.failed()).await;
     assert!(failure.to_string().contains("message store panicked"), "{failure}");
     assert_eq!(with_timeout(connection.submit(send(message(2)))).await, Err(failure));
-}
-
-/// A store that keeps the broker's event callback, so that the test can raise store events.
-#[derive(Default)]
-struct WatchableStore(Mutex<Option<StoreWatcher>>);
-
-impl std::fmt::Debug for WatchableStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("WatchableStore")
-    }
-}
-
-impl MessageStore for WatchableStore {
-    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        *self.0.lock().unwrap() = Some(watcher);
-        Ok(OpenedStore::default())
-    }
-
-    fn write(&self, _: WriteBatch, completion: Completion) {
-        completion.complete(Ok(()));
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
 }
 
 /// A waker that calls back into the broker.
@@ -190,16 +127,13 @@ impl Wake for QueryingWaker {
 
 #[tokio::test]
 async fn broker_failure_does_not_deadlock_if_a_waker_calls_back_into_the_broker() {
-    let store = Arc::new(WatchableStore::default());
+    let store = FakeStore::in_memory();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let broker = Broker::start("failed_told", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
     let mut failed = Box::pin(broker.failed());
     let (sender, woken) = mpsc::channel();
     let waker = Waker::from(Arc::new(QueryingWaker(broker.clone(), sender)));
     assert!(failed.as_mut().poll(&mut Context::from_waker(&waker)).is_pending());
-    std::thread::spawn(move || {
-        let watcher = store.0.lock().unwrap().take().unwrap();
-        watcher(StoreEvent::Failed(StoreError::Io("no".into())));
-    });
+    std::thread::spawn(move || store.emit(StoreEvent::Failed(StoreError::Io("no".into()))));
     woken.recv_timeout(std::time::Duration::from_secs(40)).expect("the waker should not deadlock");
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
-use corriere_broker::store::{MemoryStore, MessageStore};
+use corriere_broker::store::{FakeStore, MemoryStore, MessageStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationPolicy, StartError};
 use corriere_core::provider::{AckKind, Capability, Cause, Command, Provider, ProviderError, provider_for};
 use corriere_core::{Clock, ConnectionFactory, DestinationPattern, Timestamp};
@@ -106,7 +106,7 @@ async fn any_credentials_are_accepted_if_no_users_are_configured() {
 
 #[tokio::test]
 async fn stopping_the_broker_fails_all_pending_and_subsequent_commands() {
-    let store = Arc::new(SlowStore::default());
+    let store = FakeStore::stalled();
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     let broker = Broker::start("stopped", BrokerConfig::default(), dyn_store, Clock::system()).unwrap();
     let (connection, sink) = connect("stopped").await;
@@ -120,7 +120,7 @@ async fn stopping_the_broker_fails_all_pending_and_subsequent_commands() {
     assert_eq!(connection.submit(Command::Close).await, Err(stopped.clone()));
     let error = broker.connect(options(None), Arc::new(Sink::default())).await.unwrap_err();
     assert_eq!(error, stopped);
-    store.complete(&Ok(()));
+    store.complete_held(&Ok(()));
     assert!(sink.sequences().is_empty());
     start("stopped").stop();
 }

@@ -1,11 +1,11 @@
 //! Tests the delivery and cancellation of scheduled messages in a paged-out backlog.
 
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::store::FakeStore;
 use corriere_broker::{Broker, BrokerConfig, all};
 use corriere_core::provider::ProviderError;
 use corriere_core::schedule::{MANAGEMENT_TOPIC, SchedulerAction, SchedulerRequest};
@@ -14,18 +14,18 @@ use corriere_core::{
     SendOptions, Session,
 };
 
-use crate::support::{CountingStore, connect_sender, message, orders, send, start, with_timeout};
+use crate::support::{connect_sender, counting_journal, message, orders, send, start, with_timeout};
 
 /// A broker that keeps few messages and few index entries in memory.
 struct PagingBroker {
     broker: Broker,
-    store: Arc<CountingStore>,
+    store: Arc<FakeStore>,
     connection: Connection,
 }
 
 impl PagingBroker {
     async fn start(name: &str, files: &SimFileSystem, clock: &Clock) -> Self {
-        let store = CountingStore::open(files);
+        let store = counting_journal(files);
         let config =
             BrokerConfig { memory_limit: 256 << 10, index_cache_size: 256, ..BrokerConfig::default() };
         let broker = Broker::start(name, config, Arc::clone(&store) as _, clock.clone()).unwrap();
@@ -69,7 +69,7 @@ impl PagingBroker {
     }
 
     fn take_reads(&self) -> [u64; 2] {
-        [&self.store.loaded, &self.store.scanned].map(|count| count.swap(0, Ordering::Relaxed))
+        self.store.take_reads()
     }
 }
 

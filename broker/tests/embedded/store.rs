@@ -1,15 +1,12 @@
 //! Tests how the broker interacts with its store during store failures, paging and shutdown.
 
-use std::collections::BTreeMap;
 use std::pin::Pin;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::task::{Context, Waker};
 use std::time::Duration;
 
 use corriere_broker::store::{
-    Attempt, AttemptSlot, Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange,
-    StoreError, StoreEvent, StoreOperation, StoreWatcher, StoredId, WriteBatch,
+    Attempt, AttemptSlot, Completion, FakeStore, MessageStore, StoreError, StoreEvent, StoredId,
 };
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
@@ -22,91 +19,8 @@ use corriere_core::{
 
 use crate::support::*;
 
-/// An in-memory store that can delay completions and simulate corruption.
-#[derive(Default)]
-struct FakeStore {
-    messages: Mutex<BTreeMap<StoredId, Arc<Message>>>,
-    holds_completions: AtomicBool,
-    waiting: Mutex<Vec<Completion>>,
-    watcher: Mutex<Option<StoreWatcher>>,
-    /// The names of the methods called, in order.
-    calls: Mutex<Vec<&'static str>>,
-    attempts: Arc<Mutex<Vec<SlotWrite>>>,
-    /// While a test holds this lock, the store blocks in recording dispatches and attempts.
-    recording: Arc<tokio::sync::Mutex<()>>,
-    corrupt: Mutex<Option<StoredId>>,
-}
-
-impl std::fmt::Debug for FakeStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("FakeStore")
-    }
-}
-
-impl MessageStore for FakeStore {
-    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        *self.watcher.lock().unwrap() = Some(watcher);
-        let (attempts, recording) = (Arc::clone(&self.attempts), Arc::clone(&self.recording));
-        let record = move |slot, attempt| {
-            let _recording = recording.blocking_lock();
-            attempts.lock().unwrap().push((slot, attempt));
-        };
-        let recording = Arc::clone(&self.recording);
-        Ok(OpenedStore {
-            attempts: Some(Box::new(record)),
-            dispatches: Some(Box::new(move |_: &[_]| drop(recording.blocking_lock()))),
-            can_load: true,
-            ..OpenedStore::default()
-        })
-    }
-
-    fn write(&self, WriteBatch { operations: batch, .. }: WriteBatch, completion: Completion) {
-        self.calls.lock().unwrap().push("submit");
-        for operation in batch {
-            match operation {
-                StoreOperation::Append { stored, message, .. } => {
-                    self.messages.lock().unwrap().insert(stored, message);
-                }
-                StoreOperation::Remove { stored, .. } => drop(self.messages.lock().unwrap().remove(&stored)),
-                _ => {}
-            }
-        }
-        if self.holds_completions.load(Ordering::Relaxed) {
-            self.waiting.lock().unwrap().push(completion);
-        } else {
-            completion.complete(Ok(()));
-        }
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        let read = |stored| {
-            if *self.corrupt.lock().unwrap() == Some(stored) {
-                let (location, reason) = ("a file, offset 0".to_owned(), "a bit".to_owned());
-                return Err(StoreError::Corrupt { location, reason });
-            }
-            self.messages.lock().unwrap().get(&stored).cloned().ok_or(StoreError::NotFound { stored })
-        };
-        completion(ids.into_iter().map(|stored| (stored, read(stored))).collect());
-    }
-
-    fn scan(&self, range: ScanRange, _: ScanCallback) {
-        panic!("unexpected scan of {range:?}");
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        self.calls.lock().unwrap().push("close");
-        Ok(())
-    }
-}
-
-impl FakeStore {
-    fn emit(&self, event: StoreEvent) {
-        self.watcher.lock().unwrap().as_ref().unwrap()(event);
-    }
-}
-
 fn start_on(name: &str, memory_limit: u64) -> (Broker, Arc<FakeStore>) {
-    let store = Arc::new(FakeStore::default());
+    let store = FakeStore::in_memory();
     let config = BrokerConfig { memory_limit, ..BrokerConfig::default() };
     let dyn_store = Arc::clone(&store) as Arc<dyn MessageStore>;
     (Broker::start(name, config, dyn_store, Clock::system()).unwrap(), store)
@@ -123,7 +37,7 @@ async fn broker_stops_and_pending_commands_fail_when_the_store_fails() {
     let (broker, store) = start_on("poisoned", 1 << 20);
     let (connection, sink) = connect("poisoned").await;
     let failed = tokio::spawn(broker.failed());
-    store.holds_completions.store(true, Ordering::Relaxed);
+    store.hold_writes();
     let pending = connection.submit(send(message(1)));
     store.emit(StoreEvent::Failed(StoreError::Io("fdatasync of 7.journal: no".to_owned())));
     let error = with_timeout(pending).await.unwrap_err();
@@ -136,11 +50,11 @@ async fn broker_stops_and_pending_commands_fail_when_the_store_fails() {
     assert!(sink.is_lost());
     let connect_error = broker.connect(options(None), Arc::new(Sink::default())).await.unwrap_err();
     assert_eq!(connect_error, error);
-    for completion in std::mem::take(&mut *store.waiting.lock().unwrap()) {
+    for completion in store.take_held() {
         completion.complete(Err(StoreError::Failed { reason: "no".into() }));
     }
     broker.stop();
-    assert_eq!(*store.calls.lock().unwrap(), ["submit", "close"]);
+    assert_eq!(store.calls(), ["write", "close"]);
 }
 
 #[tokio::test]
@@ -148,7 +62,7 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
     let (broker, store) = start_on("in_doubt", 1 << 20);
     let (connection, _sink) = connect("in_doubt").await;
     let failed = tokio::spawn(broker.failed());
-    store.holds_completions.store(true, Ordering::Relaxed);
+    store.hold_writes();
     let transaction = TransactionId::Local(1);
     drop(connection.submit(Command::Begin { transaction: transaction.clone() }));
     let (producer, message) = (ProducerId(1), Arc::new(message(1)));
@@ -161,8 +75,7 @@ async fn commit_with_an_unknown_outcome_is_not_reported_as_rolled_back() {
     })));
     let commit = connection.submit(Command::Commit { transaction, one_phase: true });
     // Both batches were written but the sync failed. The completions arrive before the `Failed` event.
-    let [sent, committed]: [Completion; 2] =
-        std::mem::take(&mut *store.waiting.lock().unwrap()).try_into().map_err(|_| "two batches").unwrap();
+    let [sent, committed]: [Completion; 2] = store.take_held().try_into().map_err(|_| "two batches").unwrap();
     let failure = StoreError::Failed { reason: "fdatasync of 7.journal: no".into() };
     Completion::complete_all([(sent, Ok(())), (committed, Err(failure))]);
     let error = with_timeout(commit).await.unwrap_err();
@@ -180,7 +93,7 @@ async fn graceful_stop_is_not_reported_as_a_broker_failure() {
     let failed = tokio::spawn(broker.failed());
     broker.stop();
     broker.stop();
-    assert_eq!(*store.calls.lock().unwrap(), ["close"], "the store should be closed once");
+    assert_eq!(store.calls(), ["close"], "the store should be closed once");
     drop(broker);
     tokio::task::yield_now().await;
     assert!(!failed.is_finished());
@@ -195,9 +108,9 @@ async fn stopping_the_broker_closes_the_store_after_all_writes_are_submitted() {
         drop(connection.submit(send(message(sequence))));
     }
     broker.stop();
-    let calls = store.calls.lock().unwrap();
+    let calls = store.calls();
     assert_eq!(calls.iter().position(|call| *call == "close"), Some(calls.len() - 1));
-    assert_eq!(store.messages.lock().unwrap().len(), 200);
+    assert_eq!(store.message_count(), 200);
 }
 
 #[tokio::test]
@@ -217,7 +130,7 @@ async fn broker_can_be_stopped_from_inside_a_delivery_callback() {
     open_consumer(&*connection).await;
     drop(connection.submit(send(message(1))));
     with_timeout(async {
-        while store.calls.lock().unwrap().last() != Some(&"close") {
+        while store.calls().last() != Some(&"close") {
             tokio::time::sleep(Duration::from_millis(1)).await;
         }
     })
@@ -231,7 +144,7 @@ async fn redelivery_attempt_is_stored_before_the_mark_delivered_command_complete
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
     assert_eq!(with_timeout(attempt_redelivery(&*connection)).await, DONE);
     let attempt = Attempt { stored: StoredId(1), delivery: 1 };
-    assert_eq!(*store.attempts.lock().unwrap(), [(AttemptSlot(0), Some(attempt))]);
+    assert_eq!(store.attempts(), [(AttemptSlot(0), Some(attempt))]);
 }
 
 fn is_pending(receipt: &mut Receipt) -> bool {
@@ -242,7 +155,7 @@ fn is_pending(receipt: &mut Receipt) -> bool {
 async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
     let (_broker, store) = start_on("slow_marks", 1 << 20);
     let (connection, sink) = connect("slow_marks").await;
-    let stall = store.recording.lock().await;
+    let stall = store.stall_recording().await;
     let non_persistent = |sequence, destination: &Destination| {
         let mut message = message(sequence);
         message.headers_mut().delivery_mode = DeliveryMode::NonPersistent;
@@ -281,7 +194,7 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
     assert_eq!(sink.sequences()[..4], [3, 4, 1, 2]);
     sink.wait_for(5).await;
 
-    let stall = store.recording.lock().await;
+    let stall = store.stall_recording().await;
     let mut marked = attempt_redelivery(&*connection);
     assert_eq!(with_timeout(connection.submit(non_persistent(6, &prices))).await, DONE);
     sink.wait_for(6).await;
@@ -294,7 +207,7 @@ async fn stalled_dispatch_record_delays_only_the_consumer_that_depends_on_it() {
 async fn failed_broker_withholds_deliveries_whose_dispatch_is_not_recorded() {
     let (broker, store) = start_on("unrecorded", 1 << 20);
     let (connection, sink) = connect("unrecorded").await;
-    let stall = store.recording.lock().await;
+    let stall = store.stall_recording().await;
     assert_eq!(with_timeout(connection.submit(send(message(1)))).await, DONE);
     let held = connection.submit(acknowledge(1, AckKind::PossiblyDelivered));
     store.emit(StoreEvent::Failed(StoreError::Io("lost the lease".to_owned())));
@@ -306,11 +219,11 @@ async fn failed_broker_withholds_deliveries_whose_dispatch_is_not_recorded() {
 
 #[tokio::test]
 async fn send_in_flight_during_an_outage_times_out_as_in_doubt() {
-    let (store, clock) = (Arc::new(FakeStore::default()), Clock::manual(Timestamp(1_000)));
+    let (store, clock) = (FakeStore::in_memory(), Clock::manual(Timestamp(1_000)));
     let config = BrokerConfig { send_timeout: Duration::from_secs(5), ..BrokerConfig::default() };
     let broker = Broker::start("outage", config, store.clone(), clock.clone()).unwrap();
     let (connection, _sink) = connect_sender("outage").await;
-    store.holds_completions.store(true, Ordering::Relaxed);
+    store.hold_writes();
     let order = message(1);
     let mut in_flight = connection.submit(send(order.clone()));
     store.emit(StoreEvent::Unavailable { reason: "the database is unavailable".into() });
@@ -323,7 +236,7 @@ async fn send_in_flight_during_an_outage_times_out_as_in_doubt() {
     assert!(matches!(with_timeout(blocked).await, Err(ProviderError::StoreFull { .. })));
 
     store.emit(StoreEvent::SpaceAvailable);
-    let written = std::mem::take(&mut *store.waiting.lock().unwrap());
+    let written = store.take_held();
     Completion::complete_all(written.into_iter().map(|completion| (completion, Ok(()))));
     assert_eq!(broker.counts(&orders()).unwrap().pending, 1);
 }
@@ -336,7 +249,7 @@ async fn browse_returns_pending_messages_in_order_without_consuming_them() {
         assert_eq!(with_timeout(connection.submit(send(large_message(sequence)))).await, DONE);
     }
     assert!(broker.memory_used() <= 10_000);
-    *store.corrupt.lock().unwrap() = Some(StoredId(9));
+    store.corrupt(StoredId(9));
     let before = broker.counts(&orders());
     let mut browse = broker.browse(&orders());
     assert_eq!(
@@ -365,7 +278,7 @@ async fn consumer_skips_a_corrupt_paged_out_message_and_receives_all_other_messa
     for sequence in 1..=30 {
         assert_eq!(with_timeout(sender.submit(send(large_message(sequence)))).await, DONE);
     }
-    *store.corrupt.lock().unwrap() = Some(StoredId(15));
+    store.corrupt(StoredId(15));
     let (reader, sink) = connect("backlog").await;
     for number in 1..=29 {
         sink.wait_for(number).await;
@@ -384,7 +297,7 @@ async fn browser_skips_a_corrupt_paged_out_message_and_sees_all_other_messages()
     for sequence in 1..=30 {
         assert_eq!(with_timeout(connection.submit(send(large_message(sequence)))).await, DONE);
     }
-    *store.corrupt.lock().unwrap() = Some(StoredId(15));
+    store.corrupt(StoredId(15));
     let (subscription, session) = (SubscriptionId(7), SessionId(1));
     let browse = Command::Browse { subscription, session, destination: orders(), selector: None };
     assert_eq!(with_timeout(connection.submit(browse)).await, DONE);
@@ -419,7 +332,5 @@ async fn messages_sent_to_a_temporary_destination_are_not_stored() {
     assert_eq!(with_timeout(connection.submit(acknowledge(1, AckKind::Standard))).await, DONE);
     drop(connection);
     assert!(broker.destinations().is_empty());
-    assert!(store.calls.lock().unwrap().is_empty() && store.attempts.lock().unwrap().is_empty());
+    assert!(store.calls().is_empty() && store.attempts().is_empty());
 }
-
-type SlotWrite = (AttemptSlot, Option<Attempt>);

@@ -7,10 +7,7 @@ use std::time::Duration;
 
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::{JournalOptions, JournalStore};
-use corriere_broker::store::{
-    Completion, LoadCallback, MemoryStore, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
-    StoreWatcher, StoredId, WriteBatch,
-};
+use corriere_broker::store::{FakeStore, MemoryStore};
 use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::provider::{
     Ack, AckKind, AcknowledgeMode, Command, Confirmation, ConnectOptions, Credit, DeliverySink, Dispatch,
@@ -72,76 +69,6 @@ impl Sink {
 
     pub(crate) fn is_lost(&self) -> bool {
         matches!(self.events.lock().unwrap()[..], [Event::ConnectionLost { .. }])
-    }
-}
-
-/// A store that does not complete any write until the test calls `complete`.
-#[derive(Debug, Default)]
-pub(crate) struct SlowStore {
-    waiting: Mutex<Vec<PendingCompletion>>,
-}
-
-pub(crate) struct PendingCompletion(Completion);
-
-impl std::fmt::Debug for PendingCompletion {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("PendingCompletion")
-    }
-}
-
-impl MessageStore for SlowStore {
-    fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        Ok(OpenedStore::default())
-    }
-
-    fn write(&self, _: WriteBatch, completion: Completion) {
-        self.waiting.lock().unwrap().push(PendingCompletion(completion));
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
-    }
-}
-
-impl SlowStore {
-    pub(crate) fn complete(&self, outcome: &Result<(), StoreError>) {
-        let waiting = std::mem::take(&mut *self.waiting.lock().unwrap());
-        for PendingCompletion(completion) in waiting {
-            completion.complete(outcome.clone());
-        }
-    }
-}
-
-#[derive(Debug)]
-pub(crate) struct PanickingStore;
-
-impl MessageStore for PanickingStore {
-    fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        Ok(OpenedStore::default())
-    }
-
-    fn write(&self, _: WriteBatch, _: Completion) {
-        panic!("a store that panics");
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
     }
 }
 
@@ -239,44 +166,9 @@ pub(crate) fn subscription_request(prefetch: u32) -> Subscribe {
     }
 }
 
-/// A journal that counts the messages and the index entries that the broker asks for.
-#[derive(Debug)]
-pub(crate) struct CountingStore {
-    journal: JournalStore,
-    pub(crate) loaded: AtomicU64,
-    pub(crate) scanned: AtomicU64,
-}
-
-impl CountingStore {
-    /// Opens a journal that keeps few index entries in memory.
-    pub(crate) fn open(files: &SimFileSystem) -> Arc<Self> {
-        let mut options = JournalOptions::new("data");
-        (options.resident_messages, options.max_file_length) = (32, 4 << 20);
-        let journal = JournalStore::open(Arc::new(files.clone()), options).unwrap();
-        Arc::new(Self { journal, loaded: 0.into(), scanned: 0.into() })
-    }
-}
-
-impl MessageStore for CountingStore {
-    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        MessageStore::open(&self.journal, watcher)
-    }
-
-    fn write(&self, batch: WriteBatch, completion: Completion) {
-        MessageStore::write(&self.journal, batch, completion);
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        self.loaded.fetch_add(ids.len() as u64, Ordering::Relaxed);
-        MessageStore::load(&self.journal, ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        self.scanned.fetch_add(range.sequences.clone().count() as u64, Ordering::Relaxed);
-        MessageStore::scan(&self.journal, range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        MessageStore::close(&self.journal)
-    }
+/// Opens a journal that keeps few index entries in memory, and counts the broker's reads.
+pub(crate) fn counting_journal(files: &SimFileSystem) -> Arc<FakeStore> {
+    let mut options = JournalOptions::new("data");
+    (options.resident_messages, options.max_file_length) = (32, 4 << 20);
+    FakeStore::around(JournalStore::open(Arc::new(files.clone()), options).unwrap())
 }

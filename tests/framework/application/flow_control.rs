@@ -8,7 +8,7 @@ use corriere::core::{
     AcknowledgeMode, ConnectionFactory, DeliveryMode, Destination, Message, SendOptions, Session,
 };
 use corriere::prelude::*;
-use corriere_tests::client_helpers::{eventually, next, or_timeout, queue};
+use corriere_tests::client_helpers::{next, or_timeout, queue, wait_until};
 use corriere_tests::log_capture::LogCapture;
 
 use crate::application;
@@ -57,10 +57,6 @@ async fn check_bystander(url: &str) {
     send(&session, &own, &numbered(7, 16_384), DeliveryMode::Persistent).await;
     next(&session.create_consumer(&own).await.unwrap()).await;
     session.close().await.unwrap();
-}
-
-async fn wait_for(description: &str, condition: impl Fn() -> bool) {
-    eventually(description, || condition().then_some(()).ok_or_else(String::new)).await;
 }
 
 /// The first listener in the pipeline. On a message's first pass, sends it back to the input queue. On the
@@ -112,7 +108,7 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
                         }
                     });
                 }
-                wait_for(&format!("the pipeline to drain: {url} {ack} {mode} {size}"), || {
+                wait_until(&format!("the pipeline to drain: {url} {ack} {mode} {size}"), || {
                     assert!(broker.memory_used() < 2_400_000);
                     broker.counts(&queue("out")).is_some_and(|it| it.acknowledged == 2 * COUNT)
                 })
@@ -144,7 +140,7 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
             for number in 0..count {
                 send(&producer, &to, &numbered(number, size), mode).await;
             }
-            wait_for("all sends", || broker.counts(&to).unwrap().pending == u64::from(count)).await;
+            wait_until("all sends", || broker.counts(&to).unwrap().pending == u64::from(count)).await;
             assert!(broker.memory_used() <= MEMORY_LIMIT);
             assert_eq!(broker.queue(to.name()).unwrap().purge(|_| false).await.unwrap().unreadable, 0);
             let session = session(&format!("{url}{options}"), ack).await;
@@ -158,7 +154,7 @@ async fn backlog_larger_than_memory_is_delivered_in_order() {
             session.close().await.unwrap();
         }
         let file = directory.path().join(broker.name()).join("tmp-storage/spill");
-        wait_for("the spill file to shrink", || file.metadata().unwrap().len() == 0).await;
+        wait_until("the spill file to shrink", || file.metadata().unwrap().len() == 0).await;
         server.stop().await;
     }
 }
@@ -187,7 +183,7 @@ async fn transaction_larger_than_memory_commits_with_a_data_directory_and_fails_
                 assert!(next(&subscriber).await.body() == numbered(number, 102_400).body());
             }
             let broker = server.broker().unwrap();
-            wait_for("received messages to be paged out", || broker.memory_used() <= MEMORY_LIMIT).await;
+            wait_until("received messages to be paged out", || broker.memory_used() <= MEMORY_LIMIT).await;
             or_timeout(session.commit()).await.unwrap();
         } else {
             assert!(committed.unwrap_err().to_string().contains("`broker.data_directory`"));
@@ -233,7 +229,7 @@ async fn producer_blocks_when_temp_storage_is_full_and_no_messages_are_lost() {
     };
     let consume = async {
         let parts = ["producer blocked", "`broker.temp_limit`", "no consumer on queue://overflow"];
-        wait_for("the warning", || !log.lines_containing(&parts).is_empty()).await;
+        wait_until("the warning", || !log.lines_containing(&parts).is_empty()).await;
         let file = directory.path().join(server.broker().unwrap().name()).join("tmp-storage/spill");
         assert!(file.metadata().unwrap().len() <= 1024 * 1024);
         check_bystander(&url).await;

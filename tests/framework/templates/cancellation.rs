@@ -5,11 +5,12 @@ use std::collections::BTreeSet;
 use std::pin::pin;
 use std::sync::Arc;
 
+use corriere_broker::store::FakeStore;
 use corriere_core::client::with_session;
 use corriere_core::{AcknowledgeMode, Error};
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
-use crate::support::{Fixture, GatedStore, or_timeout, wait_until};
+use crate::support::{Fixture, or_timeout, wait_until};
 
 /// Polls `future` until it completes or the task has yielded to the runtime `yields` times. If the future has
 /// not completed by then, drops it and returns `None`.
@@ -63,8 +64,8 @@ async fn receive_is_cancel_safe() {
 #[tokio::test]
 async fn receive_and_convert_is_cancel_safe() {
     const COUNT: u32 = 100;
-    // The gated store delays acks, so that a receive can be cancelled while its ack is pending.
-    let store = Arc::new(GatedStore::default());
+    // The stalled store delays acks, so that a receive can be cancelled while its ack is pending.
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
     let template = fixture.template().with_receive_timeout(ReceiveTimeout::Indefinite);
     let sender = tokio::spawn({
@@ -74,7 +75,7 @@ async fn receive_and_convert_is_cancel_safe() {
     let completer = tokio::spawn(async move {
         loop {
             tokio::task::yield_now().await;
-            store.complete_waiting();
+            store.complete_held(&Ok(()));
         }
     });
     let mut received = BTreeSet::new();
@@ -97,17 +98,17 @@ async fn receive_and_convert_is_cancel_safe() {
 
 #[tokio::test]
 async fn cancelled_send_does_not_affect_next_send() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
     let template = fixture.template();
     let dropped = tokio::spawn({
         let template = template.clone();
         async move { template.convert_and_send("dropped").await }
     });
-    wait_until("the send reaches the store", || store.waiting() == 1).await;
+    wait_until("the send reaches the store", || store.held() == 1).await;
     dropped.abort();
     assert!(dropped.await.unwrap_err().is_cancelled());
-    store.open();
+    store.resume_writes();
     or_timeout(template.convert_and_send("next")).await.unwrap();
     let mut received = Vec::new();
     while let Some(text) = template.receive_and_convert::<String>().await.unwrap() {

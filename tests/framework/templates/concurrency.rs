@@ -4,12 +4,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use corriere_broker::Broker;
-use corriere_broker::store::MemoryStore;
+use corriere_broker::store::{FakeStore, MemoryStore};
 use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Error};
 use corriere_templates::{JmsTemplate, TemplateError};
 
-use crate::support::{Fixture, GatedStore, broker_config, or_timeout, wait_until};
+use crate::support::{Fixture, broker_config, or_timeout, wait_until};
 
 fn send_many(template: &JmsTemplate, count: u32) -> tokio::task::JoinSet<()> {
     let mut sends = tokio::task::JoinSet::new();
@@ -22,12 +22,12 @@ fn send_many(template: &JmsTemplate, count: u32) -> tokio::task::JoinSet<()> {
 
 #[tokio::test]
 async fn send_does_not_wait_for_the_store_writes_of_concurrent_sends() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
     let template = fixture.template();
     let sends = send_many(&template, 64);
-    wait_until("all sends reach the store", || store.waiting() == 64).await;
-    store.open();
+    wait_until("all sends reach the store", || store.held() == 64).await;
+    store.resume_writes();
     or_timeout(sends.join_all()).await;
     let mut received = BTreeSet::new();
     while let Some(number) = template.receive_and_convert::<u32>().await.unwrap() {
@@ -38,17 +38,17 @@ async fn send_does_not_wait_for_the_store_writes_of_concurrent_sends() {
 
 #[tokio::test]
 async fn pool_size_limits_concurrent_sends() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
     let template = fixture.builder().session_pool_size(2).build().unwrap();
     let sends = send_many(&template, 10);
     for sent in 1..=5 {
-        wait_until("two sends reach the store", || store.waiting() == 2).await;
+        wait_until("two sends reach the store", || store.held() == 2).await;
         for _ in 0..100 {
             tokio::task::yield_now().await;
         }
-        assert_eq!(store.waiting(), 2, "round {sent}");
-        store.complete_waiting();
+        assert_eq!(store.held(), 2, "round {sent}");
+        store.complete_held(&Ok(()));
     }
     or_timeout(sends.join_all()).await;
     assert_eq!(fixture.stats("orders").enqueued, 10);
@@ -112,7 +112,7 @@ async fn template_connects_after_the_broker_becomes_available() {
 /// they do not conflict. A second template opens its own connection, which the broker rejects.
 #[tokio::test]
 async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(Arc::clone(&store) as Arc<_>);
     let url = format!("vm://{}?jms.clientID=billing", fixture.broker.name());
     let factory = ConnectionFactory::from_url(&url).unwrap();
@@ -122,7 +122,7 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
         .build()
         .unwrap();
     let sends = send_many(&template, 5);
-    wait_until("five sends reach the store", || store.waiting() == 5).await;
+    wait_until("five sends reach the store", || store.held() == 5).await;
     let second = JmsTemplate::builder(factory).default_destination("orders").build().unwrap();
     let rejected = or_timeout(second.convert_and_send("x")).await.unwrap_err();
     assert!(
@@ -130,7 +130,7 @@ async fn client_id_can_be_shared_by_pooled_sessions_but_not_by_two_templates() {
         "{rejected}"
     );
     assert!(rejected.to_string().contains("billing"), "{rejected}");
-    store.open();
+    store.resume_writes();
     or_timeout(sends.join_all()).await;
     drop(template);
     or_timeout(second.convert_and_send("x")).await.unwrap();

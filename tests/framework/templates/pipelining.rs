@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
-use corriere_broker::store::MemoryStore;
+use corriere_broker::store::{FakeStore, MemoryStore};
 use corriere_core::{AcknowledgeMode, Clock, Message, with_session};
 use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::client_helpers::queue;
@@ -14,15 +14,15 @@ use crate::support::*;
 
 #[tokio::test]
 async fn batch_sends_are_pipelined_in_order() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(store.clone());
     let template = fixture.template();
     let batch = tokio::spawn(async move {
         let numbers: Vec<usize> = (0..1_200).collect();
         template.to("orders").message_type("number").convert_and_send_batch(&numbers).await
     });
-    wait_until("a window of sends reaches the store", || store.waiting() >= 1_000).await;
-    store.open();
+    wait_until("a window of sends reaches the store", || store.held() >= 1_000).await;
+    store.resume_writes();
     let ids = or_timeout(batch).await.unwrap().unwrap();
     assert_eq!(ids.len(), 1_200);
     let mut browser = fixture.template().browse("orders").await.unwrap();
@@ -53,7 +53,7 @@ async fn batch_send_can_partially_succeed_only_outside_a_transaction() {
 
 #[tokio::test]
 async fn async_send_blocks_until_the_number_of_unconfirmed_sends_drops_below_the_limit() {
-    let store = Arc::new(GatedStore::default());
+    let store = FakeStore::stalled();
     let fixture = Fixture::with_store(store.clone());
     let template = fixture.template();
     let mut first = or_timeout(template.to("orders").convert_and_send_async(&0)).await.unwrap();
@@ -64,8 +64,8 @@ async fn async_send_blocks_until_the_number_of_unconfirmed_sends_drops_below_the
     let mut blocked = or_timeout(template.to("orders").convert_and_send_async(&1_000)).boxed();
     assert!((&mut first).now_or_never().is_none() && (&mut blocked).now_or_never().is_none());
 
-    wait_until("the sends reach the store", || store.waiting() >= 1_000).await;
-    store.open();
+    wait_until("the sends reach the store", || store.held() >= 1_000).await;
+    store.resume_writes();
     or_timeout(first).await.unwrap();
     or_timeout(blocked.await.unwrap()).await.unwrap();
     for number in 0..=1_000 {

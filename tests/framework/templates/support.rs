@@ -1,11 +1,8 @@
 //! Fixtures and helpers for the template tests.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
-use corriere_broker::store::{
-    Completion, LoadCallback, MemoryStore, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError,
-    StoreWatcher, StoredId, WriteBatch,
-};
+use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{Broker, DestinationStats};
 use corriere_core::{Clock, ConnectionFactory, Destination, Timestamp};
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout};
@@ -51,63 +48,5 @@ impl Fixture {
 
     pub(crate) fn stats(&self, queue: &str) -> DestinationStats {
         self.broker.counts(&Destination::queue(queue).unwrap()).unwrap_or_default()
-    }
-}
-
-/// A store whose writes stay pending until the test completes them.
-#[derive(Default)]
-pub(crate) struct GatedStore {
-    waiting: Mutex<Vec<Completion>>,
-    is_open: Mutex<bool>,
-}
-
-impl GatedStore {
-    pub(crate) fn waiting(&self) -> usize {
-        self.waiting.lock().unwrap().len()
-    }
-
-    /// Opens the gate: completes all pending writes, and makes future writes complete immediately.
-    pub(crate) fn open(&self) {
-        *self.is_open.lock().unwrap() = true;
-        self.complete_waiting();
-    }
-
-    pub(crate) fn complete_waiting(&self) {
-        let waiting = std::mem::take(&mut *self.waiting.lock().unwrap());
-        for completion in waiting {
-            completion.complete(Ok(()));
-        }
-    }
-}
-
-impl std::fmt::Debug for GatedStore {
-    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
-        f.write_str("GatedStore")
-    }
-}
-
-impl MessageStore for GatedStore {
-    fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
-        Ok(OpenedStore::default())
-    }
-
-    fn write(&self, _batch: WriteBatch, completion: Completion) {
-        if *self.is_open.lock().unwrap() {
-            completion.complete(Ok(()));
-        } else {
-            self.waiting.lock().unwrap().push(completion);
-        }
-    }
-
-    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
-        MemoryStore.load(ids, completion);
-    }
-
-    fn scan(&self, range: ScanRange, completion: ScanCallback) {
-        MemoryStore.scan(range, completion);
-    }
-
-    fn close(&self) -> Result<(), StoreError> {
-        Ok(())
     }
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use corriere_broker::store::{MemoryStore, MessageStore};
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_core::{Clock, Destination, RedeliveryPolicy, Timestamp};
+use corriere_core::{Clock, Destination, Timestamp};
 use corriere_net::driver::Limits;
 use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
@@ -14,23 +14,14 @@ use corriere_openwire::structures::{self as wire, FlushCommand};
 
 use crate::peer::Peer;
 
+pub(crate) use corriere_tests::broker_helpers::broker_config;
+
 /// A broker with a manual clock, and its acceptor on a free port.
 #[derive(Debug)]
 pub(crate) struct Server {
     pub(crate) broker: Broker,
     pub(crate) clock: Clock,
     pub(crate) acceptor: Acceptor,
-}
-
-/// Returns a broker configuration that allows two redeliveries with no delay.
-pub(crate) fn broker_config() -> BrokerConfig {
-    let redelivery = RedeliveryPolicy {
-        maximum_redeliveries: Some(2),
-        initial_delay: Duration::ZERO,
-        delay: Duration::ZERO,
-        ..RedeliveryPolicy::default()
-    };
-    BrokerConfig { redelivery, ..BrokerConfig::default() }
 }
 
 /// Returns the options of an acceptor whose connections have the given limits.
