@@ -1,8 +1,8 @@
-//! Runs Java programs against the Corriere broker. The programs use the ActiveMQ client, with and without
-//! Spring.
+//! Tests that run other programs: the examples, and clients in Java and other languages.
 //!
-//! The tests require a JDK and the Debian packages `libactivemq-java` and `libspring-jms-java`.
-//! `cargo xtask interop` installs them when run with sufficient privileges.
+//! The Java programs use the ActiveMQ client, with and without Spring. They require a JDK and the Debian
+//! packages `libactivemq-java` and `libspring-jms-java`. `cargo xtask interop` installs them when run with
+//! sufficient privileges.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 #![expect(clippy::unwrap_used, reason = "a panic here fails the test")]
@@ -12,6 +12,7 @@ mod asyncapi;
 mod broker_metrics;
 mod clients;
 mod console;
+mod examples;
 mod external;
 mod failover;
 mod jackson;

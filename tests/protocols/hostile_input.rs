@@ -1,11 +1,12 @@
 //! Sends truncated, oversized and deeply nested input to the STOMP, WebSocket and REST acceptors. The module
-//! `hostile_sessions` adds attacks that consist of valid input.
+//! `hostile_sessions` adds attacks that consist of valid input, and `corrupt_openwire` corrupts OpenWire traffic.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 #[path = "acceptors/clients.rs"]
 #[allow(dead_code, reason = "shared with the `acceptors` tests")]
 mod clients;
+mod corrupt_openwire;
 mod hostile_sessions;
 #[path = "acceptors/server.rs"]
 #[allow(dead_code, reason = "shared with the `acceptors` tests")]

@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, with_timeout};
+use crate::listeners::support::{Fixture, Log, with_timeout};
 
 #[jms_listener(queue = "a", ack = "auto")]
 async fn auto(text: String, log: Bean<Log>) -> Result<(), ListenerError> {
@@ -105,14 +105,14 @@ async fn message_is_redelivered_when_handler_is_aborted() {
 }
 
 #[jms_listener(queue = "kept", ack = "manual")]
-async fn defers_ack(delivery: Delivery, unacked: Bean<crate::support::UnackedDeliveries>) {
+async fn defers_ack(delivery: Delivery, unacked: Bean<crate::listeners::support::UnackedDeliveries>) {
     unacked.0.lock().unwrap().push(delivery);
 }
 
 #[tokio::test]
 async fn manual_mode_allows_acknowledging_a_message_after_the_handler_returns() {
     let fixture = Fixture::new().await;
-    let unacked = Bean::new(crate::support::UnackedDeliveries::default());
+    let unacked = Bean::new(crate::listeners::support::UnackedDeliveries::default());
     let container = fixture
         .start_with(defers_ack::DEF, |settings| {
             let mut beans = corriere::Beans::new();
@@ -139,7 +139,7 @@ async fn manual_mode_allows_acknowledging_a_message_after_the_handler_returns() 
 async fn defers_first_ack_manual(
     text: String,
     delivery: Delivery,
-    unacked: Bean<crate::support::UnackedDeliveries>,
+    unacked: Bean<crate::listeners::support::UnackedDeliveries>,
     log: Bean<Log>,
 ) -> Result<(), ListenerError> {
     keep_the_first(&text, delivery, &unacked, &log).await
@@ -149,7 +149,7 @@ async fn defers_first_ack_manual(
 async fn defers_first_ack_client(
     text: String,
     delivery: Delivery,
-    unacked: Bean<crate::support::UnackedDeliveries>,
+    unacked: Bean<crate::listeners::support::UnackedDeliveries>,
     log: Bean<Log>,
 ) -> Result<(), ListenerError> {
     keep_the_first(&text, delivery, &unacked, &log).await
@@ -158,7 +158,7 @@ async fn defers_first_ack_client(
 async fn keep_the_first(
     text: &str,
     delivery: Delivery,
-    unacked: &crate::support::UnackedDeliveries,
+    unacked: &crate::listeners::support::UnackedDeliveries,
     log: &Log,
 ) -> Result<(), ListenerError> {
     log.add(text);
@@ -174,7 +174,7 @@ async fn keep_the_first(
 async fn acking_an_earlier_message_does_not_ack_the_message_being_handled() {
     for listener in [defers_first_ack_manual::DEF, defers_first_ack_client::DEF] {
         let fixture = Fixture::new().await;
-        let unacked = Bean::new(crate::support::UnackedDeliveries::default());
+        let unacked = Bean::new(crate::listeners::support::UnackedDeliveries::default());
         let _container = fixture
             .start_with(listener.clone(), |settings| {
                 let mut beans = corriere::Beans::new();
@@ -272,14 +272,14 @@ async fn pausing_a_topic_listener_sends_its_batched_acks_to_the_broker() {
     let container = fixture.start(dups_ok_topic::DEF).await;
     let topic = corriere::core::Destination::topic("lazily").unwrap();
     for text in ["one", "two"] {
-        let message = crate::support::json(text);
+        let message = crate::listeners::support::json(text);
         fixture.session.send(&topic, &message, &corriere::core::SendOptions::default()).await.unwrap();
     }
     fixture.log.wait_for(1).await;
     container.pause().unwrap();
     fixture.log.gate.add_permits(1);
     fixture.reports.wait_for(1).await;
-    crate::support::wait_until("the broker has received the ack", || {
+    crate::listeners::support::wait_until("the broker has received the ack", || {
         fixture.broker.counts(&topic).unwrap_or_default().acknowledged == 1
     })
     .await;

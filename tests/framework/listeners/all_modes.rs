@@ -3,7 +3,7 @@
 use corriere::listener_container::{ContainerState, DeliveryOutcome};
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(id = "auto", queue = "a", ack = "auto")]
 #[jms_listener(id = "client", queue = "a", ack = "client")]

@@ -2,7 +2,7 @@
 
 use corriere::prelude::*;
 
-use crate::support::{Log, json, queue, text_of, wait_until};
+use crate::listeners::support::{Log, json, queue, text_of, wait_until};
 
 #[jms_listener(queue = "in", auto_start = false, batch(size = 20, linger = "10ms"))]
 async fn bulk(

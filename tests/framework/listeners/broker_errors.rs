@@ -10,7 +10,7 @@ use corriere::prelude::*;
 use corriere_core::provider::{ProviderError, ProviderScheme};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
-use crate::support::{Fixture, Log};
+use crate::listeners::support::{Fixture, Log};
 
 /// The number of connections opened through `counted://` URLs. A global counter is safe because only one test
 /// uses this URL scheme.
@@ -50,7 +50,7 @@ async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corr
 
 /// A delivery observer that records each report and then panics.
 #[derive(Debug)]
-struct PanickingObserver(Arc<crate::support::ReportLog>);
+struct PanickingObserver(Arc<crate::listeners::support::ReportLog>);
 
 impl DeliveryObserver for PanickingObserver {
     fn on_delivery(&self, report: &DeliveryReport) {

@@ -4,7 +4,7 @@
 use corriere::listener_container::{ContainerError, ContainerState};
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, queue, wait_until};
+use crate::listeners::support::{Fixture, Log, queue, wait_until};
 
 #[jms_listener(queue = "in", auto_start = false)]
 async fn controlled() {}

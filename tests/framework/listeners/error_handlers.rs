@@ -5,7 +5,7 @@ use corriere::prelude::*;
 use corriere_tests::log_capture::LogCapture;
 use tracing::Level;
 
-use crate::support::{Log, text_property, wait_until};
+use crate::listeners::support::{Log, text_property, wait_until};
 
 #[async_trait]
 impl ErrorHandler for Log {

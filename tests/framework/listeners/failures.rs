@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, json, text_of, text_property};
+use crate::listeners::support::{Fixture, Log, json, text_of, text_property};
 
 #[derive(Debug)]
 struct NoStock;

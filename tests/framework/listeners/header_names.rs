@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, json, text_property};
+use crate::listeners::support::{Fixture, Log, json, text_property};
 
 /// Header names that are not valid JMS property names.
 const ILLEGAL: [&str; 8] = ["sentry-trace", "X.Y", "1a", "", "NULL", "true", "between", "JMSFoo"];

@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, UnackedDeliveries, text_property, with_timeout};
+use crate::listeners::support::{Fixture, Log, UnackedDeliveries, text_property, with_timeout};
 
 #[jms_listener(queue = "jobs", ack = "manual", concurrency = "1-1")]
 async fn starts_job(job: u64, delivery: Delivery, unacked: Bean<UnackedDeliveries>, log: Bean<Log>) {

@@ -7,7 +7,7 @@ use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 
-use crate::support::{Log, json, text_of, text_property, wait_until};
+use crate::listeners::support::{Log, json, text_of, text_property, wait_until};
 
 struct Tag(&'static str);
 
@@ -228,7 +228,7 @@ async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_t
     let broker = app.broker();
     broker.queue("in").unwrap().import(requests.into()).await.unwrap();
     app.settled(deduplicated::DEF).await.acked().times(2);
-    let mut replies = broker.browse(&crate::support::queue("out"));
+    let mut replies = broker.browse(&crate::listeners::support::queue("out"));
     for _ in 0..2 {
         let reply = replies.next().await.unwrap().unwrap();
         assert_eq!(reply.headers().correlation_id.as_deref(), Some("ID:AMQP_ULONG:1"));

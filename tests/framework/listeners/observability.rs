@@ -6,7 +6,7 @@ use corriere::prelude::*;
 use corriere_tests::log_capture::LogCapture;
 use tracing::Level;
 
-use crate::support::{Fixture, json, wait_until};
+use crate::listeners::support::{Fixture, json, wait_until};
 
 #[jms_listener(queue = "observed")]
 async fn on_observed(text: String) -> Result<(), ListenerError> {

@@ -21,7 +21,7 @@ use corriere_tests::client_helpers::run_other_tasks;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use tokio::sync::watch;
 
-use crate::support::{Fixture, Log, json, queue, text_of, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, json, queue, text_of, wait_until, with_timeout};
 
 const MODES: [AckMode; 2] = [AckMode::Auto, AckMode::Transacted];
 

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", ack = "transacted")]
 async fn fails_first_message(text: String, delivery: Delivery, log: Bean<Log>) -> Result<(), ListenerError> {

@@ -10,7 +10,7 @@ use corriere_core::provider::{
 };
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
-use crate::support::{Fixture, Log, queue, start_broker, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, queue, start_broker, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", concurrency = "2-2")]
 async fn on_message(text: String, log: Bean<Log>) {
@@ -31,7 +31,7 @@ async fn container_reconnects_after_broker_restart() {
     wait_until("both workers have resubscribed", || container.status().subscribed == 2).await;
     let connection = fixture.factory.create_connection().await.unwrap();
     let session = connection.create_session(corriere::core::AcknowledgeMode::Auto).await.unwrap();
-    let message = crate::support::json("after");
+    let message = crate::listeners::support::json("after");
     session.send(&queue("a"), &message, &corriere::core::SendOptions::default()).await.unwrap();
     assert_eq!(fixture.log.wait_for(2).await, ["before", "after"]);
     assert_eq!(container.status().connection_error, None);

@@ -4,7 +4,7 @@ use corriere::core::{ConnectionFactory, RedeliveryPolicy, SendOptions};
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, json, queue};
+use crate::listeners::support::{Fixture, Log, json, queue};
 
 #[jms_listener(queue = "requests", send_to = "answers")]
 async fn echo(text: String) -> Option<String> {

@@ -4,7 +4,7 @@ use corriere::listener::{AckMode, Concurrency};
 use corriere::listener_container::{ContainerError, ContainerState, ListenerContainer};
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "work", concurrency = "1-4")]
 async fn busy(text: String, log: Bean<Log>) {

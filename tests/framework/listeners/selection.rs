@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, json};
+use crate::listeners::support::{Fixture, Log, json};
 
 #[jms_listener(queue = "orders", selector = "region = 'eu'")]
 async fn european(_region: String) {}

@@ -8,7 +8,7 @@ use corriere::listener_container::{ContainerState, DeliveryOutcome, ListenerCont
 use corriere::prelude::*;
 use tokio::sync::OnceCell;
 
-use crate::support::{Fixture, Log, TEST_TIMEOUT, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, TEST_TIMEOUT, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", concurrency = "1")]
 async fn gated(text: String, log: Bean<Log>) {

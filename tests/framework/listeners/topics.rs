@@ -6,7 +6,7 @@ use corriere::listener_container::{ContainerError, ContainerState, ListenerConta
 use corriere::prelude::*;
 use corriere_core::provider::SubscriptionKind;
 
-use crate::support::{Fixture, Log, json};
+use crate::listeners::support::{Fixture, Log, json};
 
 #[jms_listener(topic = "prices")]
 async fn on_price(text: String, log: Bean<Log>) {
@@ -46,7 +46,7 @@ async fn paused_topic_listener_misses_no_messages() {
     let fixture = Fixture::new().await;
     let container = fixture.start(on_price::DEF).await;
     container.pause().unwrap();
-    crate::support::wait_until("the container is paused", || {
+    crate::listeners::support::wait_until("the container is paused", || {
         container.status().state == ContainerState::Paused
     })
     .await;
@@ -66,7 +66,7 @@ async fn durable_subscription_requires_topic_and_client_id() {
         assert!(error.to_string().contains(word), "{error}");
     }
     settings.factory = settings.factory.with_client_id("auditor");
-    settings.destination = crate::support::queue("prices");
+    settings.destination = crate::listeners::support::queue("prices");
     let error = ListenerContainer::start(on_price::DEF, settings).unwrap_err();
     assert!(matches!(&error, ContainerError::SubscriptionWithoutTopic { .. }), "{error:?}");
     assert!(error.to_string().contains("queue://prices"), "{error}");

@@ -16,8 +16,8 @@ use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use nix::sys::signal::{Signal, raise};
 use sqlx::Executor;
 
-use crate::inbox::record;
-use crate::support::{Fixture, add_effect};
+use crate::outbox::inbox::record;
+use crate::outbox::support::{Fixture, add_effect};
 
 /// The steps after which the process is killed, as `(name, order_is_committed)`.
 const STEPS: &[(&str, bool)] = &[
@@ -77,6 +77,7 @@ async fn on_order(mut inbox: Inbox) -> sqlx::Result<i64> {
 async fn start(url: &str, directory: &Path) -> Fixture {
     let name = url.split_once(':').unwrap().0;
     let app = Application::builder()
+        .listeners([])
         .data_directory(directory)
         .set("broker.name", name)
         .set("broker.store.max_file_length", "1MiB")
@@ -109,7 +110,7 @@ pub(crate) async fn each_order_has_one_effect_after_a_kill_at_any_step(url: &str
     for &(step, is_committed) in STEPS {
         let mut child = Process::new(env::current_exe().unwrap());
         child
-            .args(["--exact", "outbox_and_inbox_scenarios_pass_on_sqlite"])
+            .args(["--exact", "outbox::outbox_and_inbox_scenarios_pass_on_sqlite"])
             .envs([("KILL_AT", step), ("KILL_DATABASE", url)])
             .current_dir(&directory);
         let output = child.output().unwrap();

@@ -4,7 +4,7 @@ use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use sqlx::Executor;
 
-use crate::support::{Fixture, add_effect};
+use crate::outbox::support::{Fixture, add_effect};
 
 pub(crate) async fn record(id: i64, mut inbox: Inbox) -> sqlx::Result<()> {
     add_effect(&mut inbox, id).await

@@ -5,7 +5,7 @@ use corriere::sql::{Driver, MESSAGE_KEY, Outbox};
 use futures_util::future::join_all;
 use sqlx::{Executor, Pool};
 
-use crate::support::{Fixture, add_effect, broker, builder};
+use crate::outbox::support::{Fixture, add_effect, broker, builder};
 
 pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     let fixture = Fixture::start(url).await;

@@ -4,7 +4,7 @@ use corriere::prelude::*;
 use corriere::sql::Outbox;
 use sqlx::{AnyPool, Executor, Postgres};
 
-use crate::support::Fixture;
+use crate::outbox::support::Fixture;
 
 /// Creates a database whose outbox holds one unpublished message for the queue `orders`.
 async fn create_with_unpublished_row(url: &str) {

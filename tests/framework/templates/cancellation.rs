@@ -10,7 +10,7 @@ use corriere_core::client::with_session;
 use corriere_core::{AcknowledgeMode, Error};
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 
-use crate::support::{Fixture, or_timeout, wait_until};
+use crate::templates::support::{Fixture, or_timeout, wait_until};
 
 /// Polls `future` until it completes or the task has yielded to the runtime `yields` times. If the future has
 /// not completed by then, drops it and returns `None`.

@@ -9,7 +9,7 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{ConnectionFactory, Error};
 use corriere_templates::{JmsTemplate, TemplateError};
 
-use crate::support::{Fixture, broker_config, or_timeout, wait_until};
+use crate::templates::support::{Fixture, broker_config, or_timeout, wait_until};
 
 fn send_many(template: &JmsTemplate, count: u32) -> tokio::task::JoinSet<()> {
     let mut sends = tokio::task::JoinSet::new();

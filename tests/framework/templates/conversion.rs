@@ -12,7 +12,7 @@ use corriere_templates::{
     BytesConverter, ConversionError, JmsTemplate, JsonConverter, MapConverter, TemplateError, TextConverter,
 };
 
-use crate::support::{Fixture, or_timeout};
+use crate::templates::support::{Fixture, or_timeout};
 
 async fn expect_conversion_error(template: &JmsTemplate) -> ConversionError {
     match or_timeout(template.receive_and_convert::<u32>()).await {

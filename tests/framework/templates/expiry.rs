@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use corriere_core::SendOptions;
 
-use crate::support::{Fixture, wait_until};
+use crate::templates::support::{Fixture, wait_until};
 
 #[tokio::test]
 async fn message_with_zero_ttl_never_expires() {

@@ -6,7 +6,7 @@ use corriere_core::{Destination, Priority, SendOptions};
 use corriere_templates::{MessageConverter, XmlConverter};
 use corriere_tests::client_helpers::text;
 
-use crate::support::*;
+use crate::templates::support::*;
 
 #[tokio::test]
 async fn typed_queue_is_rejected_if_its_name_refers_to_a_topic() {

@@ -10,7 +10,7 @@ use corriere_templates::{JmsTemplate, TemplateError};
 use corriere_tests::client_helpers::queue;
 use futures_util::FutureExt;
 
-use crate::support::*;
+use crate::templates::support::*;
 
 #[tokio::test]
 async fn batch_sends_are_pipelined_in_order() {

@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::Message;
 use corriere_templates::ReceiveTimeout;
 
-use crate::support::{Fixture, or_timeout, run_other_tasks, wait_until};
+use crate::templates::support::{Fixture, or_timeout, run_other_tasks, wait_until};
 
 #[tokio::test]
 async fn no_wait_receive_returns_none_if_the_queue_is_empty() {

@@ -11,7 +11,7 @@ use corriere_tests::client_helpers::{HANG_TIMEOUT, text};
 use corriere_tests::fault_proxy::FaultProxy;
 use tokio::task::JoinHandle;
 
-use crate::support::*;
+use crate::templates::support::*;
 
 /// The replying side of a request/reply exchange. The test controls when it receives requests and when it
 /// replies.

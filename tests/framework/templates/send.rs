@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::{DeliveryMode, Destination, Message, MessageError, SendOptions};
 use corriere_templates::{DestinationResolver, JmsTemplate, TemplateError};
 
-use crate::support::{Fixture, or_timeout};
+use crate::templates::support::{Fixture, or_timeout};
 
 #[tokio::test]
 async fn builder_sets_headers_and_properties() {

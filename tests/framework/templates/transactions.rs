@@ -10,7 +10,7 @@ use corriere_core::provider::Cause;
 use corriere_core::{AcknowledgeMode, Consumer, Destination, Message, Release, Session};
 use corriere_templates::{ConversionError, JmsTemplate, ReceiveTimeout, TemplateError};
 
-use crate::support::{Fixture, or_timeout};
+use crate::templates::support::{Fixture, or_timeout};
 
 /// A minimal stand-in for a listener container that consumes from the `orders` queue.
 struct Listener {

@@ -8,8 +8,8 @@ use corriere_net::security::{Security, SecurityOptions, User, Users};
 use corriere_net::{Network, NetworkOptions, Protocols};
 use corriere_tests::certificates::Certificates;
 
-use crate::clients::{Peer, socket};
-use crate::server::Server;
+use crate::acceptors::clients::{Peer, socket};
+use crate::acceptors::server::Server;
 
 /// The Basic authentication header for `ann:secret`. `BOB` is the header for `bob:secret`.
 const ANN: &str = "authorization: Basic YW5uOnNlY3JldA==";

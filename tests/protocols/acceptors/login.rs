@@ -24,7 +24,7 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, BufReader};
 use tokio::net::TcpListener;
 use tokio_tungstenite::tungstenite;
 
-use crate::clients::{Peer, socket};
+use crate::acceptors::clients::{Peer, socket};
 
 const RULES: &str = "users.ada = { password = 'secret' }
     permissions.q = { queue = 'q', read = ['oidc:ops', 'cert:ops'], write = ['oidc:ops', 'cert:ops'] }

@@ -8,8 +8,8 @@ use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
 use tokio::task::JoinSet;
 
-use crate::clients::Peer;
-use crate::server::Server;
+use crate::acceptors::clients::Peer;
+use crate::acceptors::server::Server;
 
 const LIMIT_BYTES: usize = 1024 * 1024;
 /// The Basic authentication header for `ann:secret`. `BOB` is the header for `bob:secret`.

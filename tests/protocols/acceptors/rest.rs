@@ -10,8 +10,8 @@ use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use serde_json::{Value, json};
 
-use crate::clients::{Frame, Peer};
-use crate::server::Server;
+use crate::acceptors::clients::{Frame, Peer};
+use crate::acceptors::server::Server;
 
 const SEND: &str = "POST /api/message/q?type=queue";
 const RECEIVE: &str = "GET /api/message/q?type=queue&readTimeout=0";

@@ -7,8 +7,8 @@ use tokio_tungstenite::tungstenite::Message;
 use tokio_tungstenite::tungstenite::protocol::frame::Frame;
 use tokio_tungstenite::tungstenite::protocol::frame::coding::{Data, OpCode};
 
-use crate::clients::{Peer, socket};
-use crate::server::Server;
+use crate::acceptors::clients::{Peer, socket};
+use crate::acceptors::server::Server;
 
 #[tokio::test]
 async fn stomp_frames_can_span_websocket_messages_and_fragments() {

@@ -3,8 +3,8 @@
 
 use corriere_openwire::structures::{AckType, MessageAck, Throwable};
 
-use crate::peer::{Peer, id_of, queue};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, id_of, queue};
+use crate::openwire::server::Server;
 
 /// Connects a client that receives three messages without acknowledging them. Returns the client and the
 /// three dispatches.

@@ -14,9 +14,9 @@ use corriere_openwire::structures::{
     AckType, ConnectionInfo, FlushCommand, MessageDispatch, ShutdownInfo, TransactionOperation,
 };
 
-use crate::log::{capture_warnings, logged_for};
-use crate::peer::{Peer, queue};
-use crate::server::{Server, broker_config};
+use crate::openwire::log::{capture_warnings, logged_for};
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::{Server, broker_config};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 

@@ -13,9 +13,9 @@ use corriere_openwire::acceptor::AcceptorOptions;
 use corriere_openwire::structures::{AckType, ConsumerId, FlushCommand, MessageDispatch, MessagePull};
 use tokio::io::AsyncWriteExt;
 
-use crate::client_extensions::corriere_client;
-use crate::peer::{Peer, class_and_message, queue, topic};
-use crate::server::{Server, broker_config, with_limits};
+use crate::openwire::client_extensions::corriere_client;
+use crate::openwire::peer::{Peer, class_and_message, queue, topic};
+use crate::openwire::server::{Server, broker_config, with_limits};
 
 const SEND_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -269,7 +269,7 @@ async fn messages_prefetched_by_a_third_party_client_are_paged_out_at_the_memory
         let mut dispatches = Vec::new();
         for sequence in 1..=150 {
             let dispatch = consumer.dispatch().await;
-            assert_eq!(crate::peer::id_of(&dispatch).producer_sequence_id, sequence);
+            assert_eq!(crate::openwire::peer::id_of(&dispatch).producer_sequence_id, sequence);
             dispatches.push(dispatch);
         }
         server.wait_until("bodies to be paged out", |broker| broker.memory_used() <= memory_limit).await;

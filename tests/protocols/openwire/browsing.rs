@@ -2,8 +2,8 @@
 
 use corriere_openwire::structures::{AckType, ConsumerInfo};
 
-use crate::peer::{Peer, queue, topic};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, queue, topic};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn browser_lists_messages_without_consuming() {

@@ -11,8 +11,8 @@ use corriere_openwire::structures::{
     AckType, ConsumerInfo, JournalTrace, MessageAck, MessageDispatch, MessagePull, TransactionOperation,
 };
 
-use crate::peer::{Peer, queue, sequence_of};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, queue, sequence_of};
+use crate::openwire::server::Server;
 
 /// Connects a client that advertises Corriere's OpenWire extensions in its handshake.
 pub(crate) async fn corriere_client(server: &Server) -> Peer {
@@ -176,7 +176,7 @@ async fn disconnect_increments_the_delivery_count_only_for_messages_marked_as_de
     assert_eq!((dispatches[0].redelivery_counter, dispatches[1].redelivery_counter), (1, 1));
     other.request(Peer::ack(AckType::Delivered, &dispatches[0], &dispatches[0], None)).await;
     drop(other);
-    assert_eq!(crate::disconnect::attempts(&server, &["one", "two"]).await, [1, 0]);
+    assert_eq!(crate::openwire::disconnect::attempts(&server, &["one", "two"]).await, [1, 0]);
 }
 
 #[tokio::test]

@@ -2,7 +2,7 @@
 
 use corriere::Application;
 
-use crate::peer::Peer;
+use crate::openwire::peer::Peer;
 
 #[tokio::test]
 async fn connection_limit_applies_across_listen_addresses() {
@@ -38,7 +38,7 @@ async fn leaked_connections_cannot_starve_the_store_of_file_descriptors() {
     let mut client = Peer::handshake(address).await;
     client.open_connection().await;
     // The backlog exceeds the broker's memory limit of 1 MiB, so the broker must read it from disk.
-    let (orders, body) = (crate::peer::queue("orders"), "x".repeat(200_000));
+    let (orders, body) = (crate::openwire::peer::queue("orders"), "x".repeat(200_000));
     client.open_and_send(&orders, &[body.as_str(); 20]).await;
 
     let mut leaked = Vec::new();

@@ -10,8 +10,8 @@ use corriere_openwire::Structure;
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_openwire::structures::{ConnectionInfo, ShutdownInfo};
 
-use crate::peer::{Peer, queue};
-use crate::server::{Server, broker_config};
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::{Server, broker_config};
 
 #[tokio::test]
 async fn client_id_is_exclusive_until_connection_closes() {

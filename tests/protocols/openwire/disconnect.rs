@@ -4,9 +4,9 @@ use corriere_openwire::structures::{
     AckType, ConnectionInfo, ConsumerId, MessageDispatch, TransactionOperation,
 };
 
-use crate::log::{capture_warnings, logged_for};
-use crate::peer::{Peer, queue, sequence_of};
-use crate::server::Server;
+use crate::openwire::log::{capture_warnings, logged_for};
+use crate::openwire::peer::{Peer, queue, sequence_of};
+use crate::openwire::server::Server;
 
 /// Returns a client whose consumer holds three unacknowledged messages.
 async fn client_with_three_messages(server: &Server) -> (Peer, ConsumerId, Vec<MessageDispatch>) {
@@ -224,6 +224,8 @@ async fn client_side_redeliveries_are_not_double_counted_when_a_message_is_dead_
     assert_eq!(letter.property::<i32>("JMSXDeliveryCount").unwrap(), Some(3));
     let id = letter.headers().message_id.as_ref().unwrap().to_string();
     assert!(
-        crate::log::logged().lines().any(|line| line.contains("dead-letter queue") && line.contains(&id))
+        crate::openwire::log::logged()
+            .lines()
+            .any(|line| line.contains("dead-letter queue") && line.contains(&id))
     );
 }

@@ -10,10 +10,10 @@ use corriere_openwire::structures::{
     ConnectionInfo, ConsumerControl, ConsumerInfo, MessageDispatch, RemoveSubscriptionInfo,
 };
 
-use crate::log::{capture_warnings, logged};
-use crate::mock_provider::MockProvider;
-use crate::peer::{Peer, sequence_of, topic};
-use crate::server::Server;
+use crate::openwire::log::{capture_warnings, logged};
+use crate::openwire::mock_provider::MockProvider;
+use crate::openwire::peer::{Peer, sequence_of, topic};
+use crate::openwire::server::Server;
 
 /// Connects with the given client id and opens session 1.
 async fn client(acceptor: &Acceptor, client_id: Option<&str>) -> Peer {

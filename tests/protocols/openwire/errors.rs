@@ -10,9 +10,9 @@ use corriere_openwire::structures::{
     ProducerInfo, Response,
 };
 
-use crate::log::{capture_warnings, logged_for};
-use crate::peer::{Peer, queue, topic};
-use crate::server::Server;
+use crate::openwire::log::{capture_warnings, logged_for};
+use crate::openwire::peer::{Peer, queue, topic};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn failed_async_command_is_reported_as_an_error_and_the_connection_stays_open() {
@@ -244,7 +244,7 @@ async fn dead_lettering_an_oversized_message_does_not_mark_earlier_messages_as_d
     server.wait_until("a dead letter", |_| server.stats(&queue("DLQ.orders")).pending == 1).await;
     drop(peer);
     // The abrupt disconnect counts a delivery attempt for the oldest message only.
-    assert_eq!(crate::disconnect::attempts(&server, &["one", "two"]).await, [1, 0]);
+    assert_eq!(crate::openwire::disconnect::attempts(&server, &["one", "two"]).await, [1, 0]);
 }
 
 #[tokio::test]

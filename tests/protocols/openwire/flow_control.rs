@@ -3,8 +3,8 @@
 use corriere_openwire::Structure;
 use corriere_openwire::structures::{ConsumerInfo, ProducerInfo};
 
-use crate::peer::{queue, topic};
-use crate::server::Server;
+use crate::openwire::peer::{queue, topic};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn producer_with_a_flow_control_window_gets_an_ack_for_each_async_send() {

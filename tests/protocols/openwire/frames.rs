@@ -13,8 +13,8 @@ use flate2::Compression;
 use flate2::write::ZlibEncoder;
 use tokio::io::AsyncWriteExt;
 
-use crate::peer::{Peer, queue};
-use crate::server::{Server, broker_config};
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::{Server, broker_config};
 
 const MIB: usize = 1024 * 1024;
 

@@ -10,7 +10,7 @@ use corriere_core::provider::{
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 
-use crate::peer::Peer;
+use crate::openwire::peer::Peer;
 
 /// A mock provider that records commands. Every command succeeds unless the test injects a failure.
 #[derive(Debug, Default)]

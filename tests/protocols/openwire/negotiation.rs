@@ -8,9 +8,9 @@ use corriere_openwire::{Structure, extensions};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
-use crate::log::{capture_warnings, logged, logged_for};
-use crate::peer::{Peer, class_and_message, queue};
-use crate::server::{Server, broker_config};
+use crate::openwire::log::{capture_warnings, logged, logged_for};
+use crate::openwire::peer::{Peer, class_and_message, queue};
+use crate::openwire::server::{Server, broker_config};
 
 /// Sends `input` in place of a valid handshake and asserts that the broker closes the connection. Returns the
 /// class and message of the exception that the broker reported.
@@ -198,7 +198,7 @@ async fn tcp_health_check_logs_no_warning() {
 #[cfg(unix)]
 #[test]
 fn acceptor_warns_once_and_recovers_when_file_descriptors_run_out() {
-    let test = "negotiation::exhaust_file_descriptors";
+    let test = "openwire::negotiation::exhaust_file_descriptors";
     let output = std::process::Command::new("sh")
         .args(["-c", "ulimit -n 64 && exec \"$0\" \"$@\""])
         .arg(std::env::current_exe().unwrap())
@@ -222,7 +222,7 @@ async fn exhaust_file_descriptors() {
     if std::env::var_os("CORRIERE_FD_LIMITED").is_none() {
         return;
     }
-    crate::log::capture_logs(tracing::Level::DEBUG);
+    crate::openwire::log::capture_logs(tracing::Level::DEBUG);
     let server = Server::start().await;
     let address = server.acceptor.local_address();
     let _waiting = std::net::TcpStream::connect(address).unwrap();

@@ -15,7 +15,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::server::Server;
+use super::server::Server;
 
 /// How long to wait for a frame from the broker before failing the test.
 const READ_TIMEOUT: Duration = Duration::from_secs(120);

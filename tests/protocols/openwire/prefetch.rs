@@ -7,10 +7,10 @@ use corriere_openwire::extensions::{self, ConsumerExtensions};
 use corriere_openwire::negotiation::WireFormatOptions;
 use corriere_openwire::structures::{AckType, ConsumerControl, ConsumerId, ConsumerInfo};
 
-use crate::log::{capture_warnings, logged_for};
-use crate::mock_provider::MockProvider;
-use crate::peer::{Peer, queue, topic};
-use crate::server::Server;
+use crate::openwire::log::{capture_warnings, logged_for};
+use crate::openwire::mock_provider::MockProvider;
+use crate::openwire::peer::{Peer, queue, topic};
+use crate::openwire::server::Server;
 
 fn control(consumer: &ConsumerId, prefetch: i32) -> ConsumerControl {
     let destination = Some(queue("orders"));

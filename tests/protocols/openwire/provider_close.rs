@@ -7,9 +7,9 @@ use corriere_core::{Message, SubscriptionId};
 use corriere_openwire::Structure;
 use corriere_openwire::structures::{ConsumerId, MessagePull, RemoveInfo};
 
-use crate::log::{capture_warnings, logged};
-use crate::mock_provider::MockProvider;
-use crate::peer::{Peer, queue};
+use crate::openwire::log::{capture_warnings, logged};
+use crate::openwire::mock_provider::MockProvider;
+use crate::openwire::peer::{Peer, queue};
 
 /// Makes the mock provider end the most recently opened subscription. Asserts that the acceptor asks the
 /// client to close `consumer`.

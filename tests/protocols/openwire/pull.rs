@@ -2,8 +2,8 @@
 
 use corriere_openwire::structures::{ConsumerId, MessagePull};
 
-use crate::peer::{Peer, queue, text_of};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, queue, text_of};
+use crate::openwire::server::Server;
 
 fn pull(consumer: &ConsumerId, timeout: i64) -> MessagePull {
     MessagePull { consumer_id: consumer.clone(), timeout, ..Default::default() }

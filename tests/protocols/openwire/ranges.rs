@@ -6,8 +6,8 @@ use corriere_openwire::structures::{
     AckType, ConsumerInfo, MessageAck, MessageDispatch, TransactionOperation,
 };
 
-use crate::peer::{Peer, id_of, queue, topic};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, id_of, queue, topic};
+use crate::openwire::server::Server;
 
 const TEXTS: [&str; 5] = ["one", "two", "three", "four", "five"];
 

@@ -12,7 +12,7 @@ use corriere_net::{Network, NetworkOptions};
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_openwire::structures::{self as wire, FlushCommand};
 
-use crate::peer::Peer;
+use super::peer::Peer;
 
 pub(crate) use corriere_tests::broker_helpers::broker_config;
 

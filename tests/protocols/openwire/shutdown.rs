@@ -6,9 +6,9 @@ use corriere_openwire::structures::TransactionOperation::{Begin, CommitOnePhase}
 use corriere_openwire::structures::{AckType, FlushCommand};
 use tokio::net::TcpStream;
 
-use crate::mock_provider::MockProvider;
-use crate::peer::{Peer, queue};
-use crate::server::Server;
+use crate::openwire::mock_provider::MockProvider;
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn acceptor_executes_commands_it_has_already_received_before_shutting_down() {

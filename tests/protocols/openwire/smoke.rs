@@ -2,8 +2,8 @@
 
 use corriere_openwire::structures::AckType;
 
-use crate::peer::{Peer, queue};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn message_is_sent_received_and_acknowledged() {

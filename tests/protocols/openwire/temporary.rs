@@ -6,8 +6,8 @@ use corriere_openwire::structures::{
     self as wire, AckType, ConsumerId, DestinationInfo, DestinationOperation, Message,
 };
 
-use crate::peer::{Peer, topic};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, topic};
+use crate::openwire::server::Server;
 
 const TEMP_ADVISORIES: &str = "ActiveMQ.Advisory.TempQueue,ActiveMQ.Advisory.TempTopic";
 
@@ -163,7 +163,7 @@ async fn new_client_learns_of_existing_destinations_in_batches_and_of_a_reply_qu
     }
     owner.session(1).await;
     owner.producer(1, 1).await;
-    let requests = crate::peer::queue("requests");
+    let requests = crate::openwire::peer::queue("requests");
     let request = Message { reply_to: names.last().cloned(), ..owner.text(&requests, "question", false) };
     owner.request(request).await;
 

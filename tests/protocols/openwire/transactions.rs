@@ -6,8 +6,8 @@ use corriere_openwire::structures::{
     XaTransactionId,
 };
 
-use crate::peer::{Peer, queue};
-use crate::server::Server;
+use crate::openwire::peer::{Peer, queue};
+use crate::openwire::server::Server;
 
 use TransactionOperation::{Begin, CommitOnePhase, CommitTwoPhase, End, Forget, Prepare, Recover, Rollback};
 

@@ -3,9 +3,9 @@
 use corriere_core::Message;
 use corriere_openwire::structures::{BrokerInfo, ConsumerInfo, NetworkBridgeFilter};
 
-use crate::log::{capture_warnings, logged};
-use crate::peer::{queue, topic};
-use crate::server::Server;
+use crate::openwire::log::{capture_warnings, logged};
+use crate::openwire::peer::{queue, topic};
+use crate::openwire::server::Server;
 
 #[tokio::test]
 async fn broker_rejects_an_activemq_network_connector() {

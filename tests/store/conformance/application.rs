@@ -7,8 +7,8 @@ use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination};
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 use corriere_tests::databases::{Database, PASSWORD};
 
-use crate::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
-use crate::operations::{orders, xid};
+use crate::conformance::harness::{Backend, DEADLINE, RUNTIME, assert_fails, wait_until};
+use crate::conformance::operations::{orders, xid};
 
 /// Starts an application whose broker uses the database at `url`. `settings` is appended to the `[broker]`
 /// table.

@@ -9,8 +9,8 @@ use corriere_broker::store::{
 };
 use corriere_core::{Message, MessageId, Timestamp};
 
-use crate::harness::{Backend, wait_until};
-use crate::operations::*;
+use crate::conformance::harness::{Backend, wait_until};
+use crate::conformance::operations::*;
 
 type Scenario = fn(&Backend);
 
@@ -24,7 +24,7 @@ pub(crate) const SCENARIOS: [(&str, Scenario); 10] = [
     ("deletion", recreated_queue_starts_empty),
     ("producers", each_user_has_its_own_duplicate_history),
     ("close", closed_store_rejects_requests),
-    ("histories", crate::histories::matches_the_journal),
+    ("histories", crate::conformance::histories::matches_the_journal),
 ];
 
 fn backlog_keeps_its_order_and_statistics_after_a_crash(backend: &Backend) {

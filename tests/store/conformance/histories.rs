@@ -7,8 +7,8 @@ use corriere_broker::store::{
 use corriere_core::{Destination, Timestamp};
 use corriere_tests::random::{Random, env_u64};
 
-use crate::harness::{Backend, wait_until};
-use crate::operations::*;
+use crate::conformance::harness::{Backend, wait_until};
+use crate::conformance::operations::*;
 
 const ROUNDS: usize = 60;
 const ROUNDS_PER_CRASH: usize = 12;

@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use corriere_core::Message;
 
-use crate::harness::{Backend, Store, assert_fails};
-use crate::operations::*;
+use crate::conformance::harness::{Backend, Store, assert_fails};
+use crate::conformance::operations::*;
 
 const MESSAGE_IDS: &str = "SELECT id FROM corriere_messages ORDER BY id";
 

@@ -10,8 +10,8 @@ use corriere_tests::databases::Database;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
-use crate::harness::{Backend, RUNTIME, Store, assert_fails};
-use crate::operations::*;
+use crate::conformance::harness::{Backend, RUNTIME, Store, assert_fails};
+use crate::conformance::operations::*;
 
 #[test]
 fn stale_master_commits_nothing_after_a_takeover() {
@@ -68,7 +68,7 @@ fn journaled_store_confirms_nothing_after_its_directory_is_renamed() {
     std::fs::rename(backend.directory.path().join("journal"), backend.directory.path().join("old")).unwrap();
     // A checkpoint in progress may still confirm a write, which is then in the database.
     let mut next = 1;
-    crate::harness::wait_until(|| {
+    crate::conformance::harness::wait_until(|| {
         next += 1;
         store.try_write([send(next)]).is_err()
     });
@@ -83,7 +83,7 @@ fn second_broker_fails_to_start_while_the_lease_is_being_renewed() {
     let master = backend.open();
     std::thread::scope(|scope| {
         let second = scope.spawn(|| assert_fails(Store::connect(backend.options()), "is in use by process"));
-        crate::harness::wait_until(|| {
+        crate::conformance::harness::wait_until(|| {
             master.write([subscribe(0)]);
             second.is_finished()
         });

@@ -14,8 +14,8 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
-use crate::application::template;
-use crate::harness::{RUNTIME, wait_until};
+use crate::conformance::application::template;
+use crate::conformance::harness::{RUNTIME, wait_until};
 
 const PRODUCERS: usize = 8;
 const MESSAGES_PER_PHASE: usize = 150;

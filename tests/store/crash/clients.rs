@@ -20,10 +20,10 @@ use corriere_core::{
     Selector, SessionId, SubscriptionId, TransactionId,
 };
 
-use crate::harness::Harness;
-use crate::history::{FailureKind, TransactionMode};
-use crate::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
-use crate::selection;
+use crate::crash::harness::Harness;
+use crate::crash::history::{FailureKind, TransactionMode};
+use crate::crash::oracle::{CheckResult, Origin, TransactionKey, Violation, copy_id};
+use crate::crash::selection;
 use corriere_tests::random::Random;
 
 /// The open resources of all clients.

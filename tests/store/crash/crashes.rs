@@ -5,10 +5,10 @@ use std::time::{Duration, Instant};
 
 use corriere_broker::fs::CrashMode;
 
-use crate::coverage::Coverage;
-use crate::disk::{Disk, JournalDisk};
-use crate::history::{Action, Pick, Target, TransactionMode, history};
-use crate::runner::{Crash, Failure, crashes, random_crash_mode, run};
+use crate::crash::coverage::Coverage;
+use crate::crash::disk::{Disk, JournalDisk};
+use crate::crash::history::{Action, Pick, Target, TransactionMode, history};
+use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, run};
 use corriere_tests::random::{Random, env_u64};
 
 const DEFAULT_SEED: u64 = 1;

@@ -8,11 +8,11 @@ use corriere_broker::machine::RequestId;
 use corriere_core::provider::Dispatch;
 use corriere_core::{MessageId, RedeliveryPolicy};
 
-use crate::clients::{MessageSpec, id_of};
-use crate::harness::Harness;
-use crate::history::{Target, TransactionMode};
-use crate::oracle::{CheckResult, Location, Origin, Violation};
-use crate::runner::destination;
+use crate::crash::clients::{MessageSpec, id_of};
+use crate::crash::harness::Harness;
+use crate::crash::history::{Target, TransactionMode};
+use crate::crash::oracle::{CheckResult, Location, Origin, Violation};
+use crate::crash::runner::destination;
 
 /// The maximum number of receive loop iterations when consuming the backlog, as a guard against an endless
 /// loop.

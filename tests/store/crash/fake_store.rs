@@ -10,8 +10,8 @@ use corriere_broker::store::{
 };
 use corriere_core::Message;
 
-use crate::disk::{Disk, SteppedStore};
-use crate::store_model::StoreModel;
+use crate::crash::disk::{Disk, SteppedStore};
+use crate::crash::store_model::StoreModel;
 use corriere_tests::model::appended_copies;
 use corriere_tests::random::Random;
 

@@ -6,10 +6,10 @@ use std::io::ErrorKind;
 
 use corriere_broker::fs::{CrashMode, Fault, Operation};
 
-use crate::coverage::Coverage;
-use crate::disk::{DiskFault, JournalDisk};
-use crate::history::history;
-use crate::runner::{FaultReport, crashes, run_with_fault};
+use crate::crash::coverage::Coverage;
+use crate::crash::disk::{DiskFault, JournalDisk};
+use crate::crash::history::history;
+use crate::crash::runner::{FaultReport, crashes, run_with_fault};
 use corriere_tests::random::{Random, env_u64};
 
 const HISTORY_LEN: usize = 90;
@@ -142,7 +142,7 @@ fn producers_are_blocked_by_a_full_store_until_the_backlog_is_consumed() {
         let (seed, length) = (random.next(), 40 + 4 * usize::try_from(case % 40).unwrap());
         let crash_mode = crash_mode(case);
         let crashes = crashes(random.between(1, 400), 300, crash_mode, &mut random);
-        match crate::runner::run(Box::new(disk), &history(seed, length), &crashes) {
+        match crate::crash::runner::run(Box::new(disk), &history(seed, length), &crashes) {
             Ok((case_coverage, _)) => coverage.add(&case_coverage),
             Err(failure) => panic!(
                 "seed {seed}, {length} actions, {crashes:?}\n\ntrace:\n{}\n\ndisk log:\n{}\n\n{}",

@@ -21,13 +21,13 @@ use corriere_broker::store::{
 use corriere_core::provider::Command;
 use corriere_core::{Message, Timestamp};
 
-use crate::clients::Clients;
-use crate::coverage::Coverage;
-use crate::describe;
-use crate::disk::{Disk, DiskFault, SteppedStore};
-use crate::oracle::{CheckResult, Oracle, Violation};
-use crate::runner::Crash;
-use crate::store_model::StoreModel;
+use crate::crash::clients::Clients;
+use crate::crash::coverage::Coverage;
+use crate::crash::describe;
+use crate::crash::disk::{Disk, DiskFault, SteppedStore};
+use crate::crash::oracle::{CheckResult, Oracle, Violation};
+use crate::crash::runner::Crash;
+use crate::crash::store_model::StoreModel;
 
 type LoadResult = (StoredId, Result<Arc<Message>, StoreError>);
 

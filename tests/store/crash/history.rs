@@ -6,7 +6,7 @@
 
 use corriere_tests::random::Random;
 
-use crate::selection::random_selector;
+use crate::crash::selection::random_selector;
 
 /// A random index into the existing connections, sessions or other resources. An out-of-range index wraps
 /// around.

@@ -1,9 +1,9 @@
 //! Tests the oracles themselves: a correct store must pass, and every injected store bug must be detected.
 
-use crate::coverage::Coverage;
-use crate::fake_store::{FakeStore, STORE_BUGS, StoreBug};
-use crate::history::history;
-use crate::runner::{crashes, random_crash_mode, run_with_oracles};
+use crate::crash::coverage::Coverage;
+use crate::crash::fake_store::{FakeStore, STORE_BUGS, StoreBug};
+use crate::crash::history::history;
+use crate::crash::runner::{crashes, random_crash_mode, run_with_oracles};
 use corriere_tests::random::{Random, env_u64};
 
 /// Runs random histories against a fake store that has `bug`, and returns the first violation as an error. If

@@ -6,13 +6,13 @@ use corriere_broker::BrokerConfig;
 use corriere_broker::fs::CrashMode;
 use corriere_core::{Destination, RedeliveryPolicy};
 
-use crate::clients::MessageSpec;
-use crate::coverage::Coverage;
-use crate::disk::{Disk, DiskFault};
-use crate::drain;
-use crate::harness::Harness;
-use crate::history::{Action, Pick, Target};
-use crate::oracle::{CheckResult, Definition, Violation};
+use crate::crash::clients::MessageSpec;
+use crate::crash::coverage::Coverage;
+use crate::crash::disk::{Disk, DiskFault};
+use crate::crash::drain;
+use crate::crash::harness::Harness;
+use crate::crash::history::{Action, Pick, Target};
+use crate::crash::oracle::{CheckResult, Definition, Violation};
 use corriere_tests::random::Random;
 
 /// Specifies when a crash occurs and which data survives.

@@ -18,7 +18,7 @@ use corriere_core::message::Priority;
 use corriere_core::{Destination, Message, MessageId, Timestamp};
 use corriere_tests::model::appended_copies;
 
-use crate::oracle::copy_id;
+use crate::crash::oracle::copy_id;
 
 /// The expected store contents after a sequence of batches.
 #[derive(Clone, Debug, Default)]

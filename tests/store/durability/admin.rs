@@ -6,7 +6,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Message, Release, SendOptions};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
 
 fn all_done(count: usize) -> OperationCounts {
     let count = count as u64;

@@ -6,7 +6,7 @@ use corriere_broker::journal::OpenError;
 use corriere_broker::journal::inspect::repair;
 use corriere_core::Destination;
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, queue, send_text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, queue, send_text};
 
 /// Starts a broker and stores 50 messages that span several journal segments. No checkpoint covers the
 /// messages.

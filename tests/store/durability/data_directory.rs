@@ -6,7 +6,7 @@ use std::path::Path;
 use corriere_broker::journal::OpenError;
 use corriere_core::AcknowledgeMode::Auto;
 
-use crate::support::{Shutdown, TestEnv, first_deliveries, queue, send_text};
+use crate::durability::support::{Shutdown, TestEnv, first_deliveries, queue, send_text};
 
 #[tokio::test]
 async fn second_broker_cannot_open_locked_directory() {

@@ -6,7 +6,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Delivery, Message, Release, SendOptions};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
 
 async fn fail_until_dead_lettered(broker: &RunningBroker, cause: &str) {
     let consumer = broker.consumer(Auto, &queue("q")).await;

@@ -3,7 +3,7 @@
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::Consumer;
 
-use crate::support::{
+use crate::durability::support::{
     DeliverySummary, Shutdown, TestEnv, first_deliveries, nth, or_timeout, property, queue,
     receive_summaries, sync_with_broker,
 };
@@ -90,8 +90,8 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
     }
     assert_eq!(broker.drain(&q).await, [nth("m2", 2), nth("m3", 2)]);
     let dead = broker.session(Client).await.create_consumer(&queue("DLQ.q")).await.unwrap();
-    let dead = crate::support::next(&dead).await;
-    assert_eq!(crate::support::text(&dead), "m1");
+    let dead = crate::durability::support::next(&dead).await;
+    assert_eq!(crate::durability::support::text(&dead), "m1");
     assert_eq!(property(&dead, "JMSXDeliveryCount").as_deref(), Some("3"));
     assert_eq!(property(&dead, "dlqOriginalDestination").as_deref(), Some("queue://q"));
     assert!(property(&dead, "dlqDeliveryFailureCause").is_some_and(|cause| !cause.is_empty()));

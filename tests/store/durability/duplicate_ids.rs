@@ -8,8 +8,8 @@ use corriere_core::message::DUPLICATE_ID;
 use corriere_core::provider::{Command, ProviderError, SendMessage};
 use corriere_core::{Error, Message, SendOptions, Session, TransactionId, Xid};
 
-use crate::subscriber::{Client, PRODUCER};
-use crate::support::*;
+use crate::durability::subscriber::{Client, PRODUCER};
+use crate::durability::support::*;
 
 /// Sends a message whose text is also its duplicate id.
 async fn send(session: &Session, to: &str, id: &str) -> Result<(), Error> {

@@ -9,7 +9,7 @@ use corriere_core::provider::{
     provider_for,
 };
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
 
 #[derive(Debug)]
 struct NullSink;

@@ -6,7 +6,7 @@ use corriere_broker::fs::{Fault, Operation};
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Error, Message, SendOptions};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
 
 const SENDS: usize = 40;
 const FAULTS: [Operation; 2] = [Operation::Write, Operation::SyncData];
@@ -129,7 +129,7 @@ async fn message_is_redelivered_if_its_ack_cannot_be_written_to_disk() {
     broker.send(&queue("q"), 1..=1).await;
     let session = broker.session(Client).await;
     let consumer = session.create_consumer(&queue("q")).await.unwrap();
-    let delivery = crate::support::next(&consumer).await;
+    let delivery = crate::durability::support::next(&consumer).await;
     env.sim_fs().fail(Fault {
         operation: Operation::Write,
         nth: 1,

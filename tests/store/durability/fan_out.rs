@@ -5,7 +5,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{DeliveryMode, Destination, Error, Message, SendOptions, Session};
 use corriere_tests::broker_helpers::vm_connection;
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue};
 
 const BILLING: &str = "Consumer.billing.VirtualTopic.t";
 const SHIPPING: &str = "Consumer.shipping.VirtualTopic.t";

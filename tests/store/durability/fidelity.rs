@@ -6,7 +6,7 @@ use corriere_core::AcknowledgeMode::Client;
 use corriere_core::message::{MapBody, Priority, StreamBody};
 use corriere_core::{Body, Message, SendOptions, Value};
 
-use crate::support::{Shutdown, TestEnv, next, or_timeout, queue};
+use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue};
 
 fn bodies() -> Vec<Message> {
     let mut map = MapBody::default();

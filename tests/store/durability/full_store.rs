@@ -9,7 +9,9 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
 use corriere_core::{ConnectionFactory, Destination, Error, Message, Release, SendOptions, Session};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text,
+};
 
 fn small_store() -> TestEnv {
     let mut env = TestEnv::simulated();

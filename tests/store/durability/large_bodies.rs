@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Message, SendOptions, Session};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue};
 
 const MIB: usize = 1 << 20;
 const MEMORY_LIMIT_BYTES: u64 = 32 * MIB as u64;

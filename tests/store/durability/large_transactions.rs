@@ -12,7 +12,7 @@ use corriere_core::{
 };
 use tempfile::TempDir;
 
-use crate::support::*;
+use crate::durability::support::*;
 
 const COUNT: u32 = 160;
 const MESSAGE_BYTES: usize = 4_000;

@@ -5,7 +5,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::Cause;
 use corriere_core::{Destination, Message, Release, SendOptions};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text};
 
 fn totals(broker: &RunningBroker, destination: &Destination) -> (u64, u64, u64) {
     let LifetimeStats { enqueued, acknowledged, dead_lettered } =

@@ -3,7 +3,7 @@
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Message, SendOptions};
 
-use crate::support::{Shutdown, TestEnv, next, or_timeout, queue, size_from_env, text};
+use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, size_from_env, text};
 
 /// The `CORRIERE_BACKLOG` environment variable sets the number of messages, and the memory limit is
 /// proportional to that number. For example, 1,000,000 messages give a limit of 16 MiB.

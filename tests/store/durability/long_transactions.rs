@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::Transacted;
 use corriere_core::{Message, SendOptions};
 
-use crate::support::{
+use crate::durability::support::{
     Shutdown, TestEnv, eventually, next, or_timeout, queue, send_text, size_from_env, text,
 };
 

@@ -7,7 +7,7 @@ use corriere_broker::journal::OpenError;
 use corriere_broker::journal::inspect::repair;
 use corriere_core::AcknowledgeMode::{Auto, Client};
 
-use crate::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
+use crate::durability::support::{Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
 
 /// Message `m1` is never acknowledged, so the first journal segment is retained. Later segments are reclaimed
 /// along with their ack records, so the journal is incomplete without the checkpoint.

@@ -4,7 +4,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::message::Priority;
 use corriere_core::{Message, SendOptions};
 
-use crate::support::{
+use crate::durability::support::{
     Shutdown, TestEnv, first_deliveries, next, nth, or_timeout, queue, receive_summaries, send_text, text,
 };
 

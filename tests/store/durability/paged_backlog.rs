@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Message, Priority, SendOptions};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue};
 
 const COUNT: i32 = 1_200;
 const TIME_TO_LIVE: Duration = Duration::from_secs(60);

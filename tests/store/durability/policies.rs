@@ -6,7 +6,7 @@ use corriere_broker::{DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Destination, DestinationPattern, Message, SendOptions, Session};
 
-use crate::support::*;
+use crate::durability::support::*;
 
 const MINUTE: Duration = Duration::from_secs(60);
 

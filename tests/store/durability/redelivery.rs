@@ -6,7 +6,9 @@ use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::provider::{Cause, CauseKind};
 use corriere_core::{Clock, Destination, Release, Timestamp};
 
-use crate::support::{Shutdown, TestEnv, first_deliveries, nth, or_timeout, queue, receive_summaries};
+use crate::durability::support::{
+    Shutdown, TestEnv, first_deliveries, nth, or_timeout, queue, receive_summaries,
+};
 
 /// Sends messages to `q` and rolls back the first delivery. Then shuts down the broker during the resulting
 /// 60-second redelivery delay.

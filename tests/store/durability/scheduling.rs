@@ -8,7 +8,7 @@ use corriere_broker::{BrokerConfig, DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::{Clock, Destination, DestinationPattern, Message, Schedule, SendOptions, Timestamp};
 
-use crate::support::*;
+use crate::durability::support::*;
 
 const SECOND: Duration = Duration::from_secs(1);
 const MINUTE: Duration = Duration::from_secs(60);

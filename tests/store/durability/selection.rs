@@ -8,7 +8,7 @@ use corriere_core::{
     ConnectionFactory, Consumer, ConsumerOptions, Destination, Message, Release, SendOptions,
 };
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, text};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, text};
 
 const SHUTDOWNS: [Shutdown; 3] = [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(7)];
 

@@ -12,7 +12,7 @@ use corriere_core::provider::{
 use corriere_core::{Destination, Message, MessageId};
 use tokio::sync::Notify;
 
-use crate::support::{RunningBroker, or_timeout};
+use crate::durability::support::{RunningBroker, or_timeout};
 
 const SESSION: SessionId = SessionId(1);
 pub(crate) const PRODUCER: ProducerId = ProducerId(1);

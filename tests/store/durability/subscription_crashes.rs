@@ -6,8 +6,8 @@ use std::time::Duration;
 use corriere_core::TransactionId;
 use corriere_core::provider::{Ack, AckKind, Command, ProviderError};
 
-use crate::subscriber::Client;
-use crate::support::{RunningBroker, Shutdown, TestEnv};
+use crate::durability::subscriber::Client;
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv};
 
 /// Records the requests that the client made before the crash, and whether each one succeeded.
 #[derive(Debug, Default)]

@@ -12,8 +12,8 @@ use corriere_core::provider::{
     Command, Confirmation, ConnectOptions, Provider as _, ProviderError, SendMessage,
 };
 
-use crate::subscriber::{Client, Inbox, PRODUCER, create_subscriptions, prices};
-use crate::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
+use crate::durability::subscriber::{Client, Inbox, PRODUCER, create_subscriptions, prices};
+use crate::durability::support::{RunningBroker, Shutdown, TestEnv, or_timeout, queue, send_text};
 
 fn subscription_info(broker: &RunningBroker, name: &str) -> DurableSubscription {
     let all = broker.broker.durable_subscriptions();

@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::Destination;
 
-use crate::support::{Shutdown, TestEnv, first_deliveries, receive_summaries, send_text};
+use crate::durability::support::{Shutdown, TestEnv, first_deliveries, receive_summaries, send_text};
 
 #[tokio::test]
 async fn topic_without_durable_subscriptions_is_not_persisted() {

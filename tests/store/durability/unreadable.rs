@@ -2,7 +2,7 @@
 
 use corriere_core::AcknowledgeMode::{self, Auto, Client, Transacted};
 
-use crate::support::{
+use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, first_deliveries, or_timeout, queue, receive_summaries, send_text, text,
 };
 

@@ -6,8 +6,8 @@ use std::task::Poll;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::{ConnectionFactory, Destination, Message, SendOptions, Session};
 
-use crate::subscriber::{Client, create_subscriptions, prices};
-use crate::support::{
+use crate::durability::subscriber::{Client, create_subscriptions, prices};
+use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, eventually, first, or_timeout, queue, receive_summaries, send_text,
 };
 

@@ -7,10 +7,10 @@ use std::time::Duration;
 use corriere::core::{Connection, ConnectionFactory, Error};
 use tokio::sync::Notify;
 
-use crate::deployment::Deployment;
-use crate::oracle::{Link, Oracle};
-use crate::plan::{ClientConfig, Transport};
-use crate::runner::ChaosRun;
+use crate::chaos::deployment::Deployment;
+use crate::chaos::oracle::{Link, Oracle};
+use crate::chaos::plan::{ClientConfig, Transport};
+use crate::chaos::runner::ChaosRun;
 use corriere_tests::fault_proxy::FaultProxy;
 use corriere_tests::random::Random;
 

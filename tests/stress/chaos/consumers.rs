@@ -8,13 +8,13 @@ use std::time::Duration;
 use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Individual, Transacted};
 use corriere::core::{self, Connection, ConsumerOptions, Delivery, Error, Session};
 
-use crate::clients::Workload;
-use crate::oracle::{
+use crate::chaos::clients::Workload;
+use crate::chaos::oracle::{
     AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,
 };
-use crate::plan::ConsumerPlan;
-use crate::producers::{Sender, commit, ignore_resource_exhausted};
-use crate::runner::ChaosRun;
+use crate::chaos::plan::ConsumerPlan;
+use crate::chaos::producers::{Sender, commit, ignore_resource_exhausted};
+use crate::chaos::runner::ChaosRun;
 use corriere_tests::random::Random;
 
 /// How long a consumer waits for another message before it settles the messages received so far.

@@ -16,11 +16,13 @@ use corriere::prelude::{Bean, ListenerError, jms_listener};
 use corriere::templates::JsonConverter;
 use corriere_core::provider::SubscriptionKind;
 
-use crate::clients::Client;
-use crate::oracle::{AckState, DeliveryHandle, Link, Oracle, SendSpec, TransactionNumber, TransactionStatus};
-use crate::plan::ContainerPlan;
-use crate::producers::Sender;
-use crate::runner::ChaosRun;
+use crate::chaos::clients::Client;
+use crate::chaos::oracle::{
+    AckState, DeliveryHandle, Link, Oracle, SendSpec, TransactionNumber, TransactionStatus,
+};
+use crate::chaos::plan::ContainerPlan;
+use crate::chaos::producers::Sender;
+use crate::chaos::runner::ChaosRun;
 use corriere_tests::random::Random;
 
 /// State shared by one container's listener and observer.

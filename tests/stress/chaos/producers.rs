@@ -5,10 +5,10 @@ use std::time::Duration;
 
 use corriere::core::{AcknowledgeMode, Connection, DeliveryMode, Error, Message, SendOptions, Session};
 
-use crate::clients::Workload;
-use crate::oracle::{Link, SendSpec, TransactionNumber, TransactionStatus, is_resource_exhausted};
-use crate::plan::{ProducerPlan, Target};
-use crate::runner::ChaosRun;
+use crate::chaos::clients::Workload;
+use crate::chaos::oracle::{Link, SendSpec, TransactionNumber, TransactionStatus, is_resource_exhausted};
+use crate::chaos::plan::{ProducerPlan, Target};
+use crate::chaos::runner::ChaosRun;
 use corriere_tests::random::Random;
 
 #[derive(Debug)]

@@ -8,14 +8,14 @@ use corriere::core::{AcknowledgeMode, Destination};
 use corriere::listener_container::ListenerContainer;
 use tokio::task::JoinSet;
 
-use crate::broker_stats::QueueStats;
-use crate::clients::{Client, Stage, run_client};
-use crate::consumers::Consumer;
-use crate::containers::{self, ListenerContext};
-use crate::deployment::{Deployment, Shutdown};
-use crate::oracle::Oracle;
-use crate::plan::{ClientConfig, Plan, Queue, Target};
-use crate::producers::Producer;
+use crate::chaos::broker_stats::QueueStats;
+use crate::chaos::clients::{Client, Stage, run_client};
+use crate::chaos::consumers::Consumer;
+use crate::chaos::containers::{self, ListenerContext};
+use crate::chaos::deployment::{Deployment, Shutdown};
+use crate::chaos::oracle::Oracle;
+use crate::chaos::plan::{ClientConfig, Plan, Queue, Target};
+use crate::chaos::producers::Producer;
 use corriere_tests::random::Random;
 
 /// Time after which the run is considered hung.

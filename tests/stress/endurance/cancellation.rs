@@ -12,7 +12,7 @@ use corriere_core::provider::{Cause, ProviderError};
 use corriere_core::{Consumer, Delivery, Destination, Error, Message, Release, SendOptions, Session};
 use tokio::task::{JoinError, JoinSet};
 
-use crate::support::{Polled, Random, broker, connect, for_seeds, maybe_cancel};
+use crate::endurance::support::{Polled, Random, broker, connect, for_seeds, maybe_cancel};
 
 const PRODUCERS: u64 = 3;
 const MESSAGES: u64 = 40;

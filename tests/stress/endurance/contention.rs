@@ -10,7 +10,7 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Connection, Consumer, DeliveryMode, Destination, Message, SendOptions};
 use tokio::task::JoinSet;
 
-use crate::support::{broker, connect, or_timeout};
+use crate::endurance::support::{broker, connect, or_timeout};
 
 const CLIENT_COUNT: u64 = 64;
 const MESSAGES: u64 = 50;

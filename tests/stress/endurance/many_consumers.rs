@@ -3,7 +3,7 @@
 use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::{Destination, Message, SendOptions};
 
-use crate::support::{broker, connect, or_timeout};
+use crate::endurance::support::{broker, connect, or_timeout};
 
 #[tokio::test]
 async fn one_connection_supports_ten_thousand_consumers() {

@@ -8,8 +8,8 @@ use corriere_net::Network;
 use corriere_tests::client_helpers::wait_until;
 use tokio::io::AsyncWriteExt;
 
-use crate::clients::Peer;
-use crate::server::Server;
+use crate::acceptors::clients::Peer;
+use crate::acceptors::server::Server;
 
 #[tokio::test]
 async fn consumer_can_distinguish_text_from_bytes() {

@@ -1,7 +1,7 @@
 //! Tests that an invalid STOMP request produces an `ERROR` frame and closes the connection.
 
-use crate::clients::Peer;
-use crate::server::Server;
+use crate::acceptors::clients::Peer;
+use crate::acceptors::server::Server;
 
 #[tokio::test]
 async fn receipts_for_earlier_frames_are_sent_before_the_error_frame() {

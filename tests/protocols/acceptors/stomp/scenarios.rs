@@ -4,8 +4,8 @@ use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::java::ActiveMq;
 use tokio::io::AsyncReadExt;
 
-use crate::clients::Peer;
-use crate::server::Server;
+use crate::acceptors::clients::Peer;
+use crate::acceptors::server::Server;
 
 macro_rules! over_each_peer {
     ($($name:ident,)*) => {

@@ -8,7 +8,7 @@ use corriere_tests::client_helpers::{next, queue, send_text, wait_until};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::server::{Server, broker_config};
+use crate::openwire::server::{Server, broker_config};
 
 fn users(entries: &[(&str, &str)]) -> Users {
     let mut users = Users::default();

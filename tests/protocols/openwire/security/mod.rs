@@ -12,7 +12,7 @@ use corriere_core::provider::Password;
 use corriere_core::{Connection, ConnectionFactory, Error};
 use corriere_openwire::structures::ConnectionInfo;
 
-use crate::peer::Peer;
+use crate::openwire::peer::Peer;
 
 const EXAMPLE: &str = include_str!("../../../../examples/secure_broker/config.toml");
 const PASSWORD: &str = "hunter2";

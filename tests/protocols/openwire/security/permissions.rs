@@ -11,7 +11,7 @@ use corriere_openwire::structures::{
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 
 use super::*;
-use crate::log::{capture_warnings, logged};
+use crate::openwire::log::{capture_warnings, logged};
 
 fn is_allowed<T>(result: Result<T, Error>) -> bool {
     match result {
@@ -122,7 +122,7 @@ async fn denied_send_rolls_back_its_transaction() {
     peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
     let [allowed, denied] = ["TEST.Q", "SECRET"].map(|name| wire::Message {
         transaction_id: Some(peer.transaction_id(1)),
-        ..peer.text(&crate::peer::queue(name), "x", true)
+        ..peer.text(&crate::openwire::peer::queue(name), "x", true)
     });
     peer.request(allowed).await;
     peer.expect_rejection(denied).await;
@@ -158,7 +158,7 @@ async fn user_cannot_take_over_another_users_durable_subscription_by_reusing_the
 #[tokio::test]
 async fn user_cannot_take_over_resources_owned_by_another_user() {
     let app = start_example("takeover").await;
-    let orders = crate::peer::queue("USERS.A");
+    let orders = crate::openwire::peer::queue("USERS.A");
     let mut owner = peer(&app).await;
     owner.request(login(&owner, "system")).await;
     let replies =
@@ -189,7 +189,7 @@ async fn user_cannot_take_over_resources_owned_by_another_user() {
 #[tokio::test]
 async fn users_with_the_same_connection_and_message_ids_do_not_affect_each_other() {
     let app = start_example("same-ids").await;
-    let orders = crate::peer::queue("USERS.A");
+    let orders = crate::openwire::peer::queue("USERS.A");
     let (mut attacker, mut victim) = (peer(&app).await, peer(&app).await);
     attacker.connection = victim.connection.clone();
     for (client, user) in [(&mut attacker, "user"), (&mut victim, "system")] {
@@ -269,7 +269,7 @@ async fn names_with_a_line_feed_cannot_forge_a_line_in_an_applications_own_log()
     peer.request(ConnectionInfo { client_id: Some(FORGED.into()), ..login(&peer, "guest") }).await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    let destination = crate::peer::queue(FORGED);
+    let destination = crate::openwire::peer::queue(FORGED);
     let message = peer.text(&destination, "x", true);
     peer.expect_rejection(message).await;
     peer.expect_rejection(peer.consumer_info((1, 1), &destination, 1)).await;

@@ -5,9 +5,9 @@ use corriere_core::TransactionId;
 use corriere_core::provider::{Cause, Command, Confirmation};
 
 use super::{Branch, Consumer, Session, id_of};
-use crate::harness::Harness;
-use crate::history::{FailureKind, TransactionMode};
-use crate::oracle::{CheckResult, TransactionKey};
+use crate::crash::harness::Harness;
+use crate::crash::history::{FailureKind, TransactionMode};
+use crate::crash::oracle::{CheckResult, TransactionKey};
 
 impl Harness {
     pub(crate) fn commit(&mut self, session: usize) -> CheckResult {

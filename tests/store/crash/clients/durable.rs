@@ -6,10 +6,10 @@ use corriere_core::RedeliveryPolicy;
 use corriere_core::provider::Command;
 
 use super::Clients;
-use crate::harness::Harness;
-use crate::history::Target;
-use crate::oracle::{CheckResult, Definition, Origin};
-use crate::runner::destination;
+use crate::crash::harness::Harness;
+use crate::crash::history::Target;
+use crate::crash::oracle::{CheckResult, Definition, Origin};
+use crate::crash::runner::destination;
 
 /// The client ids that own durable subscriptions.
 const CLIENT_IDS: [&str; 2] = ["x", "y"];

@@ -11,8 +11,8 @@ use corriere_broker::store::{
 use corriere_core::Message;
 
 use super::{AttemptWrite, Harness, LoadResult, SubmittedBatch, open_store};
-use crate::disk::SteppedStore;
-use crate::oracle::{
+use crate::crash::disk::SteppedStore;
+use crate::crash::oracle::{
     Branch, CheckResult, Definition, Guarantees, Snapshot, SnapshotMessage, Violation, copy_id,
 };
 

@@ -13,7 +13,7 @@ use super::{
     CheckResult, Guarantees, Location, MessageRecord, Oracle, Outcome, Responses, Snapshot, TransactionKey,
     Violation,
 };
-use crate::selection;
+use crate::crash::selection;
 
 /// The destination or durable subscription from which a consumer receives messages.
 #[derive(Clone, Debug, PartialEq, Eq)]

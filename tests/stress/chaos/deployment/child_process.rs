@@ -13,8 +13,8 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::{Shutdown, check_conserved};
-use crate::broker_stats::QueueStats;
-use crate::oracle::Oracle;
+use crate::chaos::broker_stats::QueueStats;
+use crate::chaos::oracle::Oracle;
 
 #[derive(Debug)]
 pub(crate) struct ChildProcess {

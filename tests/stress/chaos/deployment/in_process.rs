@@ -14,8 +14,8 @@ use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;
 
 use super::{Shutdown, check_conserved};
-use crate::broker_stats::{self, QueueStats};
-use crate::oracle::Oracle;
+use crate::chaos::broker_stats::{self, QueueStats};
+use crate::chaos::oracle::Oracle;
 
 pub(super) const NAME: &str = "chaos";
 

@@ -10,9 +10,9 @@ pub(crate) use in_process::InProcess;
 
 use corriere_tests::fault_proxy::BrokerAddress;
 
-use crate::broker_stats::QueueStats;
-use crate::oracle::Oracle;
-use crate::plan::Transport;
+use crate::chaos::broker_stats::QueueStats;
+use crate::chaos::oracle::Oracle;
+use crate::chaos::plan::Transport;
 
 /// A way to stop the broker.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]

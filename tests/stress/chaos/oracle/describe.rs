@@ -4,7 +4,7 @@ use std::fmt;
 
 use super::state::{SendStatus, State};
 use super::{MessageKey, Oracle, TransactionNumber};
-use crate::plan::Target;
+use crate::chaos::plan::Target;
 
 impl fmt::Display for MessageKey {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {

@@ -17,7 +17,7 @@ use corriere::core::{Error, Message};
 
 pub(crate) use link::Link;
 
-use crate::plan::{Queue, Target};
+use crate::chaos::plan::{Queue, Target};
 use state::{DeliveryRecord, Entry, QueueCopy, SendStatus, State, SubscriptionState, Transaction};
 
 /// Identifies a test message by its producer and sequence number. Both values are encoded at the start of the

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use super::{AckState, DeliveryHandle, Link, MessageKey, TransactionNumber, TransactionStatus};
-use crate::plan::{Queue, Target};
+use crate::chaos::plan::{Queue, Target};
 
 /// The outcome of a send, as seen by the producer.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -9,7 +9,7 @@ use corriere::core::{Error, Message};
 use super::{
     AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,
 };
-use crate::plan::{Queue, Target};
+use crate::chaos::plan::{Queue, Target};
 
 /// The indices of the test queues: a shared queue, a single-consumer queue that allows one redelivery, and
 /// two durable subscriptions to one topic.

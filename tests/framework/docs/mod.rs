@@ -1,0 +1,65 @@
+//! Checks the README and the user guide. Their Rust snippets are compiled by `tests/src/docs.rs`.
+
+mod testing_example;
+
+use std::fs;
+use std::path::{Path, PathBuf};
+
+use corriere::config::Document;
+
+fn path(relative: &str) -> PathBuf {
+    Path::new(env!("CARGO_MANIFEST_DIR")).join("..").join(relative)
+}
+
+fn read(relative: &str) -> String {
+    fs::read_to_string(path(relative)).unwrap()
+}
+
+/// Returns the file names of the guide's chapters.
+fn chapters() -> impl Iterator<Item = String> {
+    fs::read_dir(path("docs/guide"))
+        .unwrap()
+        .map(|entry| entry.unwrap().file_name().into_string().unwrap())
+        .filter(|name| name.ends_with(".md") && name != "SUMMARY.md")
+}
+
+/// Returns the fenced code blocks of a page that are tagged with `language`.
+fn snippets(page: &str, language: &str) -> Vec<String> {
+    let text = read(page);
+    let blocks = text.split("```").skip(1).step_by(2).filter_map(|block| block.split_once('\n'));
+    blocks.filter(|(tag, _)| *tag == language).map(|(_, code)| code.to_owned()).collect()
+}
+
+#[test]
+fn every_chapter_is_listed_in_the_summary_and_compiled_as_a_doctest() {
+    let (summary, doctests) = (read("docs/guide/SUMMARY.md"), read("tests/src/docs.rs"));
+    for chapter in chapters() {
+        assert!(summary.contains(&format!("({chapter})")), "add {chapter} to SUMMARY.md");
+        assert!(doctests.contains(&format!("guide/{chapter}")), "add {chapter} to tests/src/docs.rs");
+    }
+}
+
+#[test]
+fn toml_snippets_are_valid_configuration() {
+    let guide = chapters().map(|chapter| format!("docs/guide/{chapter}"));
+    let mut checked = 0;
+    for page in guide.chain(["README.md", "docs/configuration.md"].map(String::from)) {
+        for snippet in snippets(&page, "toml") {
+            let document = Document::from_text(&page, &snippet)
+                .unwrap()
+                .with_environment([("BROKER_PASSWORD", "secret")]);
+            if !snippet.starts_with("# Cargo.toml") {
+                document.read(&["on_order"]).unwrap_or_else(|error| panic!("{error}"));
+                checked += 1;
+            }
+        }
+    }
+    assert!(checked > 0, "no TOML snippets found");
+}
+
+/// The example in the guide's testing chapter is a `#[test]` function, which rustdoc does not run. This
+/// module therefore runs a copy, `testing_example.rs`, and this test keeps the copy in sync with the guide.
+#[test]
+fn code_block_in_the_testing_guide_is_identical_to_the_testing_example_file() {
+    assert_eq!(snippets("docs/guide/testing.md", "rust"), [include_str!("testing_example.rs")]);
+}

@@ -1,0 +1,24 @@
+//! Listener container tests against the embedded broker.
+
+mod release_barrier;
+mod support;
+
+mod acknowledgement;
+mod all_modes;
+mod batches;
+mod broker_errors;
+mod control;
+mod error_handlers;
+mod failures;
+mod header_names;
+mod in_progress;
+mod middleware;
+mod observability;
+mod pipeline;
+mod prefetch;
+mod reconnect;
+mod replies;
+mod scaling;
+mod selection;
+mod shutdown;
+mod topics;

@@ -1,0 +1,118 @@
+//! Tests the transactional outbox and inbox against each supported database.
+
+#[cfg(unix)]
+mod crashes;
+mod inbox;
+mod relay;
+mod support;
+mod test_kit;
+
+use corriere::observability::HealthStatus;
+use corriere::prelude::*;
+use corriere::sql::Driver;
+use corriere_tests::broker_helpers::vm_factory;
+use corriere_tests::client_helpers::wait_until;
+use corriere_tests::databases::{Database, PASSWORD};
+use sqlx::{MySql, Postgres, Sqlite};
+use support::Fixture;
+
+/// Runs each scenario on its own database. `create` creates an empty database and returns its URL.
+async fn run_scenarios<DB: Driver>(create: impl Fn(&str) -> String) {
+    relay::only_committed_sends_are_published::<DB>(&create("commit")).await;
+    relay::scheduled_message_is_cancelled_in_the_outbox_and_in_the_broker(&create("cancel")).await;
+    relay::several_instances_publish_each_group_once_and_in_order(&create("instances")).await;
+    relay::transaction_can_read_and_then_write_while_the_relay_runs(&create("read_write")).await;
+    relay::undeliverable_row_blocks_only_its_group(&create("blocked")).await;
+    relay::rejecting_destination_does_not_starve_the_others(&create("starved")).await;
+    inbox::failed_handler_leaves_no_rows_and_sends_nothing(&create("failure")).await;
+    inbox::duplicates_are_skipped_until_the_key_expires(&create("duplicates")).await;
+    inbox::batch_skips_only_its_duplicates(&create("batch")).await;
+    #[cfg(unix)]
+    crashes::each_order_has_one_effect_after_a_kill_at_any_step(&create("crashes")).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn outbox_and_inbox_scenarios_pass_on_sqlite() {
+    #[cfg(unix)]
+    crashes::run_if_child_process().await;
+    let directory = tempfile::tempdir().unwrap();
+    run_scenarios::<Sqlite>(|name| format!("sqlite:{}/new/{name}.db", directory.path().display())).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
+    let mut database = Database::mariadb();
+    run_scenarios::<MySql>(|name| database.create(&format!("db_{name}"))).await;
+    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    outage_dead_letters_nothing(&mut database).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn outbox_and_inbox_scenarios_pass_on_postgres() {
+    let mut database = Database::postgres();
+    run_scenarios::<Postgres>(|name| database.create(&format!("db_{name}"))).await;
+    relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
+    outage_dead_letters_nothing(&mut database).await;
+
+    let url = database.url();
+    assert_startup_fails(&url.replace(PASSWORD, &format!("{PASSWORD}x")), "password authentication failed")
+        .await;
+    database.execute("corriere", "REVOKE DELETE ON corriere_outbox FROM corriere");
+    assert_startup_fails(&url, "permission denied for table corriere_outbox").await;
+    database.execute("corriere", "UPDATE corriere_schema SET version = 99");
+    assert_startup_fails(&url, "schema version 99").await;
+}
+
+async fn outage_dead_letters_nothing(database: &mut Database) {
+    let listener = ListenerDef::new("record", inbox::record).queue("orders");
+    let fixture = Fixture::start_with(&database.url(), |builder| {
+        builder
+            .add_listener(listener.set("redelivery.maximum_redeliveries", "0"))
+            .set("data_sources.db.acquire_timeout", "2s")
+    })
+    .await;
+    database.stop();
+    fixture.template.convert_and_send_to("orders", &1).await.unwrap();
+    wait_until("a delivery has failed", || fixture.app.container("record").unwrap().status().failed > 0)
+        .await;
+    assert_eq!(fixture.app.health().readiness().await.status, HealthStatus::Down);
+    database.start();
+    fixture.wait_for_count("effects", 1).await;
+    fixture.app.stop().await;
+}
+
+#[tokio::test]
+async fn invalid_data_source_fails_startup() {
+    assert_startup_fails(&format!("oracle://shop:{PASSWORD}@db/shop"), "invalid database URL").await;
+    assert_startup_fails(&format!("postgres://shop:{PASSWORD}@127.0.0.1:1/shop"), "cannot connect to").await;
+    assert_startup_fails("sqlite:unused.db", "a `url` for this kind of database").await;
+}
+
+#[tokio::test]
+async fn startup_fails_if_an_inbox_listener_is_misconfigured() {
+    let record = || ListenerDef::new("record", inbox::record);
+    for (listener, factory, expected) in [
+        (record().set("ack", "manual"), "broker", "`Inbox` listener with `ack"),
+        (ListenerDef::new("twice", async |_: Inbox, _: Inbox| {}), "broker", "several `Inbox` arguments"),
+        (record(), "other", "a different `connection_factory`"),
+    ] {
+        let broker = support::broker();
+        let builder = support::builder(&broker, "sqlite:unused.db")
+            .connection_factory("other", vm_factory(&broker, ""))
+            .set("data_sources.db.connection_factory", "broker")
+            .set("listener_containers.default.connection_factory", factory);
+        let error = builder.add_listener(listener.queue("orders")).start().await.unwrap_err();
+        assert!(error.to_string().contains(expected), "{error}");
+    }
+}
+
+async fn assert_startup_fails(url: &str, expected: &str) {
+    let broker = support::broker();
+    let listener = ListenerDef::new("typed", async |_: Inbox<Postgres>| {}).queue("orders");
+    let error = support::builder(&broker, url).add_listener(listener).start().await.unwrap_err();
+    let text = format!("{error} {error:?}");
+    assert!(text.contains(expected) && !text.contains(PASSWORD), "{text}");
+    assert!(!text.contains("configuration errors"), "expected no follow-up errors: {text}");
+}

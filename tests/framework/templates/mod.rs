@@ -1,0 +1,14 @@
+//! Tests for `JmsTemplate` against the embedded broker.
+
+mod cancellation;
+mod concurrency;
+mod conversion;
+mod expiry;
+mod operations;
+mod pipelining;
+mod receive_timeouts;
+mod request_reply;
+mod round_trips;
+mod send;
+mod support;
+mod transactions;

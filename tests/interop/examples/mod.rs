@@ -1,0 +1,20 @@
+//! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes.
+
+mod dead_letters;
+mod distributed;
+mod expected;
+mod mail_server;
+mod program;
+
+mod failures;
+mod mails;
+mod network;
+mod poison_message;
+mod rabbitmq;
+mod resume;
+mod small_examples;
+mod smtp;
+mod spring_samples;
+mod standby;
+mod summary;
+mod web_shop;

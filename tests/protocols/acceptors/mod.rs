@@ -1,0 +1,11 @@
+//! Tests of the STOMP, WebSocket, REST and `auto://` acceptors, with clients that write raw bytes.
+
+mod clients;
+mod fuzzing;
+mod listening;
+mod login;
+mod memory;
+mod rest;
+mod server;
+mod stomp;
+mod websocket;
