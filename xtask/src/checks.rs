@@ -1,4 +1,4 @@
-//! `cargo xtask test`: the checks that need only the Rust toolchain.
+//! `cargo xtask test` and `cargo xtask lint`: the checks that need only the Rust toolchain.
 
 use std::time::Instant;
 
@@ -9,18 +9,34 @@ use crate::workspace::{Workspace, run_tests};
 use crate::{dependencies, soak, source};
 
 #[derive(Debug, Args)]
-pub(crate) struct Options {
-    /// Skip the slow test binaries, the doctests and the documentation build, and run fewer cases in
-    /// randomised tests.
+pub(crate) struct TestOptions {
+    /// Skip the slow test binaries, loom and the doctests, and run fewer cases in randomised tests.
     #[arg(long)]
     quick: bool,
-    /// Checks to run. Default: all.
-    checks: Vec<Check>,
+    /// Stages to run. Default: all.
+    stages: Vec<Stage>,
 }
 
-/// A check that `cargo xtask test` can run. Variants are listed in execution order, fastest first.
+/// A stage of `cargo xtask test`. Variants are listed in execution order.
 #[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
-enum Check {
+enum Stage {
+    /// Run the unit tests, integration tests and examples.
+    Tests,
+    /// Use loom to check the broker's effect queue and the journal's write queue for concurrency bugs.
+    Loom,
+    /// Run the documentation tests.
+    Doctests,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct LintOptions {
+    /// Checks to run. Default: all.
+    checks: Vec<Lint>,
+}
+
+/// A check of `cargo xtask lint`. Variants are listed in execution order, fastest first.
+#[derive(Clone, Copy, Debug, PartialEq, ValueEnum)]
+enum Lint {
     /// Check that Cargo.lock is up to date.
     Lockfile,
     /// Check source formatting.
@@ -34,36 +50,42 @@ enum Check {
     CrateBudget,
     /// Check that Clippy reports no warnings for any target or feature set.
     Clippy,
-    /// Run the unit tests, integration tests and examples.
-    Tests,
-    /// Use loom to check the broker's effect queue and the journal's write queue for concurrency bugs.
-    Loom,
-    /// Run the documentation tests.
-    Doctests,
     /// Check that the API documentation builds without warnings.
     Docs,
 }
 
-impl Options {
-    fn selected(&self) -> Vec<Check> {
-        let is_selected = |check: &Check| match self.checks.as_slice() {
-            [] => !(self.quick && matches!(check, Check::Loom | Check::Doctests | Check::Docs)),
-            requested => requested.contains(check),
-        };
-        Check::value_variants().iter().copied().filter(is_selected).collect()
+impl TestOptions {
+    fn selected(&self) -> Vec<Stage> {
+        if self.quick && self.stages.is_empty() { vec![Stage::Tests] } else { select(&self.stages) }
     }
 }
 
-/// Runs the selected checks, stopping at the first failure. Then prints the result and duration of each check
-/// that ran.
-pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
+pub(crate) fn test(workspace: &Workspace, options: &TestOptions) -> Result<()> {
+    run_each(options.selected(), |stage| run_stage(workspace, stage, options.quick))
+}
+
+pub(crate) fn lint(workspace: &Workspace, options: &LintOptions) -> Result<()> {
+    run_each(select(&options.checks), |check| run_lint(workspace, check))
+}
+
+/// Returns the requested checks in execution order, or all checks if none is requested.
+fn select<C: ValueEnum + Copy + PartialEq>(requested: &[C]) -> Vec<C> {
+    C::value_variants()
+        .iter()
+        .copied()
+        .filter(|check| requested.is_empty() || requested.contains(check))
+        .collect()
+}
+
+/// Runs the checks, stopping at the first failure. Then prints the result and duration of each check that ran.
+fn run_each<C: ValueEnum>(checks: Vec<C>, run: impl Fn(C) -> Result<()>) -> Result<()> {
     let mut summary = Vec::new();
-    let result = options.selected().into_iter().try_for_each(|check| {
+    let result = checks.into_iter().try_for_each(|check| {
         let value = check.to_possible_value().unwrap_or_default();
         let name = value.get_name();
         eprintln!("\n==> {name}");
         let start = Instant::now();
-        let result = run_check(workspace, check, options.quick);
+        let result = run(check);
         let status = if result.is_ok() { "ok" } else { "FAILED" };
         summary.push(format!("{name:<14}{status:<8}{:>7.1} s", start.elapsed().as_secs_f64()));
         result.with_context(|| format!("check `{name}` failed"))
@@ -72,17 +94,35 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     result
 }
 
-fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
+fn run_stage(workspace: &Workspace, stage: Stage, quick: bool) -> Result<()> {
+    match stage {
+        Stage::Tests if quick => {
+            let slow = workspace.test_group("slow")?.concat();
+            let fast = workspace.test_flags().filter(|flag| !slow.contains(flag));
+            run_tests(
+                workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16"),
+            )?;
+        }
+        Stage::Tests => run_tests(workspace.cargo_test().arg("--tests"))?,
+        Stage::Loom => {
+            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
+        }
+        Stage::Doctests => workspace.cargo_test().arg("--doc").run()?,
+    }
+    Ok(())
+}
+
+fn run_lint(workspace: &Workspace, check: Lint) -> Result<()> {
     match check {
-        Check::Lockfile => workspace.cargo("tree --workspace --depth 0").ignore_stdout().run()?,
-        Check::Fmt => workspace.cargo("fmt --all --check").run()?,
-        Check::Layering => {
+        Lint::Lockfile => workspace.cargo("tree --workspace --depth 0").ignore_stdout().run()?,
+        Lint::Fmt => workspace.cargo("fmt --all --check").run()?,
+        Lint::Layering => {
             dependencies::check_layers(workspace)?;
             source::check_sans_io(workspace)?;
         }
-        Check::Unsafe => source::check_unsafe(workspace)?,
-        Check::CrateBudget => dependencies::check_budget(workspace)?,
-        Check::Clippy => {
+        Lint::Unsafe => source::check_unsafe(workspace)?,
+        Lint::CrateBudget => dependencies::check_budget(workspace)?,
+        Lint::Clippy => {
             workspace
                 .cargo(
                     "clippy --workspace --all-targets --features corriere-examples/protocols -- -D warnings",
@@ -99,19 +139,7 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
                 workspace.cargo(&args).run()?;
             }
         }
-        Check::Tests if quick => {
-            let slow = workspace.test_group_flags("slow")?;
-            let fast = workspace.test_flags().filter(|flag| !slow.contains(flag));
-            run_tests(
-                workspace.cargo_test().args(["--lib", "--bins"]).args(fast).env(soak::CASES_VAR, "16"),
-            )?;
-        }
-        Check::Tests => run_tests(workspace.cargo_test().arg("--tests"))?,
-        Check::Loom => {
-            workspace.cargo("test --manifest-path tests/loom/Cargo.toml --target-dir target/loom").run()?;
-        }
-        Check::Doctests => workspace.cargo_test().arg("--doc").run()?,
-        Check::Docs => {
+        Lint::Docs => {
             workspace.cargo("doc --workspace --no-deps").env("RUSTDOCFLAGS", "-D warnings").run()?;
         }
     }
@@ -120,23 +148,19 @@ fn run_check(workspace: &Workspace, check: Check, quick: bool) -> Result<()> {
 
 #[cfg(test)]
 mod tests {
-    use super::Check::{Clippy, Docs, Fmt, Tests};
+    use super::Lint::{Clippy, Fmt};
+    use super::Stage::{Doctests, Tests};
     use super::*;
-
-    fn selected(quick: bool, checks: &[Check]) -> Vec<Check> {
-        Options { quick, checks: checks.to_vec() }.selected()
-    }
 
     #[test]
     fn selected_checks_are_deduplicated_and_run_in_declaration_order() {
-        assert_eq!(selected(false, &[]), Check::value_variants());
-        assert_eq!(selected(false, &[Tests, Fmt, Tests]), [Fmt, Tests]);
+        assert_eq!(select::<Lint>(&[]), Lint::value_variants());
+        assert_eq!(select(&[Clippy, Fmt, Clippy]), [Fmt, Clippy]);
     }
 
     #[test]
-    fn quick_mode_skips_the_docs_check_unless_it_is_requested() {
-        assert!(selected(true, &[]).contains(&Clippy));
-        assert!(!selected(true, &[]).contains(&Docs));
-        assert_eq!(selected(true, &[Docs]), [Docs]);
+    fn quick_mode_skips_the_doctests_unless_they_are_requested() {
+        assert_eq!(TestOptions { quick: true, stages: Vec::new() }.selected(), [Tests]);
+        assert_eq!(TestOptions { quick: true, stages: vec![Doctests] }.selected(), [Doctests]);
     }
 }

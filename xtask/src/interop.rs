@@ -74,7 +74,7 @@ pub(crate) fn run(workspace: &Workspace) -> Result<()> {
     // The chaos tests are short here. `cargo xtask soak` runs them for longer.
     let ignored = workspace.cargo_test().args(["--tests", "--", "--ignored"]);
     run_tests(ignored.env(soak::CHAOS_SECONDS_VAR, "10").env_remove(RABBITMQ4_VARIABLE))?;
-    let provider_suite = workspace.cargo_test().args(["--test=remote", "--", "--ignored", "rabbitmq"]);
+    let provider_suite = workspace.cargo_test().args(["--test=providers", "--", "--ignored", "rabbitmq"]);
     run_tests(provider_suite.env(RABBITMQ4_VARIABLE, rabbitmq4))
         .context("the provider suite failed on RabbitMQ 4")
 }

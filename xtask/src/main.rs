@@ -19,8 +19,10 @@ use crate::workspace::Workspace;
 #[derive(Debug, Parser)]
 #[command(bin_name = "cargo xtask")]
 enum Task {
-    /// Run all checks and tests that require only the Rust toolchain.
-    Test(checks::Options),
+    /// Run the tests and doctests that require only the Rust toolchain.
+    Test(checks::TestOptions),
+    /// Check formatting, layering, dependencies, Clippy's lints and the API documentation.
+    Lint(checks::LintOptions),
     /// Install Java, ActiveMQ, Spring and an SMTP server, then run the tests that need them.
     Interop,
     /// Check the licences, sources and security advisories of the dependencies. `interop` does this too.
@@ -47,7 +49,8 @@ fn main() -> ExitCode {
 fn run(task: Task) -> Result<()> {
     let workspace = Workspace::load()?;
     match task {
-        Task::Test(options) => checks::run(&workspace, &options),
+        Task::Test(options) => checks::test(&workspace, &options),
+        Task::Lint(options) => checks::lint(&workspace, &options),
         Task::Interop => interop::run(&workspace),
         Task::Deny => deny::run(&workspace),
         Task::Soak(options) => soak::run(&workspace, &options),
@@ -80,7 +83,7 @@ mod tests {
 
     #[test]
     fn error_for_a_misspelled_check_name_suggests_the_correct_name() {
-        let error = Task::try_parse_from(["xtask", "test", "clipy"]).unwrap_err().to_string();
+        let error = Task::try_parse_from(["xtask", "lint", "clipy"]).unwrap_err().to_string();
         assert!(error.contains("'clippy'"), "{error}");
     }
 }

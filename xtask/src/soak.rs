@@ -33,9 +33,9 @@ pub(crate) struct Options {
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
     let Options { minutes, chaos_minutes, seed, cases } = *options;
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
-    let randomized = workspace.test_group_flags("randomized")?;
-    let timing = workspace.test_group_flags("timing")?;
-    let chaos = workspace.test_group_flags("chaos")?;
+    let randomized = workspace.test_group("randomized")?;
+    let timing = workspace.test_group("timing")?.concat();
+    let chaos = workspace.test_group("chaos")?;
     workspace.cargo_test().args(["--tests", "--no-run"]).run()?;
 
     let start = Instant::now();
@@ -52,7 +52,10 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
                 "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --seed {seed} --cases {cases}"
             )
         };
-        tests(cases).arg("--lib").args(&randomized).run().with_context(reproduce)?;
+        tests(cases).arg("--lib").run().with_context(reproduce)?;
+        for args in &randomized {
+            tests(cases).args(args).run().with_context(reproduce)?;
+        }
         // These cases take far longer than a simulated history.
         let timed = tests(cases.div_ceil(10)).args(&timing).args(["--", "--ignored", "_at_random_times_"]);
         timed.run().with_context(reproduce)?;
@@ -62,7 +65,14 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         eprintln!("\n==> chaos test, {chaos_minutes} minutes, seed {first_seed}");
         let seconds = chaos_minutes.saturating_mul(60) / CHAOS_SCENARIOS;
         let env = [(SEED_VAR, first_seed.to_string()), (CHAOS_SECONDS_VAR, seconds.to_string())];
-        workspace.cargo_test().args(chaos).args(["--", "--ignored", "--nocapture"]).envs(env).run()?;
+        for args in &chaos {
+            workspace
+                .cargo_test()
+                .args(args)
+                .args(["--", "--ignored", "--nocapture"])
+                .envs(env.clone())
+                .run()?;
+        }
     }
     Ok(())
 }

@@ -4,7 +4,7 @@ use std::io::{BufRead, BufReader};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use cargo_metadata::{Metadata, MetadataCommand, Package, Target};
 use xshell::{Cmd, Shell};
 
@@ -55,23 +55,32 @@ impl Workspace {
         targets.map(|target| format!("--test={}", target.name))
     }
 
-    /// Returns a `--test=NAME` flag for every test binary that a `Cargo.toml` lists under
-    /// `package.metadata.xtask.<group>`.
-    pub(crate) fn test_group_flags(&self, group: &str) -> Result<Vec<String>> {
-        let mut flags = Vec::new();
+    /// Returns the `cargo test` arguments for each entry that a `Cargo.toml` lists under
+    /// `package.metadata.xtask.<group>`: a `--test=NAME` flag, and a filter if the entry is `NAME/MODULE`.
+    pub(crate) fn test_group(&self, group: &str) -> Result<Vec<Vec<String>>> {
+        let mut entries = Vec::new();
         for package in &self.metadata.packages {
-            for name in package.metadata["xtask"][group].as_array().into_iter().flatten() {
-                let name = name.as_str().unwrap_or_default();
-                ensure!(
-                    test_targets(package).any(|target| target.name == name),
-                    "{}: unknown test binary `{name}` in group `{group}`",
-                    package.manifest_path
-                );
-                flags.push(format!("--test={name}"));
+            for entry in package.metadata["xtask"][group].as_array().into_iter().flatten() {
+                let entry = entry.as_str().unwrap_or_default();
+                let (name, module) = entry.split_once('/').unwrap_or((entry, ""));
+                let Some(target) = test_targets(package).find(|target| target.name == name) else {
+                    bail!("{}: unknown test binary `{name}` in group `{group}`", package.manifest_path);
+                };
+                let mut args = vec![format!("--test={name}")];
+                if !module.is_empty() {
+                    // A filter that matches nothing would pass silently.
+                    ensure!(
+                        target.src_path.with_file_name(module).is_dir(),
+                        "{}: unknown test module `{entry}` in group `{group}`",
+                        package.manifest_path
+                    );
+                    args.push(format!("{module}::"));
+                }
+                entries.push(args);
             }
         }
-        ensure!(!flags.is_empty(), "no manifest defines the test group `{group}`");
-        Ok(flags)
+        ensure!(!entries.is_empty(), "no manifest defines the test group `{group}`");
+        Ok(entries)
     }
 
     /// Lists the Rust files under `directory`, skipping hidden directories and build output.
@@ -148,11 +157,16 @@ mod tests {
     fn unknown_binary_in_a_test_group_is_rejected() {
         let mut workspace = Workspace::load().unwrap();
         for group in ["slow", "randomized", "timing", "chaos"] {
-            workspace.test_group_flags(group).unwrap();
+            workspace.test_group(group).unwrap();
         }
         workspace.metadata.packages[0].metadata["xtask"]["slow"] = vec!["typo"].into();
-        let error = workspace.test_group_flags("slow").unwrap_err().to_string();
+        let error = workspace.test_group("slow").unwrap_err().to_string();
         assert!(error.contains("unknown test binary `typo`"), "{error}");
+    }
+
+    #[test]
+    fn module_in_a_test_group_becomes_a_filter() {
+        assert_eq!(Workspace::load().unwrap().test_group("chaos").unwrap(), [["--test=stress", "chaos::"]]);
     }
 
     #[test]
