@@ -10,7 +10,7 @@ use corriere::prelude::*;
 use corriere_core::provider::{ProviderError, ProviderScheme};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 
-use crate::support::{Fixture, Log};
+use crate::listeners::support::{Fixture, Log};
 
 /// The number of connections opened through `counted://` URLs. A global counter is safe because only one test
 /// uses this URL scheme.
@@ -50,7 +50,7 @@ async fn returns_provider_error(text: String, log: Bean<Log>) -> Result<(), corr
 
 /// A delivery observer that records each report and then panics.
 #[derive(Debug)]
-struct PanickingObserver(Arc<crate::support::ReportLog>);
+struct PanickingObserver(Arc<crate::listeners::support::ReportLog>);
 
 impl DeliveryObserver for PanickingObserver {
     fn on_delivery(&self, report: &DeliveryReport) {
@@ -61,8 +61,6 @@ impl DeliveryObserver for PanickingObserver {
 
 /// The container keeps its connection even if a handler's error looks like a connection error. Spring
 /// reconnects in that case.
-///
-/// Regression test for scenario Spring 16 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn container_does_not_reconnect_after_a_handler_error_or_an_observer_panic() {
     let fixture = Fixture::new().await;

@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, json, text_of, text_property};
+use crate::listeners::support::{Fixture, Log, json, text_of, text_property};
 
 #[derive(Debug)]
 struct NoStock;
@@ -169,7 +169,6 @@ async fn on_number(number: u64, log: Bean<Log>) {
     log.add(number.to_string());
 }
 
-/// Regression test for scenario C-05 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unconvertible_message_is_dead_lettered_without_affecting_other_messages() {
     let fixture = Fixture::new().await;

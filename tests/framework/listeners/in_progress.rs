@@ -3,7 +3,7 @@
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
 
-use crate::support::{Fixture, Log, UnackedDeliveries, text_property, with_timeout};
+use crate::listeners::support::{Fixture, Log, UnackedDeliveries, text_property, with_timeout};
 
 #[jms_listener(queue = "jobs", ack = "manual", concurrency = "1-1")]
 async fn starts_job(job: u64, delivery: Delivery, unacked: Bean<UnackedDeliveries>, log: Bean<Log>) {
@@ -11,7 +11,6 @@ async fn starts_job(job: u64, delivery: Delivery, unacked: Bean<UnackedDeliverie
     unacked.0.lock().unwrap().push(delivery);
 }
 
-/// Regression test for scenario C-05 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unconvertible_message_does_not_affect_unacked_messages() {
     let fixture = Fixture::new().await;

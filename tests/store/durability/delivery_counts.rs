@@ -3,12 +3,11 @@
 use corriere_core::AcknowledgeMode::{Client, Transacted};
 use corriere_core::Consumer;
 
-use crate::support::{
+use crate::durability::support::{
     DeliverySummary, Shutdown, TestEnv, first_deliveries, nth, or_timeout, property, queue,
     receive_summaries, sync_with_broker,
 };
 
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
@@ -28,7 +27,6 @@ async fn graceful_stop_preserves_delivery_counts_and_the_redelivered_flag() {
     }
 }
 
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_graceful_stop() {
     for mut env in [TestEnv::on_disk(), TestEnv::simulated()] {
@@ -44,7 +42,6 @@ async fn prefetched_and_unacked_messages_are_marked_as_redelivered_after_a_grace
 }
 
 /// If the broker is killed with several messages unacknowledged, all of them are flagged as redelivered.
-/// Regression test for scenario C-09 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn persisted_delivery_counts_are_neither_lost_nor_inflated_by_a_crash() {
     for shutdown in [Shutdown::Kill, Shutdown::PowerCut(1), Shutdown::PowerCut(2), Shutdown::PowerCut(3)] {
@@ -93,8 +90,8 @@ async fn message_that_repeatedly_crashes_the_process_is_dead_lettered() {
     }
     assert_eq!(broker.drain(&q).await, [nth("m2", 2), nth("m3", 2)]);
     let dead = broker.session(Client).await.create_consumer(&queue("DLQ.q")).await.unwrap();
-    let dead = crate::support::next(&dead).await;
-    assert_eq!(crate::support::text(&dead), "m1");
+    let dead = crate::durability::support::next(&dead).await;
+    assert_eq!(crate::durability::support::text(&dead), "m1");
     assert_eq!(property(&dead, "JMSXDeliveryCount").as_deref(), Some("3"));
     assert_eq!(property(&dead, "dlqOriginalDestination").as_deref(), Some("queue://q"));
     assert!(property(&dead, "dlqDeliveryFailureCause").is_some_and(|cause| !cause.is_empty()));
@@ -118,7 +115,6 @@ async fn broker_crash_marks_prefetched_messages_as_redelivered_without_using_up_
     broker.stop();
 }
 
-/// Regression test for scenario C-02 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn restart_does_not_increase_the_delivery_count_of_prefetched_messages() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {

@@ -9,7 +9,9 @@ use corriere_core::AcknowledgeMode::{Auto, Client, Transacted};
 use corriere_core::provider::{Cause, CauseKind, ProviderError};
 use corriere_core::{ConnectionFactory, Destination, Error, Message, Release, SendOptions, Session};
 
-use crate::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text};
+use crate::durability::support::{
+    RunningBroker, Shutdown, TestEnv, next, or_timeout, queue, send_text, text,
+};
 
 fn small_store() -> TestEnv {
     let mut env = TestEnv::simulated();
@@ -64,7 +66,6 @@ fn names(count: usize) -> Vec<String> {
     (1..=count).map(|number| format!("m{number}")).collect()
 }
 
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
     let mut env = small_store();
@@ -96,8 +97,6 @@ async fn transacted_sender_can_close_cleanly_when_the_store_is_full() {
 }
 
 /// A send that is blocked by a full store must complete once a consumer drains the queue.
-///
-/// Regression test for scenario C-46 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn blocked_send_resumes_when_space_is_freed() {
     let env = small_store();
@@ -201,7 +200,6 @@ async fn only_sends_fail_when_the_disk_is_full() {
     broker.stop();
 }
 
-/// Regression test for scenario C-13 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn transaction_is_rolled_back_if_a_full_store_rejects_a_send() {
     let env = small_store();

@@ -6,8 +6,8 @@ use std::task::Poll;
 use corriere_core::AcknowledgeMode::Auto;
 use corriere_core::{ConnectionFactory, Destination, Message, SendOptions, Session};
 
-use crate::subscriber::{Client, create_subscriptions, prices};
-use crate::support::{
+use crate::durability::subscriber::{Client, create_subscriptions, prices};
+use crate::durability::support::{
     RunningBroker, Shutdown, TestEnv, eventually, first, or_timeout, queue, receive_summaries, send_text,
 };
 
@@ -19,7 +19,6 @@ async fn reader(broker: &RunningBroker) -> Session {
     connection.create_session(Auto).await.unwrap()
 }
 
-/// Regression test for scenario C-33 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn unsubscribe_is_durable_and_frees_disk_space() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {

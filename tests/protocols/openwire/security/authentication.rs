@@ -8,7 +8,7 @@ use corriere_tests::client_helpers::{next, queue, send_text, wait_until};
 use futures_util::future::join_all;
 
 use super::*;
-use crate::server::{Server, broker_config};
+use crate::openwire::server::{Server, broker_config};
 
 fn users(entries: &[(&str, &str)]) -> Users {
     let mut users = Users::default();
@@ -22,7 +22,6 @@ fn network_options(options: SecurityOptions) -> NetworkOptions {
     NetworkOptions { security: Some(Security::new(options).unwrap()), ..NetworkOptions::default() }
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn all_invalid_credentials_get_the_same_security_error() {
     let app = start_example("credentials").await;

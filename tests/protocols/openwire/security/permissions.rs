@@ -11,7 +11,7 @@ use corriere_openwire::structures::{
 use corriere_tests::client_helpers::{next, queue, send_text, text};
 
 use super::*;
-use crate::log::{capture_warnings, logged};
+use crate::openwire::log::{capture_warnings, logged};
 
 fn is_allowed<T>(result: Result<T, Error>) -> bool {
     match result {
@@ -21,7 +21,6 @@ fn is_allowed<T>(result: Result<T, Error>) -> bool {
     }
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     capture_warnings();
@@ -69,7 +68,6 @@ async fn most_specific_permission_rule_takes_precedence_for_each_operation() {
     assert!(!logged().contains(PASSWORD));
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn dead_lettering_needs_no_permission_on_the_dead_letter_queue() {
     let app = start_example("secure-dlq").await;
@@ -124,7 +122,7 @@ async fn denied_send_rolls_back_its_transaction() {
     peer.request(peer.transaction(1, TransactionOperation::Begin)).await;
     let [allowed, denied] = ["TEST.Q", "SECRET"].map(|name| wire::Message {
         transaction_id: Some(peer.transaction_id(1)),
-        ..peer.text(&crate::peer::queue(name), "x", true)
+        ..peer.text(&crate::openwire::peer::queue(name), "x", true)
     });
     peer.request(allowed).await;
     peer.expect_rejection(denied).await;
@@ -133,7 +131,6 @@ async fn denied_send_rolls_back_its_transaction() {
     assert_eq!(app.broker().unwrap().counts(&queue("TEST.Q")).unwrap_or_default().pending, 0);
 }
 
-/// Covers C-53 (described in `tests/cases/table.rs`).
 #[tokio::test]
 async fn user_cannot_take_over_another_users_durable_subscription_by_reusing_the_client_id() {
     let app = start_example("durable-owner").await;
@@ -161,7 +158,7 @@ async fn user_cannot_take_over_another_users_durable_subscription_by_reusing_the
 #[tokio::test]
 async fn user_cannot_take_over_resources_owned_by_another_user() {
     let app = start_example("takeover").await;
-    let orders = crate::peer::queue("USERS.A");
+    let orders = crate::openwire::peer::queue("USERS.A");
     let mut owner = peer(&app).await;
     owner.request(login(&owner, "system")).await;
     let replies =
@@ -192,7 +189,7 @@ async fn user_cannot_take_over_resources_owned_by_another_user() {
 #[tokio::test]
 async fn users_with_the_same_connection_and_message_ids_do_not_affect_each_other() {
     let app = start_example("same-ids").await;
-    let orders = crate::peer::queue("USERS.A");
+    let orders = crate::openwire::peer::queue("USERS.A");
     let (mut attacker, mut victim) = (peer(&app).await, peer(&app).await);
     attacker.connection = victim.connection.clone();
     for (client, user) in [(&mut attacker, "user"), (&mut victim, "system")] {
@@ -272,7 +269,7 @@ async fn names_with_a_line_feed_cannot_forge_a_line_in_an_applications_own_log()
     peer.request(ConnectionInfo { client_id: Some(FORGED.into()), ..login(&peer, "guest") }).await;
     peer.session(1).await;
     peer.producer(1, 1).await;
-    let destination = crate::peer::queue(FORGED);
+    let destination = crate::openwire::peer::queue(FORGED);
     let message = peer.text(&destination, "x", true);
     peer.expect_rejection(message).await;
     peer.expect_rejection(peer.consumer_info((1, 1), &destination, 1)).await;
