@@ -12,6 +12,7 @@ use serde::ser::{self, Impossible, Serialize, SerializeMap, SerializeStruct, Ser
 use thiserror::Error;
 
 use super::read_value::{ValueDeserializer, read_null};
+use super::serializer_methods::{convert, forward, reject};
 use super::write_value::{NotAScalar, to_value};
 use super::{ConversionError, MessageConverter, Visit};
 
@@ -69,14 +70,6 @@ impl ser::Error for NotAMap {
 
 struct MapSerializer;
 
-macro_rules! no_map {
-    ($($method:ident($($type:ty),*) -> $ok:ty = $shape:literal;)*) => {$(
-        fn $method(self, $(_: $type),*) -> Result<$ok, NotAMap> {
-            Err(NotAMap::Shape($shape))
-        }
-    )*};
-}
-
 impl Serializer for MapSerializer {
     type Ok = MapBody;
     type Error = NotAMap;
@@ -88,55 +81,45 @@ impl Serializer for MapSerializer {
     type SerializeStruct = Entries;
     type SerializeStructVariant = Impossible<MapBody, NotAMap>;
 
-    no_map! {
-        serialize_bool(bool) -> MapBody = "a boolean";
-        serialize_i8(i8) -> MapBody = "a number";
-        serialize_i16(i16) -> MapBody = "a number";
-        serialize_i32(i32) -> MapBody = "a number";
-        serialize_i64(i64) -> MapBody = "a number";
-        serialize_u8(u8) -> MapBody = "a number";
-        serialize_u16(u16) -> MapBody = "a number";
-        serialize_u32(u32) -> MapBody = "a number";
-        serialize_u64(u64) -> MapBody = "a number";
-        serialize_f32(f32) -> MapBody = "a number";
-        serialize_f64(f64) -> MapBody = "a number";
-        serialize_char(char) -> MapBody = "a character";
-        serialize_str(&str) -> MapBody = "a string";
-        serialize_bytes(&[u8]) -> MapBody = "bytes";
-        serialize_none() -> MapBody = "`None`";
-        serialize_unit() -> MapBody = "`()`";
-        serialize_unit_variant(&'static str, u32, &'static str) -> MapBody = "an enum";
-        serialize_seq(Option<usize>) -> Self::SerializeSeq = "a list";
-        serialize_tuple(usize) -> Self::SerializeTuple = "a tuple";
-        serialize_tuple_struct(&'static str, usize) -> Self::SerializeTupleStruct = "a tuple";
-        serialize_tuple_variant(&'static str, u32, &'static str, usize) -> Self::SerializeTupleVariant = "an enum";
-        serialize_struct_variant(&'static str, u32, &'static str, usize) -> Self::SerializeStructVariant = "an enum";
+    convert! {
+        serialize_unit_struct(_: &'static str) => Ok(MapBody::new());
     }
 
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<MapBody, NotAMap> {
-        value.serialize(self)
+    forward! {
+        serialize_some();
+        serialize_newtype_struct(&'static str);
     }
 
-    fn serialize_unit_struct(self, _: &'static str) -> Result<MapBody, NotAMap> {
-        Ok(MapBody::new())
-    }
-
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        value: &T,
-    ) -> Result<MapBody, NotAMap> {
-        value.serialize(self)
-    }
-
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: &T,
-    ) -> Result<MapBody, NotAMap> {
-        Err(NotAMap::Shape("an enum"))
+    reject! {
+        NotAMap::Shape("a boolean") => { serialize_bool(bool) -> Ok; }
+        NotAMap::Shape("a number") => {
+            serialize_i8(i8) -> Ok;
+            serialize_i16(i16) -> Ok;
+            serialize_i32(i32) -> Ok;
+            serialize_i64(i64) -> Ok;
+            serialize_u8(u8) -> Ok;
+            serialize_u16(u16) -> Ok;
+            serialize_u32(u32) -> Ok;
+            serialize_u64(u64) -> Ok;
+            serialize_f32(f32) -> Ok;
+            serialize_f64(f64) -> Ok;
+        }
+        NotAMap::Shape("a character") => { serialize_char(char) -> Ok; }
+        NotAMap::Shape("a string") => { serialize_str(&str) -> Ok; }
+        NotAMap::Shape("bytes") => { serialize_bytes(&[u8]) -> Ok; }
+        NotAMap::Shape("`None`") => { serialize_none() -> Ok; }
+        NotAMap::Shape("`()`") => { serialize_unit() -> Ok; }
+        NotAMap::Shape("a list") => { serialize_seq(Option<usize>) -> SerializeSeq; }
+        NotAMap::Shape("a tuple") => {
+            serialize_tuple(usize) -> SerializeTuple;
+            serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct;
+        }
+        NotAMap::Shape("an enum") => {
+            serialize_unit_variant(&'static str, u32, &'static str) -> Ok;
+            serialize_newtype_variant<T>(&'static str, u32, &'static str, &T) -> Ok;
+            serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant;
+            serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant;
+        }
     }
 
     fn serialize_map(self, _: Option<usize>) -> Result<Entries, NotAMap> {

@@ -25,6 +25,7 @@ mod map;
 mod msgpack;
 mod object;
 mod read_value;
+mod serializer_methods;
 #[cfg(test)]
 mod tests;
 mod text;

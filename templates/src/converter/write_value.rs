@@ -7,6 +7,8 @@ use corriere_core::Value;
 use serde::ser::{self, Impossible, Serialize, SerializeSeq, SerializeTuple, Serializer};
 use thiserror::Error;
 
+use super::serializer_methods::{convert, forward, reject};
+
 /// The reason a value cannot be serialised as a scalar.
 #[derive(Clone, Debug, Error, PartialEq, Eq)]
 pub(super) enum NotAScalar {
@@ -52,112 +54,47 @@ impl Serializer for ValueSerializer {
     type SerializeStruct = Impossible<Value, NotAScalar>;
     type SerializeStructVariant = Impossible<Value, NotAScalar>;
 
-    fn serialize_bool(self, v: bool) -> Result<Value, NotAScalar> {
-        Ok(Value::Boolean(v))
+    convert! {
+        serialize_bool(v: bool) => Ok(Value::Boolean(v));
+        serialize_i8(v: i8) => Ok(Value::Byte(v));
+        serialize_i16(v: i16) => Ok(Value::Short(v));
+        serialize_i32(v: i32) => Ok(Value::Int(v));
+        serialize_i64(v: i64) => Ok(Value::Long(v));
+        serialize_i128(v: i128) => Self::long(v);
+        serialize_u8(v: u8) => Ok(Value::Short(v.into()));
+        serialize_u16(v: u16) => Ok(Value::Int(v.into()));
+        serialize_u32(v: u32) => Ok(Value::Long(v.into()));
+        serialize_u64(v: u64) => Self::long(v);
+        serialize_u128(v: u128) => Self::long(v);
+        serialize_f32(v: f32) => Ok(Value::Float(v));
+        serialize_f64(v: f64) => Ok(Value::Double(v));
+        serialize_str(v: &str) => Ok(Value::String(v.into()));
+        serialize_bytes(v: &[u8]) => Ok(Value::Bytes(bytes::Bytes::copy_from_slice(v)));
+        serialize_none() => Ok(Value::Null);
+        serialize_unit() => Ok(Value::Null);
+        serialize_unit_struct(_: &'static str) => Ok(Value::Null);
+        serialize_unit_variant(_: &'static str, _: u32, name: &'static str) => Ok(Value::String(Arc::from(name)));
     }
 
-    fn serialize_i8(self, v: i8) -> Result<Value, NotAScalar> {
-        Ok(Value::Byte(v))
+    forward! {
+        serialize_some();
+        serialize_newtype_struct(&'static str);
     }
 
-    fn serialize_i16(self, v: i16) -> Result<Value, NotAScalar> {
-        Ok(Value::Short(v))
-    }
-
-    fn serialize_i32(self, v: i32) -> Result<Value, NotAScalar> {
-        Ok(Value::Int(v))
-    }
-
-    fn serialize_i64(self, v: i64) -> Result<Value, NotAScalar> {
-        Ok(Value::Long(v))
-    }
-
-    fn serialize_i128(self, v: i128) -> Result<Value, NotAScalar> {
-        Self::long(v)
-    }
-
-    fn serialize_u8(self, v: u8) -> Result<Value, NotAScalar> {
-        Ok(Value::Short(v.into()))
-    }
-
-    fn serialize_u16(self, v: u16) -> Result<Value, NotAScalar> {
-        Ok(Value::Int(v.into()))
-    }
-
-    fn serialize_u32(self, v: u32) -> Result<Value, NotAScalar> {
-        Ok(Value::Long(v.into()))
-    }
-
-    fn serialize_u64(self, v: u64) -> Result<Value, NotAScalar> {
-        Self::long(v)
-    }
-
-    fn serialize_u128(self, v: u128) -> Result<Value, NotAScalar> {
-        Self::long(v)
-    }
-
-    fn serialize_f32(self, v: f32) -> Result<Value, NotAScalar> {
-        Ok(Value::Float(v))
-    }
-
-    fn serialize_f64(self, v: f64) -> Result<Value, NotAScalar> {
-        Ok(Value::Double(v))
+    reject! {
+        NotAScalar::Shape("a tuple") => { serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct; }
+        NotAScalar::Shape("a map") => { serialize_map(Option<usize>) -> SerializeMap; }
+        NotAScalar::Shape("a struct") => { serialize_struct(&'static str, usize) -> SerializeStruct; }
+        NotAScalar::Shape("an enum with data") => {
+            serialize_newtype_variant<T>(&'static str, u32, &'static str, &T) -> Ok;
+            serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant;
+            serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant;
+        }
     }
 
     fn serialize_char(self, v: char) -> Result<Value, NotAScalar> {
         // A Java `char` cannot hold characters above U+FFFF. They round-trip as strings.
         Ok(u16::try_from(u32::from(v)).map_or_else(|_| Value::String(v.to_string().into()), Value::Char))
-    }
-
-    fn serialize_str(self, v: &str) -> Result<Value, NotAScalar> {
-        Ok(Value::String(v.into()))
-    }
-
-    fn serialize_bytes(self, v: &[u8]) -> Result<Value, NotAScalar> {
-        Ok(Value::Bytes(bytes::Bytes::copy_from_slice(v)))
-    }
-
-    fn serialize_none(self) -> Result<Value, NotAScalar> {
-        Ok(Value::Null)
-    }
-
-    fn serialize_some<T: Serialize + ?Sized>(self, value: &T) -> Result<Value, NotAScalar> {
-        value.serialize(self)
-    }
-
-    fn serialize_unit(self) -> Result<Value, NotAScalar> {
-        Ok(Value::Null)
-    }
-
-    fn serialize_unit_struct(self, _: &'static str) -> Result<Value, NotAScalar> {
-        Ok(Value::Null)
-    }
-
-    fn serialize_unit_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        variant: &'static str,
-    ) -> Result<Value, NotAScalar> {
-        Ok(Value::String(Arc::from(variant)))
-    }
-
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        value: &T,
-    ) -> Result<Value, NotAScalar> {
-        value.serialize(self)
-    }
-
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: &T,
-    ) -> Result<Value, NotAScalar> {
-        Err(NotAScalar::Shape("an enum with data"))
     }
 
     fn serialize_seq(self, len: Option<usize>) -> Result<Octets, NotAScalar> {
@@ -167,42 +104,6 @@ impl Serializer for ValueSerializer {
 
     fn serialize_tuple(self, len: usize) -> Result<Octets, NotAScalar> {
         self.serialize_seq(Some(len))
-    }
-
-    fn serialize_tuple_struct(
-        self,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeTupleStruct, NotAScalar> {
-        Err(NotAScalar::Shape("a tuple"))
-    }
-
-    fn serialize_tuple_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeTupleVariant, NotAScalar> {
-        Err(NotAScalar::Shape("an enum with data"))
-    }
-
-    fn serialize_map(self, _: Option<usize>) -> Result<Self::SerializeMap, NotAScalar> {
-        Err(NotAScalar::Shape("a map"))
-    }
-
-    fn serialize_struct(self, _: &'static str, _: usize) -> Result<Self::SerializeStruct, NotAScalar> {
-        Err(NotAScalar::Shape("a struct"))
-    }
-
-    fn serialize_struct_variant(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: usize,
-    ) -> Result<Self::SerializeStructVariant, NotAScalar> {
-        Err(NotAScalar::Shape("an enum with data"))
     }
 }
 
@@ -247,16 +148,6 @@ impl SerializeTuple for Octets {
 /// A serializer that accepts only `u8`.
 struct OctetSerializer;
 
-const LIST: NotAScalar = NotAScalar::Shape("a list of something other than u8");
-
-macro_rules! reject {
-    ($($method:ident($($type:ty),*) -> $ok:ty;)*) => {$(
-        fn $method(self, $(_: $type),*) -> Result<$ok, NotAScalar> {
-            Err(LIST)
-        }
-    )*};
-}
-
 impl Serializer for OctetSerializer {
     type Ok = u8;
     type Error = NotAScalar;
@@ -268,56 +159,42 @@ impl Serializer for OctetSerializer {
     type SerializeStruct = Impossible<u8, NotAScalar>;
     type SerializeStructVariant = Impossible<u8, NotAScalar>;
 
-    fn serialize_u8(self, v: u8) -> Result<u8, NotAScalar> {
-        Ok(v)
+    convert! {
+        serialize_u8(v: u8) => Ok(v);
+    }
+
+    forward! {
+        serialize_newtype_struct(&'static str);
     }
 
     reject! {
-        serialize_bool(bool) -> u8;
-        serialize_i8(i8) -> u8;
-        serialize_i16(i16) -> u8;
-        serialize_i32(i32) -> u8;
-        serialize_i64(i64) -> u8;
-        serialize_u16(u16) -> u8;
-        serialize_u32(u32) -> u8;
-        serialize_u64(u64) -> u8;
-        serialize_f32(f32) -> u8;
-        serialize_f64(f64) -> u8;
-        serialize_char(char) -> u8;
-        serialize_str(&str) -> u8;
-        serialize_bytes(&[u8]) -> u8;
-        serialize_none() -> u8;
-        serialize_unit() -> u8;
-        serialize_unit_struct(&'static str) -> u8;
-        serialize_unit_variant(&'static str, u32, &'static str) -> u8;
-        serialize_seq(Option<usize>) -> Self::SerializeSeq;
-        serialize_tuple(usize) -> Self::SerializeTuple;
-        serialize_tuple_struct(&'static str, usize) -> Self::SerializeTupleStruct;
-        serialize_tuple_variant(&'static str, u32, &'static str, usize) -> Self::SerializeTupleVariant;
-        serialize_map(Option<usize>) -> Self::SerializeMap;
-        serialize_struct(&'static str, usize) -> Self::SerializeStruct;
-        serialize_struct_variant(&'static str, u32, &'static str, usize) -> Self::SerializeStructVariant;
-    }
-
-    fn serialize_some<T: Serialize + ?Sized>(self, _: &T) -> Result<u8, NotAScalar> {
-        Err(LIST)
-    }
-
-    fn serialize_newtype_struct<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        value: &T,
-    ) -> Result<u8, NotAScalar> {
-        value.serialize(self)
-    }
-
-    fn serialize_newtype_variant<T: Serialize + ?Sized>(
-        self,
-        _: &'static str,
-        _: u32,
-        _: &'static str,
-        _: &T,
-    ) -> Result<u8, NotAScalar> {
-        Err(LIST)
+        NotAScalar::Shape("a list of something other than u8") => {
+            serialize_bool(bool) -> Ok;
+            serialize_i8(i8) -> Ok;
+            serialize_i16(i16) -> Ok;
+            serialize_i32(i32) -> Ok;
+            serialize_i64(i64) -> Ok;
+            serialize_u16(u16) -> Ok;
+            serialize_u32(u32) -> Ok;
+            serialize_u64(u64) -> Ok;
+            serialize_f32(f32) -> Ok;
+            serialize_f64(f64) -> Ok;
+            serialize_char(char) -> Ok;
+            serialize_str(&str) -> Ok;
+            serialize_bytes(&[u8]) -> Ok;
+            serialize_none() -> Ok;
+            serialize_some<T>(&T) -> Ok;
+            serialize_unit() -> Ok;
+            serialize_unit_struct(&'static str) -> Ok;
+            serialize_unit_variant(&'static str, u32, &'static str) -> Ok;
+            serialize_newtype_variant<T>(&'static str, u32, &'static str, &T) -> Ok;
+            serialize_seq(Option<usize>) -> SerializeSeq;
+            serialize_tuple(usize) -> SerializeTuple;
+            serialize_tuple_struct(&'static str, usize) -> SerializeTupleStruct;
+            serialize_tuple_variant(&'static str, u32, &'static str, usize) -> SerializeTupleVariant;
+            serialize_map(Option<usize>) -> SerializeMap;
+            serialize_struct(&'static str, usize) -> SerializeStruct;
+            serialize_struct_variant(&'static str, u32, &'static str, usize) -> SerializeStructVariant;
+        }
     }
 }
