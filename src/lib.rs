@@ -1,74 +1,71 @@
-//! Corriere: a declarative framework for message-driven services, with an embedded broker.
+//! A declarative framework for message-driven services, with its own broker: Spring JMS and ActiveMQ in one crate.
 //!
-//! Annotate functions to turn them into listeners, send messages with a `JmsTemplate`, and configure both in
-//! a TOML file. Most programs only need `use corriere::prelude::*;`.
+//! ```no_run
+//! use corriere::prelude::*;
 //!
-//! Start with the attributes [`jms_listener`], [`bean`], [`main`] and [`test`](macro@test). [`Application`]
-//! manages startup and shutdown. [`core`] is the low-level API, modelled on Jakarta Messaging: messages,
-//! destinations, connections, sessions, producers and consumers.
+//! #[derive(Serialize, Deserialize)]
+//! struct Order {
+//!     id: u64,
+//! }
 //!
-//! The test kit requires the `testing` feature. Enable it under `[dev-dependencies]`.
+//! // A listener's argument is the payload, as JSON by default. Its return value is sent to `send_to`.
+//! #[jms_listener(queue = "orders", send_to = "emails", concurrency = "1-8")]
+//! async fn on_order(order: Order) -> Result<String, ListenerError> {
+//!     // `Ok` acknowledges the message. After an error or a panic it is redelivered, and then dead-lettered.
+//!     Ok(format!("Order {} is confirmed", order.id))
+//! }
+//!
+//! #[corriere::main]
+//! async fn main() -> Result<(), Error> {
+//!     // Reads `config.toml` if there is one, and starts the broker, the beans and every listener.
+//!     let app = Application::start().await?;
+//!     app.template()?.convert_and_send_to("orders", &Order { id: 7 }).await?;
+//!     app.run_until_shutdown().await
+//! }
+//! ```
+//!
+//! This program runs its own broker, in memory. In `config.toml`, `broker.data_directory = "data"` makes messages
+//! survive a crash, and `connection_factories.default.url = "tcp://localhost:61616"` selects a remote broker instead.
+//!
+//! | To | See |
+//! | --- | --- |
+//! | Handle messages | [`jms_listener`], [`listener`], [`middleware`] |
+//! | Send, receive or request a reply | [`templates::JmsTemplate`] |
+//! | Give listeners a database pool or another service | [`bean`], [`Bean`] |
+//! | Configure, start and stop | [`Application`], [`config`], [`listener_container`] |
+//! | Test a listener | [`test`](macro@test), `testing` (feature `testing`) |
+//! | Send in a database transaction | `sql` (feature `postgres`, `mysql` or `sqlite`) |
+//! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
+//! | Use connections, sessions and consumers, as in JMS | [`core`] |
 
-pub use corriere_container::application::{
-    Application, ApplicationBuilder, Error, PlannedListener, ValidationReport,
-};
-#[cfg(feature = "asyncapi")]
-pub use corriere_container::asyncapi;
-pub use corriere_container::beans::{Bean, BeanBuildError, BeanError, Beans};
-#[cfg(feature = "testing")]
-pub use corriere_container::testing;
-pub use corriere_container::{
-    application, beans, config, listener, listener_container, middleware, observability,
-};
-pub use corriere_core as core;
-pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};
-pub use corriere_templates as templates;
+// These files list the supported API, item by item. Whatever else the other crates make public is internal. A type
+// in the signature of a listed item must be listed too, unless that member is `#[doc(hidden)]`.
 
-/// The embedded broker.
-#[cfg(feature = "embedded")]
-pub use corriere_broker as broker;
-
-/// The admin API and web console of the embedded broker.
 #[cfg(feature = "admin")]
-pub use corriere_admin as admin;
-
-/// Networking support shared by all wire protocols: connection limits, TLS and user accounts.
-#[cfg(feature = "openwire")]
-pub use corriere_net as net;
-
-/// OpenWire, the wire protocol of ActiveMQ.
-#[cfg(feature = "openwire")]
-pub use corriere_openwire as openwire;
-
-/// The transactional outbox and inbox, the SQL message store, and a re-export of `sqlx`.
+pub mod admin;
+pub mod application;
+#[cfg(feature = "asyncapi")]
+pub mod asyncapi;
+pub mod beans;
+#[cfg(feature = "embedded")]
+pub mod broker;
+pub mod config;
+pub mod core;
+pub mod listener;
+pub mod listener_container;
+#[cfg(doctest)]
+mod macro_examples;
+pub mod middleware;
+pub mod observability;
+pub mod prelude;
 #[cfg(feature = "sql")]
-pub use corriere_sql as sql;
+pub mod sql;
+pub mod templates;
+#[cfg(feature = "testing")]
+pub mod testing;
 
-/// Commonly used types, traits and macros.
-///
-/// `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your
-/// dependencies.
-pub mod prelude {
-    pub use corriere_container::application::{Application, Error};
-    pub use corriere_container::beans::Bean;
-    #[cfg(feature = "validation")]
-    pub use corriere_container::listener::Valid;
-    pub use corriere_container::listener::{
-        Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
-        Reply, secs,
-    };
-    #[cfg(feature = "testing")]
-    pub use corriere_container::testing::TestApp;
-    pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
-    pub use corriere_macros::{jms_listener, jms_listeners};
-    #[cfg(feature = "sql")]
-    pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
-    pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
-    pub use serde::{Deserialize, Serialize};
-}
-
-/// Support for macro-generated code. Not public API.
 #[doc(hidden)]
-pub mod __private {
-    pub use corriere_container::__private::*;
-}
+pub use corriere_container::__private;
+pub use corriere_container::application::{Application, ApplicationBuilder, Error};
+pub use corriere_container::beans::Bean;
+pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};

@@ -40,6 +40,7 @@ impl Broker {
     /// # Errors
     /// Fails if another broker in this process has the same name, two destination policies have the same
     /// pattern, a setting is invalid, there is no tokio runtime, or the store cannot be opened.
+    #[doc(hidden)]
     pub fn start(
         name: &str,
         config: BrokerConfig,
@@ -389,7 +390,7 @@ fn check_policies(broker: &str, config: &BrokerConfig) -> Result<(), StartError>
     Ok(())
 }
 
-/// Error returned by [`Broker::start`].
+/// The reason that a broker could not start.
 #[derive(Clone, Debug, thiserror::Error, PartialEq, Eq)]
 #[non_exhaustive]
 pub enum StartError {

@@ -36,7 +36,7 @@ impl Middleware for ReportOutcome {
         report.headers_mut().correlation_id.clone_from(&invocation.message().headers().correlation_id);
         let template = invocation.bean::<JmsTemplate>();
         // Dead-lettering rolls back the listener's transaction, so the report must not be part of it.
-        let sent = async { anyhow::Ok(template?.detached().send_to("outcomes", &report).await?) };
+        let sent = async { anyhow::Ok(template?.detached().to("outcomes").send(&report).await?) };
         sent.await.map_or_else(|error| Outcome::Failed(error.into()), |_| outcome)
     }
 }

@@ -6,10 +6,9 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use corriere::broker::DestinationStats;
-use corriere::broker::store::{LifetimeStats, StoreError};
+use corriere::broker::{DestinationStats, LifetimeStats, StoreError};
 use corriere::config::UnknownDestination;
-use corriere::core::provider::ProviderError;
+use corriere::core::ProviderError;
 use corriere::prelude::*;
 use corriere_examples::OutboxError;
 use indicatif::{ProgressBar, ProgressFinish, ProgressState, ProgressStyle};

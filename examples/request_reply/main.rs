@@ -24,7 +24,7 @@ async fn quote(request: QuoteRequest) -> Option<Quote> {
 }
 
 async fn print_quote(template: &JmsTemplate, quantity: u32) {
-    match template.convert_send_and_receive_to(QUOTES, &QuoteRequest { quantity }).await {
+    match template.to(QUOTES).convert_send_and_receive(&QuoteRequest { quantity }).await {
         Ok(reply) => println!("{quantity} items cost {} cents", reply.total_cents),
         Err(error) => println!("{quantity} items have no price: {error}"),
     }

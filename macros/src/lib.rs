@@ -3,6 +3,9 @@
 //! Generated code uses only paths under `::corriere::__private`, so users need no dependency other than
 //! `corriere`. Listeners and beans are registered through the `inventory` crate, which works even under
 //! `#![forbid(unsafe_code)]`.
+//!
+//! The examples need `corriere`, which depends on this crate. They are therefore in `src/examples`, and run as
+//! doctests of `corriere`.
 
 mod argument;
 mod bean;
@@ -14,15 +17,7 @@ use proc_macro::TokenStream;
 
 /// Registers a function as a listener that is called for each message on a queue or topic.
 ///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// use corriere::prelude::*;
-///
-/// #[jms_listener(queue = "orders", ack = "transacted", concurrency = "2-8", send_to = "emails")]
-/// async fn on_order(order: Order, mailer: Bean<Mailer>) -> Result<Email, ListenerError> {
-///     /* … */
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/jms_listener.md"))]
 ///
 /// | Key | Description |
 /// | --- | --- |
@@ -67,12 +62,7 @@ use proc_macro::TokenStream;
 /// name. Repeat the attribute to register several listeners. Each then needs an `id` and gets an upper-case
 /// constant, and `DEFS` lists them all:
 ///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// #[jms_listener(id = "local_orders", queue = "orders")]
-/// #[jms_listener(id = "export_orders", queue = "orders.export")]
-/// async fn on_order(order: Order) {} // on_order::LOCAL_ORDERS, on_order::EXPORT_ORDERS, on_order::DEFS
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/repeated_listener.md"))]
 ///
 /// The generated code compiles without warnings and works with `#![forbid(unsafe_code)]`. With stricter lint
 /// settings, note the following:
@@ -92,14 +82,7 @@ pub fn jms_listener(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// several such beans, select one with `#[bean("name")] &self`. The macro generates a `ListenerDef` constant
 /// named after each listener method.
 ///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// #[jms_listeners]
-/// impl Warehouse {
-///     #[jms_listener(queue = "orders")]
-///     async fn on_order(&self, order: Order) {} // Warehouse::ON_ORDER
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/jms_listeners.md"))]
 #[proc_macro_attribute]
 pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::methods::expand(&arguments.into(), &item.into()).into()
@@ -110,49 +93,7 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.
 /// The constructor may be async and may return a `Result`. An error aborts startup.
 ///
-/// A bean with a configuration and a fallible constructor:
-///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// use corriere::prelude::*;
-///
-/// #[derive(Deserialize)]
-/// #[serde(deny_unknown_fields)]
-/// struct MailerConfig { url: String }
-///
-/// struct Mailer { url: Url }
-///
-/// #[corriere::bean(type = "smtp_mailer")] // [beans.mailer] type = "smtp_mailer", url = "smtp://localhost"
-/// impl Mailer {
-///     fn new(config: MailerConfig) -> Result<Self, ParseError> {
-///         Ok(Self { url: config.url.parse()? })
-///     }
-/// }
-/// ```
-///
-/// A bean with an async constructor, a dependency and a close method:
-///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// #[corriere::bean(type = "outbox", close = "close")] // [beans.outbox] type = "outbox", table = "mails"
-/// async fn open_outbox(config: OutboxConfig, mailer: Bean<Mailer>) -> Result<Outbox, OutboxError> {
-///     Outbox::open(&config.table, mailer).await
-/// }
-///
-/// impl Outbox {
-///     async fn close(&self) -> Result<(), OutboxError> { /* … */ }
-/// }
-/// ```
-///
-/// Look up beans in a running application by name or by type. Request `Bean<T>` for a shared handle, or `T`
-/// for a clone:
-///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// let orders: JmsTemplate = app.bean("order_template")?; // a clone
-/// let mailer: Bean<Mailer> = app.bean("mailer")?;        // `Mailer` is not `Clone`
-/// let outbox: Bean<Outbox> = app.bean_by_type()?;        // the only bean of its type
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/bean.md"))]
 ///
 /// | Key | Description |
 /// | --- | --- |
@@ -189,13 +130,7 @@ pub fn bean(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// `OTEL_EXPORTER_OTLP_ENDPOINT` also exports traces. To use your own `tracing` subscriber instead, install it
 /// before the first `.await` in `main`.
 ///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// #[corriere::main]
-/// async fn main() -> Result<(), Error> {
-///     Application::start().await?.run_until_shutdown().await
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/main.md"))]
 #[proc_macro_attribute]
 pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
     main_attribute::expand(arguments.into(), &item.into()).into()
@@ -204,16 +139,7 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// Turns an async function that takes a `TestApp` into a test with its own broker and manual clock.
 /// Requires the `testing` feature.
 ///
-/// ```ignore
-/// # // Not compiled: this crate cannot depend on the `corriere` facade.
-/// #[corriere::test]
-/// async fn order_is_confirmed(app: TestApp) {
-///     let app = app.listeners([on_order::DEF]).bean(FakeStock::default()).start().await;
-///     app.send("orders", &Order { id: 7 }).await;
-///     app.settled(on_order::DEF).await.acked().times(1);
-///     assert_eq!(app.take_one::<Email>("emails").await.subject, "Order 7");
-/// }
-/// ```
+#[cfg_attr(not(doctest), doc = include_str!("examples/test.md"))]
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     test_attribute::expand(arguments.into(), &item.into()).into()

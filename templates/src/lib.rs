@@ -18,8 +18,8 @@ pub use converter::{
 };
 pub use template::{
     Carries, DestinationRef, DestinationResolver, DynamicDestinationResolver, JmsTemplate,
-    JmsTemplateBuilder, Queue, ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder, SendCompletion,
-    TemplateError, Topic,
+    JmsTemplateBuilder, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage, SendBuilder,
+    SendCompletion, TemplateError, Topic,
 };
 
 // Re-exported so that `MessageConverter` implementations use a matching version.

@@ -38,7 +38,7 @@ struct Invoice {
 
 #[jms_listener(queue = "rust.orders", ack = "transacted")]
 async fn add_shipping(order: Order, template: Bean<JmsTemplate>) -> Invoice {
-    let invoice = template.convert_send_and_receive_to(SPRING_ORDERS, &order).await.unwrap();
+    let invoice = template.to(SPRING_ORDERS).convert_send_and_receive(&order).await.unwrap();
     Invoice { total_cents: invoice.total_cents + 99 }
 }
 

@@ -2,8 +2,8 @@
 
 use std::time::Duration;
 
-use corriere::core::message::{Body, MapBody, StreamBody, Value};
-use corriere::core::{DeliveryMode, Destination, Message};
+use corriere::core::message::{MapBody, StreamBody};
+use corriere::core::{Body, DeliveryMode, Destination, Message, Value};
 
 use crate::java::run;
 use crate::test_broker::TestBroker;
@@ -209,7 +209,7 @@ async fn spring_jms_template_can_send_and_receive_messages() {
     assert_eq!((map.get("id"), map.get("info")), (Some(&Value::from("7")), Some(&Value::from("信息"))));
 
     let Body::Map(body) = message.body().clone() else { panic!("{message:?}") };
-    broker.template().send_to("HelloWorldQueue", &Message::map(body)).await.unwrap();
+    broker.template().to("HelloWorldQueue").send(&Message::map(body)).await.unwrap();
     let received = run("TemplateApp", &[broker.url(), "receive", "HelloWorldQueue"]).await.expect_success();
     assert_eq!(received, "received 7 \\u4fe1\\u606f\n");
     broker.stop().await;

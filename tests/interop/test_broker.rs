@@ -44,7 +44,7 @@ impl TestBroker {
 
     /// Receives the next message from `queue`. Panics on timeout.
     pub(crate) async fn receive(&self, queue: &str) -> Message {
-        self.template().receive_from(queue).await.unwrap().unwrap()
+        self.template().from(queue).receive().await.unwrap().unwrap()
     }
 
     pub(crate) fn stats(&self, queue: &str) -> DestinationStats {

@@ -55,9 +55,10 @@ fn layer_violations(package: &Package) -> Vec<String> {
         CONTAINER => {
             (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE])
         }
-        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN, SQL]),
+        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
-        "corriere-examples" | "web_shop" | "corriere-benches" => (&[FACADE], &[]),
+        "corriere-examples" | "web_shop" => (&[FACADE], &[]),
+        "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {
             (&[CORE, MACROS, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])
         }

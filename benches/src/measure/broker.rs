@@ -4,10 +4,11 @@ use std::path::Path;
 use std::sync::Arc;
 
 use anyhow::Result;
-use corriere::broker::fs::Disk;
-use corriere::broker::journal::{JournalOptions, JournalStore};
-use corriere::broker::{Broker, BrokerConfig};
+use corriere::broker::Broker;
 use corriere::core::{Clock, Connection, ConnectionFactory, Destination};
+use corriere_broker::BrokerConfig;
+use corriere_broker::fs::Disk;
+use corriere_broker::journal::{JournalOptions, JournalStore};
 
 pub(super) const NAME: &str = "bench";
 

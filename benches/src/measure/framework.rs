@@ -95,7 +95,7 @@ impl Producer for Caller {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
         let TemplateProducer { template, destinations, order, .. } = &mut self.producer;
         order.set_stamp(stamp);
-        let reply: Order = template.convert_send_and_receive_to(destinations[0].clone(), &*order).await?;
+        let reply: Order = template.to(destinations[0].clone()).convert_send_and_receive(&*order).await?;
         self.meter.record_order(&reply);
         Ok(())
     }

@@ -100,10 +100,10 @@ pub(super) async fn burst(directory: &Path) -> Result<Value> {
     let (server, idle) = start_idle(ServerKind::Corriere, directory).await?;
     let (template, message) = (template(&server)?, Message::bytes(vec![1; 1536 * 1024]));
     for _ in 0..MESSAGES {
-        template.send_to("burst", &message).await?;
+        template.to("burst").send(&message).await?;
     }
     for _ in 0..MESSAGES {
-        template.receive_from("burst").await?.context("a message is missing")?;
+        template.from("burst").receive().await?.context("a message is missing")?;
     }
     let retained = resident_mib_after(SETTLE_TIME, &server).await? - idle;
     Ok(json!({ "retained_mib": retained, "peak_mib": memory_mib(server.process.0.id(), "VmHWM")? }))
@@ -138,7 +138,7 @@ pub(super) async fn crash(directory: &Path) -> Result<Value> {
     drop((server, client));
     let start = Instant::now();
     let server = Server::start(ServerKind::Corriere, directory)?;
-    template(&server)?.receive_from("backlog").await?.context("the backlog was not recovered")?;
+    template(&server)?.from("backlog").receive().await?.context("the backlog was not recovered")?;
     Ok(json!({ "restart_ms": start.elapsed().as_secs_f64() * 1e3 }))
 }
 

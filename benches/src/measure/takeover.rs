@@ -40,7 +40,7 @@ pub(super) async fn measure(kind: ServerKind, directory: &Path) -> Result<Value>
             .await;
         let killed_at = Instant::now();
         drop(std::mem::replace(&mut master, standby));
-        template.receive_from("backlog").await?.context("the backlog was not recovered")?;
+        template.from("backlog").receive().await?.context("the backlog was not recovered")?;
         outage += killed_at.elapsed();
     }
     Ok(json!({ "takeover_ms": outage.as_secs_f64() * 1e3 / KILLS as f64 }))

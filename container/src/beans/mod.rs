@@ -47,6 +47,23 @@ pub use crate::config::BeanSettings;
 /// A `Bean<T>` argument of a listener or bean constructor is resolved by type at startup. If several beans
 /// have that type, the bean with the same name as the argument is used. Put `#[bean("name")]` on the argument
 /// to select a bean explicitly. Message converters are also available as `Bean<dyn MessageConverter>`.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// # #[corriere::main] async fn main() -> Result<(), Error> {
+/// struct Prices {
+///     per_item: u64,
+/// }
+///
+/// let quote = ListenerDef::new("quote", async |items: u64, prices: Bean<Prices>| items * prices.per_item);
+/// let builder = Application::builder().bean(Prices { per_item: 5 });
+/// let app = builder.add_listener(quote.queue("quotes")).start().await?;
+///
+/// let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+/// assert_eq!(total, 15);
+/// # Ok(()) }
+/// ```
 pub struct Bean<T: ?Sized>(Arc<T>);
 
 impl<T> Bean<T> {

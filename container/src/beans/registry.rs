@@ -131,6 +131,7 @@ impl Beans {
     ///
     /// # Errors
     /// See [`Beans::named`] for requests by name, and [`Beans::for_argument`] otherwise.
+    #[doc(hidden)]
     pub fn check(&self, argument: &BeanArgument) -> Result<(), BeanError> {
         for request in argument.requests {
             let type_name = (request.type_name)();

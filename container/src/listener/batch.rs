@@ -18,6 +18,16 @@ use super::{FromDelivery, Invocation, ListenerError};
 /// failure of a single-message batch counts towards the redelivery limit.
 ///
 /// The handler should process a batch atomically, because every message of a failed batch is redelivered.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// # #[corriere::main] async fn main() -> Result<(), Error> {
+/// let import = ListenerDef::new("import", async |rows: Batch<String>| println!("{} rows", rows.len()));
+/// let app = Application::builder().add_listener(import.queue("rows").set("batch.size", "50")).start().await?;
+/// app.template()?.to("rows").convert_and_send_batch(&["a", "b", "c"]).await?;
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Batch<T> {
     payloads: Vec<T>,

@@ -29,6 +29,7 @@ pub struct ListenerDef {
     /// table overrides them.
     pub settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
     /// The handler's arguments, used to validate bean dependencies at startup.
+    #[doc(hidden)]
     pub beans: &'static [BeanArgument],
     /// Whether the handler can return a reply.
     pub replies: bool,
@@ -38,8 +39,10 @@ pub struct ListenerDef {
     pub batch: bool,
     /// A function that returns the listener's payload and reply types. It returns no types if the handler is
     /// a closure.
+    #[doc(hidden)]
     pub payload_types: fn() -> PayloadTypes,
     /// The code that handles each message.
+    #[doc(hidden)]
     pub handler: Handler,
 }
 
@@ -53,7 +56,7 @@ impl ListenerDef {
     /// The `id` is interned and never freed, so avoid generating an unbounded number of distinct ids.
     ///
     /// ```
-    /// use corriere_container::listener::ListenerDef;
+    /// use corriere::listener::ListenerDef;
     ///
     /// let listener = ListenerDef::new("audit", async |line: String| println!("{line}"))
     ///     .queue("audit")

@@ -234,7 +234,7 @@ impl fmt::Debug for ListenerError {
 /// [`Disposition`].
 ///
 /// ```
-/// use corriere_container::listener::{ListenerError, OrListenerError, secs};
+/// use corriere::listener::{ListenerError, OrListenerError, secs};
 ///
 /// fn total(text: &str) -> Result<u64, ListenerError> {
 ///     text.parse::<u64>().or_dead_letter()

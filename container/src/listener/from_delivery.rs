@@ -26,7 +26,7 @@ use crate::beans::{Bean, BeanRequest};
 /// on every redelivery.
 ///
 /// ```
-/// use corriere_container::listener::{FromDelivery, Invocation, ListenerError, OrListenerError};
+/// use corriere::listener::{FromDelivery, Invocation, ListenerError, OrListenerError};
 ///
 /// struct Tenant(String);
 ///

@@ -50,6 +50,7 @@ pub fn reject_type_id(invocation: &mut Invocation) -> BoxFuture<'_, Outcome> {
 )]
 pub trait IntoHandler<Signature> {
     /// The beans that each argument requires.
+    #[doc(hidden)]
     const ARGUMENTS: &'static [BeanArgument];
 
     /// Whether the handler has a [`Batch`](super::Batch) argument.
@@ -59,6 +60,7 @@ pub trait IntoHandler<Signature> {
     fn replies() -> bool;
 
     /// Converts the closure or function into a type-erased `Handler`.
+    #[doc(hidden)]
     fn into_handler(self) -> Handler;
 }
 

@@ -19,7 +19,7 @@ use super::{ListenerError, returned};
 /// its message id is used instead.
 ///
 /// ```
-/// use corriere_container::listener::{Reply, secs};
+/// use corriere::listener::{Reply, secs};
 ///
 /// let reply = Reply::new("packed").to("shipping.express").priority(8).time_to_live(secs(60));
 /// ```

@@ -37,6 +37,7 @@ impl ListenerContainer {
     /// - [`ContainerError::Bean`] if a bean that the listener requires cannot be resolved.
     /// - [`ContainerError::Conflict`] if the listener combines incompatible features.
     /// - [`ContainerError::NoRuntime`] if called outside a Tokio runtime.
+    #[doc(hidden)]
     pub fn start(listener: ListenerDef, mut settings: ContainerSettings) -> Result<Self, ContainerError> {
         let id = || listener.id.to_owned();
         check_bounds(&listener, &settings, settings.concurrency)?;

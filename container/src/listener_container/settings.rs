@@ -62,6 +62,7 @@ pub struct ContainerSettings {
     /// The clock that measures `idle_timeout`, and how long middleware pauses the listener.
     pub clock: Clock,
     /// The observer of delivery outcomes and slow-consumer events.
+    #[doc(hidden)]
     pub observer: Option<Arc<dyn DeliveryObserver>>,
 }
 

@@ -16,8 +16,8 @@ use crate::listener::{Invocation, ListenerDef, Outcome};
 /// message. Use [`Invocation::on_success`] for work that must wait for the reply or the commit.
 ///
 /// ```
-/// use corriere_container::listener::{Invocation, ListenerError, Outcome};
-/// use corriere_container::middleware::{Middleware, Next, async_trait};
+/// use corriere::listener::{Invocation, ListenerError, Outcome};
+/// use corriere::middleware::{Middleware, Next, async_trait};
 ///
 /// struct RequireTenant;
 ///

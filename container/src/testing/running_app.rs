@@ -68,7 +68,7 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the send fails.
     pub async fn send_message(&self, destination: &str, message: &Message) {
-        with_timeout(&format!("the send to `{destination}`"), self.template.send_to(destination, message))
+        with_timeout(&format!("the send to `{destination}`"), self.template.to(destination).send(message))
             .await
             .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
     }
@@ -111,7 +111,7 @@ impl RunningTestApp {
         // A receive timeout would use the manual clock and never expire.
         let template = self.template.with_receive_timeout(ReceiveTimeout::Indefinite);
         let received =
-            with_timeout(&format!("a message from `{destination}`"), template.receive_from(destination))
+            with_timeout(&format!("a message from `{destination}`"), template.from(destination).receive())
                 .await;
         received
             .unwrap_or_else(|error| panic!("receiving from `{destination}`: {error}"))
@@ -139,7 +139,7 @@ impl RunningTestApp {
         let template = self.template.with_receive_timeout(ReceiveTimeout::NoWait);
         let mut messages = Vec::new();
         loop {
-            let received = template.receive_from(format!("queue://{name}")).await;
+            let received = template.from(format!("queue://{name}")).receive().await;
             match received.unwrap_or_else(|error| panic!("receiving from `{name}`: {error}")) {
                 Some(message) => messages.push(message),
                 None => return messages,
@@ -197,6 +197,7 @@ impl RunningTestApp {
     }
 
     /// Returns the broker's simulated file system, for injecting faults or corruption.
+    #[doc(hidden)]
     #[must_use]
     pub fn files(&self) -> &SimFileSystem {
         &self.instance.files

@@ -22,6 +22,15 @@ use crate::time::Clock;
 ///
 /// Cloning is cheap, and all clones share one connection. The connection closes once all clones, sessions,
 /// producers and consumers have been dropped. When it closes, the broker requeues any unsettled messages.
+///
+/// ```
+/// # use corriere_core::{AcknowledgeMode, ConnectionFactory, Error, Session};
+/// async fn open(factory: &ConnectionFactory) -> Result<Session, Error> {
+///     let connection = factory.create_connection().await?;
+///     connection.start()?;
+///     connection.create_session(AcknowledgeMode::Auto).await
+/// }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Connection {
     inner: Arc<ConnectionInner>,

@@ -21,6 +21,17 @@ use crate::id::SubscriptionId;
 /// Receives messages from a destination (JMS `MessageConsumer`).
 ///
 /// Dropping a consumer closes it. Its prefetched messages are requeued with their delivery count unchanged.
+///
+/// ```
+/// # use corriere_core::{Destination, Error, Session};
+/// async fn print_all(session: &Session, queue: &Destination) -> Result<(), Error> {
+///     let consumer = session.create_consumer(queue).await?;
+///     while let Some(delivery) = consumer.receive().await? {
+///         println!("{:?}", delivery.message().body());
+///     }
+///     Ok(())
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Consumer {
     session: Session,

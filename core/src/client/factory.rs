@@ -261,6 +261,7 @@ impl ConnectionFactory {
     ///
     /// # Errors
     /// See [`provider_for`].
+    #[doc(hidden)]
     pub fn provider(&self) -> Result<Arc<dyn Provider>, ProviderError> {
         match &self.url.failover {
             Some(url) => Ok(Arc::new(FailoverProvider(url.clone()))),
@@ -269,6 +270,7 @@ impl ConnectionFactory {
     }
 
     /// Returns the factory's options for [`Provider::connect`], with a new connection id.
+    #[doc(hidden)]
     #[must_use]
     pub fn connect_options(&self) -> ConnectOptions {
         ConnectOptions {

@@ -15,6 +15,14 @@ use crate::schedule::long;
 use crate::time::Timestamp;
 
 /// Sends messages (JMS `MessageProducer`). Dropping a producer closes it without affecting earlier sends.
+///
+/// ```
+/// # use corriere_core::{Destination, Error, Message, MessageId, Session};
+/// async fn greet(session: &Session, queue: &Destination) -> Result<MessageId, Error> {
+///     let producer = session.create_producer(Some(queue)).await?;
+///     producer.send(&Message::text("hello")).await
+/// }
+/// ```
 #[derive(Debug)]
 pub struct Producer {
     session: Session,

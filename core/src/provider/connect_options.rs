@@ -74,6 +74,7 @@ pub struct RemotePeer {
     /// The user whose credentials the acceptor has verified, or `None` for an anonymous client.
     pub verified_user: Option<Arc<str>>,
     /// The account to which the broker charges what the client creates. If `None`, no quota applies.
+    #[doc(hidden)]
     pub account: Option<Account>,
 }
 

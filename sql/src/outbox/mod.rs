@@ -54,6 +54,7 @@ impl Outbox {
     /// # Errors
     /// Fails if the database is unreachable, a privilege is missing, or the schema was created by a newer
     /// version of Corriere.
+    #[doc(hidden)]
     pub async fn start(
         source: DataSource,
         factory: ConnectionFactory,

@@ -23,6 +23,7 @@ use serde::de::DeserializeOwned;
 pub use self::destination::{DestinationRef, DestinationResolver, DynamicDestinationResolver};
 pub use self::error::TemplateError;
 pub use self::pipelining::SendCompletion;
+pub use self::receive::ReceiveBuilder;
 use self::replies::ReplyRouter;
 pub use self::scheduled::ScheduledMessage;
 pub use self::send::SendBuilder;
@@ -36,6 +37,23 @@ use crate::converter::MessageConverter;
 ///
 /// Clones are cheap and share one connection and a session pool. The connection is opened on first use and
 /// reopened if it is lost. Each concurrent call uses its own session.
+///
+/// The template has one method for each of Spring's operations. For anything else, such as a priority or a
+/// selector, start a builder with [`to`](Self::to) or [`from`](Self::from).
+///
+/// ```
+/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+/// # let app = corriere::Application::builder().start().await?;
+/// # let template = app.template()?;
+/// template.convert_and_send_to("orders", "tea").await?;
+/// template.to("orders").property("region", "eu").convert_and_send("coffee").await?;
+///
+/// let european = template.from("orders").selector("region = 'eu'").receive_and_convert::<String>().await?;
+/// assert_eq!(european.as_deref(), Some("coffee"));
+/// let next: Option<String> = template.receive_and_convert_from("orders").await?;
+/// assert_eq!(next.as_deref(), Some("tea"));
+/// # Ok(()) }
+/// ```
 ///
 /// # Transactions
 ///
@@ -152,7 +170,7 @@ impl JmsTemplate {
         &self.settings.converter
     }
 
-    /// Starts building a send to `destination`: `template.to("orders").priority(7).convert_and_send(&order)`.
+    /// Returns a builder for sending a message to `destination`. [`SendBuilder`] has an example.
     pub fn to<D: Into<DestinationRef>>(&self, destination: D) -> SendBuilder<'_, D> {
         SendBuilder::new(self, Some(destination.into()))
     }
@@ -162,11 +180,33 @@ impl JmsTemplate {
         SendBuilder::new(self, None)
     }
 
+    /// Returns a builder for receiving from `destination` or browsing it. [`ReceiveBuilder`] has an example.
+    pub fn from<D: Into<DestinationRef>>(&self, destination: D) -> ReceiveBuilder<'_, D> {
+        ReceiveBuilder::new(self, Some(destination.into()))
+    }
+
+    /// Returns a builder for receiving from the default destination or browsing it.
+    pub fn receive_builder(&self) -> ReceiveBuilder<'_> {
+        ReceiveBuilder::new(self, None)
+    }
+
     /// Sends a copy of `message` to the default destination and returns the assigned message id. A persistent
     /// send outside a transaction waits until the broker has stored the message.
     ///
     /// If the future is dropped, the message may or may not be sent. If the template has joined a
     /// transaction, dropping the future therefore marks that transaction as rollback-only.
+    ///
+    /// ```
+    /// use corriere::core::Message;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
+    /// # let app = builder.start().await?;
+    /// # let template = app.template()?;
+    /// let id = template.send(&Message::text("tea")).await?;
+    /// println!("the broker stored {id}");
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Fails if there is no default destination, or if the broker is unreachable or rejects the message.
@@ -174,32 +214,21 @@ impl JmsTemplate {
         self.send_builder().send(message).await
     }
 
-    /// Sends a copy of `message` to `destination`.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::send`]. Also fails if the destination cannot be resolved.
-    pub async fn send_to(
-        &self,
-        destination: impl Into<DestinationRef>,
-        message: &Message,
-    ) -> Result<MessageId, TemplateError> {
-        self.to(destination).send(message).await
-    }
-
-    /// Builds a message with `create` and sends it to the default destination. Like Spring's
-    /// `MessageCreator`, `create` receives the session that will send the message.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::send`]. Also returns any error from `create`.
-    pub async fn send_with<F, R>(&self, create: F) -> Result<MessageId, TemplateError>
-    where
-        F: FnOnce(Session) -> R,
-        R: Future<Output = Result<Message, TemplateError>>,
-    {
-        self.send_builder().send_with(create).await
-    }
-
     /// Converts `value` to a message and sends it to the default destination.
+    ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
+    /// # let app = builder.start().await?;
+    /// # let template = app.template()?;
+    /// #[derive(serde::Serialize)]
+    /// struct Order {
+    ///     id: u64,
+    /// }
+    ///
+    /// template.convert_and_send(&Order { id: 7 }).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`JmsTemplate::send`]. Also fails if the value cannot be converted.
@@ -211,6 +240,15 @@ impl JmsTemplate {
     }
 
     /// Converts `value` to a message and sends it to `destination`.
+    ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// template.convert_and_send_to("orders", &7).await?;
+    /// template.convert_and_send_to("topic://prices", &[1.5, 2.0]).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`JmsTemplate::convert_and_send`]. Also fails if the destination cannot be resolved.
@@ -248,21 +286,22 @@ impl JmsTemplate {
     /// [transacted](JmsTemplateBuilder::transacted) template commits before returning the message, so
     /// dropping the future during that commit can lose the message.
     ///
+    /// ```
+    /// use corriere::templates::ReceiveTimeout;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
+    /// # let app = builder.start().await?;
+    /// # let template = app.template()?;
+    /// let message = template.with_receive_timeout(ReceiveTimeout::NoWait).receive().await?;
+    /// assert!(message.is_none());
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Fails if there is no default destination, or if the broker is unreachable or rejects the request.
     pub async fn receive(&self) -> Result<Option<Message>, TemplateError> {
-        self.receive_message(None, "").await
-    }
-
-    /// Receives a message from `destination`. Returns `None` if the receive timeout elapses.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::receive`]. Also fails if the destination cannot be resolved.
-    pub async fn receive_from(
-        &self,
-        destination: impl Into<DestinationRef>,
-    ) -> Result<Option<Message>, TemplateError> {
-        self.receive_message(Some(destination.into()), "").await
+        self.receive_builder().receive().await
     }
 
     /// Receives a message like [`JmsTemplate::receive`] and converts it to `T`.
@@ -271,13 +310,34 @@ impl JmsTemplate {
     /// dead-lettered once it exceeds the redelivery limit. Outside a transaction, the first conversion
     /// failure does not increment the delivery count.
     ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let builder = corriere::Application::builder().set("templates.jms_template.default_destination", "orders");
+    /// # let app = builder.start().await?;
+    /// # let template = app.template()?;
+    /// template.convert_and_send(&7).await?;
+    /// let id: Option<u64> = template.receive_and_convert().await?;
+    /// assert_eq!(id, Some(7));
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`JmsTemplate::receive`]. Also fails if the message cannot be converted.
     pub async fn receive_and_convert<T: DeserializeOwned>(&self) -> Result<Option<T>, TemplateError> {
-        self.receive_value(None, "").await
+        self.receive_builder().receive_and_convert().await
     }
 
     /// Receives a message from `destination` and converts it to `T`.
+    ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// template.convert_and_send_to("orders", &7).await?;
+    /// let id: Option<u64> = template.receive_and_convert_from("orders").await?;
+    /// assert_eq!(id, Some(7));
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`JmsTemplate::receive_and_convert`]. Also fails if the destination cannot be resolved.
@@ -285,75 +345,28 @@ impl JmsTemplate {
         &self,
         destination: impl Carries<T>,
     ) -> Result<Option<T>, TemplateError> {
-        self.receive_value(Some(destination.into()), "").await
-    }
-
-    /// Receives a message from the default destination, filtered by a [selector](corriere_core::Selector).
-    /// Messages that do not match stay in the queue. The call can outlast the receive timeout, because the
-    /// broker scans the whole backlog before reporting that no message matches.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::receive`]. Also fails if the selector is invalid.
-    pub async fn receive_selected(&self, selector: &str) -> Result<Option<Message>, TemplateError> {
-        self.receive_message(None, selector).await
-    }
-
-    /// Receives a message that matches `selector` from `destination`.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::receive_selected`]. Also fails if the destination cannot be resolved.
-    pub async fn receive_selected_from(
-        &self,
-        destination: impl Into<DestinationRef>,
-        selector: &str,
-    ) -> Result<Option<Message>, TemplateError> {
-        self.receive_message(Some(destination.into()), selector).await
-    }
-
-    /// Receives a message that matches `selector` from the default destination and converts it to `T`.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::receive_and_convert`]. Also fails if the selector is invalid.
-    pub async fn receive_selected_and_convert<T: DeserializeOwned>(
-        &self,
-        selector: &str,
-    ) -> Result<Option<T>, TemplateError> {
-        self.receive_value(None, selector).await
-    }
-
-    /// Receives a message that matches `selector` from `destination` and converts it to `T`.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::receive_selected_and_convert`]. Also fails if the destination cannot be resolved.
-    pub async fn receive_selected_and_convert_from<T: DeserializeOwned>(
-        &self,
-        destination: impl Carries<T>,
-        selector: &str,
-    ) -> Result<Option<T>, TemplateError> {
-        self.receive_value(Some(destination.into()), selector).await
+        self.from(destination).receive_and_convert().await
     }
 
     /// Returns a browser that reads the messages in `queue` without consuming them. The browser has its own
     /// session, which closes when the browser is dropped. This method is cancel safe.
     ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// template.convert_and_send_to("orders", &7).await?;
+    /// let mut browser = template.browse("orders").await?;
+    /// while let Some(message) = browser.next().await? {
+    ///     println!("{:?}", message.body());
+    /// }
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Fails if `queue` cannot be resolved or is a topic, or if the broker is unreachable.
     pub async fn browse(&self, queue: impl Into<DestinationRef>) -> Result<QueueBrowser, TemplateError> {
-        self.browse_selected(queue, "").await
-    }
-
-    /// Returns a browser for the messages in `queue` that match `selector`.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::browse`]. Also fails if the selector is invalid.
-    pub async fn browse_selected(
-        &self,
-        queue: impl Into<DestinationRef>,
-        selector: &str,
-    ) -> Result<QueueBrowser, TemplateError> {
-        let queue = self.settings.resolve(&queue.into())?;
-        let session = self.sessions.dedicated_session().await?;
-        Ok(session.create_browser_with_selector(&queue, selector).await?)
+        self.from(queue).browse().await
     }
 
     /// Calls `work` with a session and a producer for `destination`, like Spring's `ProducerCallback`. The
@@ -385,6 +398,22 @@ impl JmsTemplate {
     ///
     /// A [transacted](JmsTemplateBuilder::transacted) template commits the dedicated session if `work`
     /// returns `Ok`. It rolls back if `work` fails or the future is dropped.
+    ///
+    /// ```
+    /// use corriere::core::{Destination, Message, SendOptions};
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// let orders = Destination::queue("orders")?;
+    /// template
+    ///     .execute(|session| async move {
+    ///         session.send(&orders, &Message::text("tea"), &SendOptions::default()).await?;
+    ///         Ok(())
+    ///     })
+    ///     .await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Returns any error from `work`, or [`TemplateError::Client`] if opening the session or committing

@@ -39,6 +39,15 @@ impl<D> SendBuilder<'_, D> {
 
     /// Converts `values` and sends them like [`SendBuilder::send_batch`].
     ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// let ids = template.to("orders").convert_and_send_batch(&[1, 2, 3]).await?;
+    /// assert_eq!(ids.len(), 3);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// See [`SendBuilder::send_batch`]. If any value cannot be converted, no message is sent.
     pub async fn convert_and_send_batch<T: Serialize>(
@@ -74,6 +83,15 @@ impl<D> SendBuilder<'_, D> {
     }
 
     /// Converts `value` and submits it like [`SendBuilder::send_async`].
+    ///
+    /// ```
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// let completion = template.to("orders").convert_and_send_async(&7).await?;
+    /// println!("the broker stored {}", completion.await?);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`SendBuilder::send_async`]. Also fails if the value cannot be converted.

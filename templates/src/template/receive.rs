@@ -1,23 +1,101 @@
 //! The template's receive operations. Each call pulls a single message from the broker.
 
 use std::convert::Infallible;
+use std::fmt;
 use std::future::poll_fn;
+use std::marker::PhantomData;
 use std::pin::pin;
 use std::task::Poll;
 use std::time::Duration;
 
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Consumer, ConsumerOptions, Delivery, Error, Message, Release, Selector};
+use corriere_core::{Consumer, ConsumerOptions, Delivery, Error, Message, QueueBrowser, Release, Selector};
 use serde::de::DeserializeOwned;
 
 use super::destination::DestinationRef;
 use super::error::TemplateError;
 use super::session_pool::{Lease, Purpose, Settlement};
-use super::{JmsTemplate, ReceiveTimeout};
+use super::{Carries, JmsTemplate, ReceiveTimeout};
 use crate::converter::ConversionError;
 
+/// A builder for one receive or browse, created by [`JmsTemplate::from`] or [`JmsTemplate::receive_builder`].
+///
+/// ```
+/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+/// # let app = corriere::Application::builder().start().await?;
+/// # let template = app.template()?;
+/// template.to("orders").priority(2).convert_and_send(&1).await?;
+/// template.to("orders").priority(8).convert_and_send(&2).await?;
+///
+/// let id: Option<u64> = template.from("orders").selector("JMSPriority > 4").receive_and_convert().await?;
+/// assert_eq!(id, Some(2));
+/// # Ok(()) }
+/// ```
+///
+/// The type parameter `D` is the destination's type. A typed destination such as `Queue<T>` [restricts the
+/// payload type](Carries) at compile time.
+#[must_use = "nothing is received until `receive`, `receive_and_convert` or `browse` is awaited"]
+pub struct ReceiveBuilder<'a, D = DestinationRef> {
+    template: &'a JmsTemplate,
+    target: Option<DestinationRef>,
+    selector: &'a str,
+    destination_type: PhantomData<fn() -> D>,
+}
+
+impl<'a, D> ReceiveBuilder<'a, D> {
+    pub(super) fn new(template: &'a JmsTemplate, target: Option<DestinationRef>) -> Self {
+        Self { template, target, selector: "", destination_type: PhantomData }
+    }
+
+    /// Selects messages with a [selector](Selector). Messages that do not match stay in the queue. A receive can
+    /// then outlast the receive timeout, because the broker scans the whole backlog before reporting that no
+    /// message matches.
+    pub fn selector(mut self, selector: &'a str) -> Self {
+        self.selector = selector;
+        self
+    }
+
+    /// Receives a message. Returns `None` if the receive timeout elapses.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::receive`]. Also fails if the destination cannot be resolved or the selector is invalid.
+    pub async fn receive(self) -> Result<Option<Message>, TemplateError> {
+        self.template.receive_message(self.target, self.selector).await
+    }
+
+    /// Receives a message and converts it to `T`.
+    ///
+    /// # Errors
+    /// See [`ReceiveBuilder::receive`] and [`JmsTemplate::receive_and_convert`].
+    pub async fn receive_and_convert<T: DeserializeOwned>(self) -> Result<Option<T>, TemplateError>
+    where
+        D: Carries<T>,
+    {
+        self.template.receive_value(self.target, self.selector).await
+    }
+
+    /// Returns a browser that reads the messages without consuming them.
+    ///
+    /// # Errors
+    /// See [`JmsTemplate::browse`]. Also fails if the selector is invalid.
+    pub async fn browse(self) -> Result<QueueBrowser, TemplateError> {
+        let queue = self.template.settings.destination(self.target.as_ref(), "browse")?;
+        let session = self.template.sessions.dedicated_session().await?;
+        Ok(session.create_browser_with_selector(&queue, self.selector).await?)
+    }
+}
+
+impl<D> fmt::Debug for ReceiveBuilder<'_, D> {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReceiveBuilder")
+            .field("target", &self.target)
+            .field("selector", &self.selector)
+            .finish_non_exhaustive()
+    }
+}
+
 impl JmsTemplate {
-    pub(super) async fn receive_message(
+    async fn receive_message(
         &self,
         target: Option<DestinationRef>,
         selector: &str,
@@ -34,7 +112,7 @@ impl JmsTemplate {
         lease.settle(message.map_err(Into::into)).await
     }
 
-    pub(super) async fn receive_value<T: DeserializeOwned>(
+    async fn receive_value<T: DeserializeOwned>(
         &self,
         target: Option<DestinationRef>,
         selector: &str,

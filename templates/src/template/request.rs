@@ -7,7 +7,7 @@ use tokio::time::Instant;
 
 use super::send::transmit;
 use super::session_pool::Purpose;
-use super::{Carries, DestinationRef, JmsTemplate, Propagation, RepliesWith, SendBuilder, TemplateError};
+use super::{Carries, JmsTemplate, Propagation, RepliesWith, SendBuilder, TemplateError};
 
 impl JmsTemplate {
     /// Sends a copy of `request` to the default destination and waits for the reply.
@@ -32,18 +32,6 @@ impl JmsTemplate {
         self.send_builder().send_and_receive(request).await
     }
 
-    /// Sends a copy of `request` to `destination` and waits for the reply.
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::send_and_receive`]. Also fails if the destination cannot be resolved.
-    pub async fn send_and_receive_to(
-        &self,
-        destination: impl Into<DestinationRef>,
-        request: &Message,
-    ) -> Result<Message, TemplateError> {
-        self.to(destination).send_and_receive(request).await
-    }
-
     /// Converts `request`, sends it to the default destination, and converts the reply to `R`.
     ///
     /// # Errors
@@ -53,25 +41,6 @@ impl JmsTemplate {
         request: &T,
     ) -> Result<R, TemplateError> {
         self.send_builder().convert_send_and_receive(request).await
-    }
-
-    /// Converts `request`, sends it to `destination`, and converts the reply to `R`.
-    ///
-    /// ```
-    /// # use corriere_templates::{JmsTemplate, TemplateError};
-    /// async fn stock(template: &JmsTemplate, sku: &str) -> Result<u32, TemplateError> {
-    ///     template.convert_send_and_receive_to("stock.queries", sku).await
-    /// }
-    /// ```
-    ///
-    /// # Errors
-    /// See [`JmsTemplate::convert_send_and_receive`]. Also fails if the destination cannot be resolved.
-    pub async fn convert_send_and_receive_to<T: Serialize + ?Sized, R: DeserializeOwned>(
-        &self,
-        destination: impl Carries<T> + RepliesWith<R>,
-        request: &T,
-    ) -> Result<R, TemplateError> {
-        self.to(destination).convert_send_and_receive(request).await
     }
 
     /// Returns the number of calls on this template and its clones that are waiting for a reply.
@@ -91,6 +60,20 @@ impl<D> SendBuilder<'_, D> {
     }
 
     /// Converts `request`, sends it, and converts the reply to `R`.
+    ///
+    /// ```
+    /// use corriere::listener::ListenerDef;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// let responder = ListenerDef::new("length", async |text: String| text.len()).queue("lengths");
+    /// app.listener_registrar().register(responder).await?;
+    ///
+    /// let length: usize = template.to("lengths").convert_send_and_receive("tea").await?;
+    /// assert_eq!(length, 3);
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// See [`SendBuilder::send_and_receive`]. Also fails if the request or the reply cannot be converted.

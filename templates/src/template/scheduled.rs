@@ -77,6 +77,17 @@ impl JmsTemplate {
     ///
     /// The cancellation never joins a transaction. If the future is dropped, the cancellation may still happen.
     ///
+    /// ```
+    /// use std::time::Duration;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+    /// # let app = corriere::Application::builder().start().await?;
+    /// # let template = app.template()?;
+    /// let id = template.to("reminders").delay(Duration::from_secs(3600)).convert_and_send("call").await?;
+    /// assert!(template.cancel_scheduled("reminders", id).await?);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Fails if the destination cannot be resolved, the broker is unreachable or has no scheduler, the user may
     /// not write to the destination, or the database of an outbox is unavailable.

@@ -26,9 +26,12 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 
 /// A builder for one send, created by [`JmsTemplate::to`] or [`JmsTemplate::send_builder`].
 ///
-/// ```no_run
-/// # use std::time::Duration;
-/// # async fn example(template: corriere_templates::JmsTemplate) -> Result<(), corriere_templates::TemplateError> {
+/// ```
+/// use std::time::Duration;
+///
+/// # #[corriere::main] async fn main() -> Result<(), corriere::Error> {
+/// # let app = corriere::Application::builder().start().await?;
+/// # let template = app.template()?;
 /// template
 ///     .to("orders")
 ///     .priority(7)
@@ -36,8 +39,7 @@ type PostProcessor<'a> = Box<dyn FnMut(Message) -> Result<Message, TemplateError
 ///     .property("region", "north")
 ///     .convert_and_send("an order")
 ///     .await?;
-/// # Ok(())
-/// # }
+/// # Ok(()) }
 /// ```
 ///
 /// Invalid settings, such as a priority of 10, cause an error when the message is sent.
@@ -179,7 +181,7 @@ impl<'a, D> SendBuilder<'a, D> {
     /// Sends a copy of `message` and returns the assigned message id.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send`].
+    /// See [`JmsTemplate::send`]. Also fails if the destination cannot be resolved.
     pub async fn send(mut self, message: &Message) -> Result<MessageId, TemplateError> {
         self.send_owned(message.clone()).await
     }
@@ -199,10 +201,11 @@ impl<'a, D> SendBuilder<'a, D> {
         self.send_owned(message).await
     }
 
-    /// Builds a message with `create` and sends it. `create` receives the session that will send the message.
+    /// Builds a message with `create` and sends it. Like Spring's `MessageCreator`, `create` receives the
+    /// session that will send the message.
     ///
     /// # Errors
-    /// See [`JmsTemplate::send_with`].
+    /// See [`JmsTemplate::send`]. Also returns any error from `create`.
     pub async fn send_with<F, R>(mut self, create: F) -> Result<MessageId, TemplateError>
     where
         F: FnOnce(Session) -> R,

@@ -184,7 +184,7 @@ impl Fixture {
         );
         let source = if case.style == "container" {
             let factory = recorder::factory(&broker, &options);
-            let mut beans = corriere::Beans::new();
+            let mut beans = corriere::beans::Beans::new();
             beans.add("handling", handling.clone()).unwrap();
             let listener: ListenerDef = documented::DEF;
             let settings = ContainerSettings {

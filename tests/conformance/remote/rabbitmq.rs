@@ -83,7 +83,7 @@ async fn python_pika_client_exchanges_messages_with_an_application() {
     let peer = Peer::rabbitmq();
     let app = or_timeout(application(peer.url(), double().queue("pika.double")).start()).await.unwrap();
     let template = app.template().unwrap();
-    let reply: u32 = or_timeout(template.convert_send_and_receive_to("pika.double", &4)).await.unwrap();
+    let reply: u32 = or_timeout(template.to("pika.double").convert_send_and_receive(&4)).await.unwrap();
     assert_eq!(reply, 8);
     let payload = serde_json::json!({ "city": "Köln" });
     or_timeout(template.to("pika.inbox").property("region", "eu").convert_and_send(&payload)).await.unwrap();

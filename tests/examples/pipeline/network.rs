@@ -460,7 +460,7 @@ async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
         let template = JmsTemplate::builder(from.connection().factory().clone());
         let (template, request) =
             (template.receive_timeout(Duration::from_secs(120)).build().unwrap(), Message::text("?"));
-        let (reply, ()) = tokio::join!(template.send_and_receive_to(name, &request), async {
+        let (reply, ()) = tokio::join!(template.to(name).send_and_receive(&request), async {
             let (request, mut reply) = (next(&consumer).await, Message::text("!"));
             reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
             to.send(request.headers().reply_to.as_ref().unwrap(), &reply, &Default::default()).await.unwrap();

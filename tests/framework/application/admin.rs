@@ -29,7 +29,7 @@ async fn fail_and_retry(app: &Application) -> Result<(), Error> {
     let consumer =
         session.create_consumer(&corriere::core::Destination::queue("fragile.glass").unwrap()).await?;
     let delivery = consumer.receive().await?.expect("consumer is open");
-    let cause = corriere::core::provider::Cause::failure("E1");
+    let cause = corriere::core::Cause::failure("E1");
     delivery.release(corriere::core::Release::Redeliver { delay: None, cause }).await?;
     // The policy sends the message to the shared DLQ after its first failure.
     let outcome = app.broker()?.queue("ActiveMQ.DLQ")?.retry(all).await?;

@@ -5,9 +5,8 @@ use std::sync::Mutex;
 use corriere::Bean;
 use corriere::core::Body;
 use corriere::prelude::*;
-use corriere::templates::converter::Visit;
 use corriere::templates::erased_serde::{self, Deserializer};
-use corriere::templates::{ConversionError, MessageConverter, TextConverter};
+use corriere::templates::{ConversionError, MessageConverter, TextConverter, Visit};
 
 use crate::{application, startup_errors};
 
@@ -139,7 +138,7 @@ async fn converter_registered_in_code_can_be_referenced_by_name() {
     let app = application(text).message_converter("mine", Upper).listeners([]).start().await.unwrap();
     let template: JmsTemplate = app.bean("given").unwrap();
     template.convert_and_send_to("queue://seen", "hello").await.unwrap();
-    let seen = template.receive_from("queue://seen").await.unwrap().unwrap();
+    let seen = template.from("queue://seen").receive().await.unwrap().unwrap();
     assert_eq!(seen.body(), &Body::Text(Some("HELLO".into())));
 }
 

@@ -2,8 +2,8 @@
 
 use std::path::Path;
 
-use corriere::broker::fs::{Disk, FileSystem};
 use corriere::prelude::*;
+use corriere_broker::fs::{Disk, FileSystem};
 
 use crate::{application, startup_errors};
 

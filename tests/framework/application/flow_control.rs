@@ -69,7 +69,7 @@ async fn wait_for(description: &str, condition: impl Fn() -> bool) {
 async fn first_stage(delivery: Delivery, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
     let bytes = delivery.as_bytes().unwrap();
     for to in if bytes.as_bytes()[0] == 0 { &["in"][..] } else { &["mid", "mid"] } {
-        template.send_to(*to, &numbered(1, bytes.len())).await?;
+        template.to(*to).send(&numbered(1, bytes.len())).await?;
     }
     Ok(delivery.acknowledge().await?)
 }
@@ -105,7 +105,7 @@ async fn listener_pipeline_keeps_processing_while_the_broker_is_at_its_memory_li
                     let (template, url) = (template.clone(), url.clone());
                     sends.spawn(async move {
                         if number % 8 == 0 {
-                            template.send_to("in", &numbered(0, size)).await.unwrap();
+                            template.to("in").send(&numbered(0, size)).await.unwrap();
                         } else {
                             let session = session(&url, AcknowledgeMode::Auto).await;
                             send(&session, &queue("in"), &numbered(0, size), DeliveryMode::Persistent).await;

@@ -209,7 +209,7 @@ async fn receives_indefinitely(
     started: Bean<StartSignal>,
 ) -> Result<(), ListenerError> {
     started.0.notify_one();
-    endless.receive_from("never").await.or_redeliver()?;
+    endless.from("never").receive().await.or_redeliver()?;
     Ok(())
 }
 

@@ -4,10 +4,11 @@
 use std::path::Path;
 use std::time::Duration;
 
-use corriere::config::{Configuration, Document, Origin, Preset};
+use corriere::config::{Document, Origin};
 use corriere::core::Priority;
 use corriere::listener::Concurrency;
 use corriere::templates::ReceiveTimeout;
+use corriere_container::config::{Configuration, Preset};
 use corriere_tests::log_capture::LogCapture;
 
 use crate::first_lines;

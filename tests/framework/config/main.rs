@@ -13,7 +13,8 @@ mod secrets;
 mod snapshot_cases;
 mod valid;
 
-use corriere::config::{ConfigError, Configuration, Document};
+use corriere::config::{ConfigError, Document};
+use corriere_container::config::Configuration;
 
 /// Parses `text` as the configuration of an application whose only listener is `on_order`. No environment
 /// overrides are applied.

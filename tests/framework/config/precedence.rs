@@ -1,11 +1,11 @@
 //! Tests which source wins when a setting is given more than once, and how references between components are
 //! resolved.
 
-use corriere::application::Application;
+use corriere::ApplicationBuilder;
+use corriere::application::{Application, PlannedListener};
 use corriere::config::{ConfigError, Document};
 use corriere::listener::AckMode;
 use corriere::prelude::*;
-use corriere::{ApplicationBuilder, PlannedListener};
 
 use crate::first_lines;
 
@@ -188,7 +188,8 @@ fn references_to_undefined_components_are_rejected() {
 }
 
 mod shop {
-    use corriere::templates::{BytesConverter, ConverterType, TextConverter};
+    use corriere::templates::{BytesConverter, TextConverter};
+    use corriere_templates::ConverterType;
     use std::sync::Arc;
 
     corriere::__private::inventory::submit! {

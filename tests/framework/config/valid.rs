@@ -3,12 +3,12 @@
 use std::path::Path;
 use std::time::Duration;
 
-use corriere::config::{DeadLetterConfig, Origin, Preset};
-use corriere::core::{
-    DeliveryMode, Destination, DestinationPattern, Priority, RedeliveryOverrides, RedeliveryPolicy,
-};
+use corriere::config::Origin;
+use corriere::core::{DeliveryMode, Destination, Priority, RedeliveryOverrides, RedeliveryPolicy};
 use corriere::listener::{AckMode, Concurrency};
 use corriere::templates::ReceiveTimeout;
+use corriere_container::config::{DeadLetterConfig, Preset};
+use corriere_core::DestinationPattern;
 
 use crate::read;
 

@@ -115,7 +115,7 @@ async fn manual_mode_allows_acknowledging_a_message_after_the_handler_returns() 
     let unacked = Bean::new(crate::support::UnackedDeliveries::default());
     let container = fixture
         .start_with(defers_ack::DEF, |settings| {
-            let mut beans = corriere::Beans::new();
+            let mut beans = corriere::beans::Beans::new();
             beans.add("kept", unacked.clone()).unwrap();
             settings.beans = beans.into();
         })
@@ -177,7 +177,7 @@ async fn acking_an_earlier_message_does_not_ack_the_message_being_handled() {
         let unacked = Bean::new(crate::support::UnackedDeliveries::default());
         let _container = fixture
             .start_with(listener.clone(), |settings| {
-                let mut beans = corriere::Beans::new();
+                let mut beans = corriere::beans::Beans::new();
                 beans.add("log", fixture.log.clone()).unwrap();
                 beans.add("kept", unacked.clone()).unwrap();
                 settings.beans = beans.into();

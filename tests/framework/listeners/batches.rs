@@ -56,7 +56,7 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
         messages.insert(7, json("bad"));
         messages.insert(30, Message::bytes(vec![0xff]));
         for message in &messages {
-            template.send_to("in", message).await.unwrap();
+            template.to("in").send(message).await.unwrap();
         }
         app.listener_registry().start("bulk").await.unwrap();
         let pending = |name| server.broker().unwrap().counts(&queue(name)).unwrap_or_default().pending;
@@ -64,7 +64,7 @@ async fn only_the_bad_messages_of_a_batch_are_dead_lettered() {
         assert_eq!(app.bean_by_type::<Bean<Log>>().unwrap().all().join(" "), good.join(" "), "{name}");
         app.stop().await;
         assert_eq!(pending("DLQ.in"), 2, "{name}");
-        assert_eq!(text_of(&template.receive_from("DLQ.in").await.unwrap().unwrap()), "bad");
+        assert_eq!(text_of(&template.from("DLQ.in").receive().await.unwrap().unwrap()), "bad");
         assert_eq!(pending("out") == 45, mode == "transacted", "only a transaction undoes a failed batch");
     }
 }

@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use corriere::core::ConnectionFactory;
-use corriere::listener_container::{DeliveryObserver, DeliveryOutcome, DeliveryReport};
+use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
 use corriere_core::provider::{ProviderError, ProviderScheme};
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 

@@ -130,7 +130,7 @@ async fn listener_keeps_consuming_after_its_handler_panics() {
 
 #[jms_listener(queue = "greedy", ack = "transacted")]
 async fn receives_extra_message(scenario: String, template: Bean<JmsTemplate>) -> Result<(), ListenerError> {
-    let other = template.receive_from("innocent").await.or_redeliver()?;
+    let other = template.from("innocent").receive().await.or_redeliver()?;
     assert!(other.is_some());
     match scenario.as_str() {
         "discard" => Err(NoStock).or_discard(),
@@ -150,7 +150,7 @@ async fn rejecting_a_message_redelivers_the_other_messages_in_its_transaction() 
             .unwrap();
         let _container = fixture
             .start_with(receives_extra_message::DEF, |settings| {
-                let mut beans = corriere::Beans::new();
+                let mut beans = corriere::beans::Beans::new();
                 beans.add("template", Bean::new(template)).unwrap();
                 settings.beans = beans.into();
             })
@@ -377,7 +377,7 @@ async fn message_is_acked_even_if_the_handler_drops_its_delivery_and_session() {
 async fn container_fails_to_start_if_a_required_bean_is_missing() {
     let fixture = Fixture::new().await;
     let mut settings = fixture.settings(&on_order::DEF);
-    settings.beans = corriere::Beans::new().into();
+    settings.beans = corriere::beans::Beans::new().into();
     let error = corriere::listener_container::ListenerContainer::start(on_order::DEF, settings).unwrap_err();
     let text = error.to_string();
     assert!(text.contains("`on_order`") && text.contains("Log"), "{text}");
@@ -386,8 +386,8 @@ async fn container_fails_to_start_if_a_required_bean_is_missing() {
 #[derive(Debug)]
 struct PanickingObserver;
 
-impl corriere::listener_container::DeliveryObserver for PanickingObserver {
-    fn on_delivery(&self, _report: &corriere::listener_container::DeliveryReport) {
+impl corriere_container::listener_container::DeliveryObserver for PanickingObserver {
+    fn on_delivery(&self, _report: &corriere_container::listener_container::DeliveryReport) {
         panic!("observer panic");
     }
 }

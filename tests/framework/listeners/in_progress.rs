@@ -18,7 +18,7 @@ async fn unconvertible_message_does_not_affect_unacked_messages() {
     let unacked = Bean::new(UnackedDeliveries::default());
     let container = fixture
         .start_with(starts_job::DEF, |settings| {
-            let mut beans = corriere::Beans::new();
+            let mut beans = corriere::beans::Beans::new();
             beans.add("kept", unacked.clone()).unwrap();
             beans.add("log", fixture.log.clone()).unwrap();
             settings.beans = beans.into();

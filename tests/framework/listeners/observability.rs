@@ -100,7 +100,7 @@ async fn spawned_task_joins_the_transaction_only_if_it_is_given_the_session() {
             JmsTemplate::builder(fixture.factory.clone()).default_destination("out").build().unwrap();
         let _container = fixture
             .start_with(sends_from_spawned_task::DEF, |settings| {
-                let mut beans = corriere::Beans::new();
+                let mut beans = corriere::beans::Beans::new();
                 beans.add("template", Bean::new(template)).unwrap();
                 settings.beans = beans.into();
             })

@@ -7,12 +7,13 @@ use std::cell::RefCell;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::core::{ConnectionFactory, DestinationPattern, SendOptions};
+use corriere::core::{ConnectionFactory, SendOptions};
 use corriere::listener::{AckMode, ListenerDef};
 use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
 use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
+use corriere_core::DestinationPattern;
 use corriere_core::provider::{
     Command, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
 };

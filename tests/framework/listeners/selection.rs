@@ -18,8 +18,11 @@ async fn selectors_filter_messages_in_listeners_templates_and_admin_operations(a
         send.group(region).close_group().convert_and_send(region).await.unwrap();
     }
     app.settled(european::DEF).await.acked().times(1);
-    let received =
-        app.template().receive_selected_and_convert_from("orders", "JMSXGroupID = 'us' AND JMSXGroupSeq < 0");
+    let received = app
+        .template()
+        .from("orders")
+        .selector("JMSXGroupID = 'us' AND JMSXGroupSeq < 0")
+        .receive_and_convert();
     assert_eq!(received.await.unwrap(), Some("us".to_owned()));
     let selector = Selector::parse("region = 'uk'").unwrap();
     assert_eq!(app.broker().queue("orders").unwrap().purge(selector.filter()).await.unwrap().done, 1);

@@ -252,7 +252,7 @@ async fn start_with_self_handle(fixture: &Fixture, listener: ListenerDef) -> Lis
     let slot = Bean::new(ContainerSlot::default());
     let container = fixture
         .start_with(listener, |settings| {
-            let mut beans = corriere::Beans::new();
+            let mut beans = corriere::beans::Beans::new();
             beans.add("log", fixture.log.clone()).unwrap();
             beans.add("own", slot.clone()).unwrap();
             settings.beans = beans.into();

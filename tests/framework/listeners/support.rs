@@ -3,17 +3,17 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use corriere::Bean;
+use corriere::beans::Beans;
 use corriere::core::{
     AcknowledgeMode, Clock, ConnectionFactory, Delivery, Destination, Message, Properties, SendOptions,
     Session, Timestamp,
 };
 use corriere::listener::{Concurrency, ListenerDef};
-use corriere::listener_container::{
-    ContainerSettings, DeliveryObserver, DeliveryOutcome, DeliveryReport, ListenerContainer,
-};
-use corriere::{Bean, Beans};
+use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
 use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
+use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
 use corriere_templates::{JsonConverter, MessageConverter};
 use tokio::sync::{Semaphore, watch};
 

@@ -9,8 +9,8 @@ use std::path::Path;
 use std::process::Command as Process;
 
 use corriere::core::ConnectionFactory;
-use corriere::core::provider::{Command, ProviderConnection, ProviderScheme, Receipt};
 use corriere::prelude::*;
+use corriere_core::provider::{Command, ProviderConnection, ProviderScheme, Receipt};
 use corriere_tests::client_helpers::or_timeout;
 use corriere_tests::interceptor::{Interceptor, intercepted_provider};
 use nix::sys::signal::{Signal, raise};

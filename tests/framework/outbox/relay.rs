@@ -25,7 +25,7 @@ pub(crate) async fn only_committed_sends_are_published<DB: Driver>(url: &str) {
     transaction.commit().await.unwrap();
 
     fixture.wait_for_count("corriere_outbox", 0).await;
-    let message = fixture.template.receive_from("orders").await.unwrap().unwrap();
+    let message = fixture.template.from("orders").receive().await.unwrap().unwrap();
     assert_eq!(message.property::<String>(MESSAGE_KEY).unwrap(), Some(key.to_string()));
     let headers = message.headers();
     assert_eq!(headers.priority.level(), 7);

@@ -5,9 +5,9 @@ use std::time::Duration;
 
 use corriere::ApplicationBuilder;
 use corriere::broker::Broker;
-use corriere::broker::store::MemoryStore;
 use corriere::core::Clock;
 use corriere::prelude::*;
+use corriere_broker::store::MemoryStore;
 use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};

@@ -49,7 +49,7 @@ async fn message_is_dead_lettered_after_repeated_conversion_failures() {
         expect_conversion_error(&template).await;
     }
     assert!(template.receive().await.unwrap().is_none());
-    let dead = template.receive_from("DLQ.orders").await.unwrap().unwrap();
+    let dead = template.from("DLQ.orders").receive().await.unwrap().unwrap();
     assert_eq!(dead.headers().message_id, Some(sent));
     let cause: String = dead.property("dlqDeliveryFailureCause").unwrap().unwrap();
     assert!(cause.contains("u32"), "{cause}");

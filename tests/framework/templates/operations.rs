@@ -27,7 +27,7 @@ async fn browser_returns_matching_messages_without_consuming_them() {
     for size in [1, 2] {
         template.to("orders").property("size", size).convert_and_send(&size).await.unwrap();
     }
-    let mut browser = template.browse_selected("orders", "size > 1").await.unwrap();
+    let mut browser = template.from("orders").selector("size > 1").browse().await.unwrap();
     assert_eq!(text(&browser.next().await.unwrap().unwrap()), "2");
     assert_eq!(browser.next().await.unwrap(), None);
     assert_eq!(fixture.stats("orders").pending, 2);

@@ -115,7 +115,7 @@ async fn close_waits_for_async_sends_blocked_by_flow_control() {
     run_other_tasks().await;
     for completion in completions {
         or_timeout(completion).await.unwrap();
-        receiver.receive_from("orders").await.unwrap().unwrap();
+        receiver.from("orders").receive().await.unwrap().unwrap();
     }
     or_timeout(closing).await.unwrap().unwrap();
 }

@@ -33,7 +33,7 @@ impl Responder {
     /// Sends each request back as its own reply, in reverse order.
     async fn echo(&self, requests: &[Message]) {
         for request in requests.iter().rev() {
-            self.0.send_to(request.headers().reply_to.as_ref().unwrap(), request).await.unwrap();
+            self.0.to(request.headers().reply_to.as_ref().unwrap()).send(request).await.unwrap();
         }
     }
 
@@ -49,7 +49,7 @@ type Call = JoinHandle<Result<usize, TemplateError>>;
 
 fn call(template: &JmsTemplate, number: usize) -> Call {
     let template = template.clone();
-    tokio::spawn(async move { template.convert_send_and_receive_to("orders", &number).await })
+    tokio::spawn(async move { template.to("orders").convert_send_and_receive(&number).await })
 }
 
 async fn result(call: Call) -> Result<usize, TemplateError> {
@@ -93,7 +93,7 @@ async fn buffered_replies_are_received_and_acknowledged_together() {
     let fixture = Fixture::start();
     let (template, queue) = (fixture.template(), Destination::queue("replies").unwrap());
     for body in ["1", "2", "3"] {
-        template.send_to(&queue, &Message::text(body)).await.unwrap();
+        template.to(&queue).send(&Message::text(body)).await.unwrap();
     }
     let connection = fixture.factory.create_connection().await.unwrap();
     connection.start().unwrap();
@@ -277,5 +277,5 @@ async fn reply_sent_to_a_fixed_reply_queue_during_an_outage_arrives_after_reconn
 }
 
 async fn wait_for_disconnect(template: &JmsTemplate) {
-    or_timeout(template.receive_from("empty")).await.unwrap_err();
+    or_timeout(template.from("empty").receive()).await.unwrap_err();
 }

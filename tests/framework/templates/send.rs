@@ -25,7 +25,7 @@ async fn builder_sets_headers_and_properties() {
         .convert_and_send("an order")
         .await
         .unwrap();
-    let message = template.receive_from("shop.orders").await.unwrap().unwrap();
+    let message = template.from("shop.orders").receive().await.unwrap().unwrap();
     let headers = message.headers();
     assert_eq!(headers.priority.level(), 7);
     assert_eq!(headers.delivery_mode, DeliveryMode::NonPersistent);
@@ -88,10 +88,10 @@ async fn message_creator_is_called_with_the_session_used_for_the_send() {
         message.set_property("transacted", session.is_transacted())?;
         Ok(message)
     };
-    template.send_with(create).await.unwrap();
+    template.send_builder().send_with(create).await.unwrap();
     template.to("others").send_with(create).await.unwrap();
     for queue in ["orders", "others"] {
-        let message = template.receive_from(queue).await.unwrap().unwrap();
+        let message = template.from(queue).receive().await.unwrap().unwrap();
         assert_eq!(message.property::<bool>("transacted").unwrap(), Some(false));
     }
 }
@@ -127,7 +127,7 @@ async fn custom_resolver_maps_names_to_destinations() {
     template.convert_and_send_to(Destination::queue("as.it.is").unwrap(), "x").await.unwrap();
     assert_eq!(fixture.stats("shop.orders").enqueued, 1);
     assert_eq!(fixture.stats("as.it.is").enqueued, 1);
-    let error = template.receive_from("ordres").await.unwrap_err().to_string();
+    let error = template.from("ordres").receive().await.unwrap_err().to_string();
     assert!(error.contains("`ordres`") && error.contains("only `orders`"), "{error}");
 
     // A misspelled default destination fails in `build`, not at the first send.
@@ -163,7 +163,7 @@ async fn dead_lettered_message_can_be_resent_and_expire_again() {
         let sent = template.send_builder().time_to_live(short).send(&message).await.unwrap();
         fixture.clock.advance(Duration::from_secs(2));
         assert!(template.receive().await.unwrap().is_none());
-        message = template.receive_from("DLQ.orders").await.unwrap().unwrap();
+        message = template.from("DLQ.orders").receive().await.unwrap().unwrap();
         assert_eq!(message.headers().message_id, Some(sent));
         let origin: String = message.property("dlqOriginalDestination").unwrap().unwrap();
         assert_eq!(origin, "queue://orders");

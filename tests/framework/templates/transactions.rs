@@ -169,14 +169,14 @@ async fn message_that_fails_conversion_is_redelivered_when_the_handler_rolls_bac
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.send_to("stock", &Message::text("many")).await.unwrap();
+    template.to("stock").send(&Message::text("many")).await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     let take_stock = async |_: &Message| match template.receive_and_convert_from::<u32>("stock").await {
         Err(TemplateError::Conversion(ConversionError::Read { .. })) => Err("no number"),
         other => panic!("{other:?}"),
     };
     listener.handle(take_stock).await;
-    let item = template.receive_from("stock").await.unwrap().unwrap();
+    let item = template.from("stock").receive().await.unwrap().unwrap();
     assert_eq!(item.headers().delivery_count, 2);
 }
 
@@ -185,7 +185,7 @@ async fn failed_receive_and_convert_does_not_roll_back_the_handlers_transaction(
     let fixture = Fixture::start();
     let template = fixture.template();
     template.convert_and_send("an order").await.unwrap();
-    template.send_to("stock", &Message::text("many")).await.unwrap();
+    template.to("stock").send(&Message::text("many")).await.unwrap();
     let listener = Listener::start(&fixture, AcknowledgeMode::Transacted).await;
     listener
         .handle(async |_| {
@@ -244,14 +244,14 @@ async fn transaction_can_commit_after_an_indefinite_receive_is_cancelled() {
             }
         };
         tokio::select! {
-            received = template.receive_from("stock") => panic!("{received:?}"),
+            received = template.from("stock").receive() => panic!("{received:?}"),
             () = deadline => Ok::<_, String>(()),
         }
     };
     assert!(listener.handle(handler).await);
     assert_eq!((fixture.stats("orders").acknowledged, fixture.stats("audit").enqueued), (1, 1));
     template.convert_and_send_to("stock", "an item").await.unwrap();
-    let item = or_timeout(template.receive_from("stock")).await.unwrap().unwrap();
+    let item = or_timeout(template.from("stock").receive()).await.unwrap().unwrap();
     assert_eq!(item.headers().delivery_count, 1);
     assert_eq!(fixture.stats("stock").pending, 0);
 }

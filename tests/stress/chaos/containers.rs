@@ -9,11 +9,10 @@ use std::time::Duration;
 use corriere::beans::Beans;
 use corriere::core::{ConnectionId, Delivery, MessageId};
 use corriere::listener::{AckMode, Concurrency};
-use corriere::listener_container::{
-    ContainerSettings, DeliveryObserver, DeliveryOutcome, DeliveryReport, ListenerContainer,
-};
+use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
 use corriere::prelude::{Bean, ListenerError, jms_listener};
 use corriere::templates::JsonConverter;
+use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
 use corriere_core::provider::SubscriptionKind;
 
 use crate::clients::Client;

@@ -4,16 +4,18 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
-use corriere::broker::fs::Disk;
-use corriere::broker::journal::{JournalOptions, JournalStore};
-use corriere::broker::store::MessageStore;
-use corriere::broker::{Broker, BrokerConfig, DestinationPolicy};
+use corriere::broker::Broker;
 use corriere::core::{
-    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, DestinationPattern, Message,
-    MessageId, SendOptions, Session,
+    AcknowledgeMode, Clock, Connection, ConnectionFactory, Destination, Message, MessageId, SendOptions,
+    Session,
 };
-use corriere::sql::DataSource;
-use corriere::sql::store::{SqlStore, SqlStoreOptions};
+use corriere_broker::fs::Disk;
+use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::store::MessageStore;
+use corriere_broker::{BrokerConfig, DestinationPolicy};
+use corriere_core::DestinationPattern;
+use corriere_sql::DataSource;
+use corriere_sql::store::{SqlStore, SqlStoreOptions};
 use serde_json::Value;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;

@@ -4,11 +4,11 @@ use std::path::Path;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use corriere::admin::{AdminOptions, AdminServer};
 use corriere::core::AcknowledgeMode::{Auto, Client, DupsOk, Transacted};
 use corriere::core::message::DUPLICATE_ID;
 use corriere::core::{Destination, Message, MessageId, Schedule, SendOptions};
 use corriere::templates::JmsTemplate;
+use corriere_admin::{AdminOptions, AdminServer};
 use serde_json::{Value, json};
 
 use super::fixture::{

@@ -33,15 +33,20 @@ use crate::observability::{Components, Monitor, logging};
 /// Beans and listeners declare their dependencies as [`Bean`] arguments. Each bean is a singleton. It is
 /// created after its dependencies and dropped before them.
 ///
-/// ```no_run
-/// # async fn example() -> Result<(), corriere_container::application::Error> {
-/// use corriere_container::application::Application;
+/// ```
+/// use corriere::prelude::*;
 ///
-/// let app = Application::from_config("config.toml")?
-///     .set("listeners.on_order.concurrency", "1")
-///     .named_bean("greeting", "hello".to_owned())
+/// # #[corriere::main] async fn main() -> Result<(), Error> {
+/// let greet = ListenerDef::new("greet", async |name: String, greeting: Bean<String>| {
+///     println!("{}, {name}!", *greeting);
+/// });
+/// let app = Application::builder()
+///     .set("listeners.greet.concurrency", "2")
+///     .named_bean("greeting", "Hello".to_owned())
+///     .add_listener(greet.queue("names"))
 ///     .start()
 ///     .await?;
+/// app.stop().await;
 /// # Ok(()) }
 /// ```
 #[derive(Debug)]

@@ -30,6 +30,19 @@ use crate::observability::{Health, Monitor};
 ///
 /// Dropping the application stops it without waiting for running handlers, and unacknowledged messages are
 /// redelivered. Use [`Application::run_until_shutdown`] or [`Application::stop`] for a graceful shutdown.
+///
+/// ```
+/// use corriere::prelude::*;
+///
+/// # #[corriere::main] async fn main() -> Result<(), Error> {
+/// let double = ListenerDef::new("double", async |number: u64| number * 2).queue("numbers");
+/// let app = Application::builder().add_listener(double).start().await?;
+///
+/// let answer: u64 = app.template()?.to("numbers").convert_send_and_receive(&21).await?;
+/// assert_eq!(answer, 42);
+/// app.stop().await;
+/// # Ok(()) }
+/// ```
 #[derive(Debug)]
 pub struct Application {
     // Field order is drop order: listeners, then the beans they use, then the broker.
@@ -52,7 +65,7 @@ impl Application {
     /// Without any configuration, the application gets an in-memory broker and a JSON [template](Self::template).
     ///
     /// ```no_run
-    /// # use corriere_container::application::{Application, Error};
+    /// # use corriere::{Application, Error};
     /// # async fn example() -> Result<(), Error> {
     /// let app = Application::start().await?;
     /// app.template()?.convert_and_send_to("greetings", "world").await?;
@@ -113,6 +126,16 @@ impl Application {
     ///
     /// Templates and connection factories are also beans, registered under their configured names.
     ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), Error> {
+    /// let app = Application::builder().named_bean("retries", 3_u32).start().await?;
+    /// let retries: u32 = app.bean("retries")?;
+    /// assert_eq!(retries, 3);
+    /// # Ok(()) }
+    /// ```
+    ///
     /// # Errors
     /// Returns [`Error::Bean`] if the bean does not exist or has a different type.
     pub fn bean<T: Clone + 'static>(&self, name: &str) -> Result<T, Error> {
@@ -132,6 +155,15 @@ impl Application {
     ///
     /// If the application has exactly one connection factory and defines no template, a `jms_template` that
     /// uses the JSON converter is created automatically.
+    ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), Error> {
+    /// let app = Application::builder().start().await?;
+    /// app.template()?.convert_and_send_to("orders", &7).await?;
+    /// # Ok(()) }
+    /// ```
     ///
     /// # Errors
     /// Returns [`Error::Bean`] if no template matches.

@@ -20,12 +20,14 @@ use crate::listener_container::{
 /// A cloneable handle that adds listeners to a running application and removes them. The handle does not keep
 /// the application running.
 ///
-/// ```no_run
-/// # use corriere_container::application::{Application, Error};
-/// # use corriere_container::listener::ListenerDef;
-/// # async fn example(app: Application) -> Result<(), Error> {
+/// ```
+/// use corriere::prelude::*;
+///
+/// # #[corriere::main] async fn main() -> Result<(), Error> {
+/// let app = Application::builder().start().await?;
 /// let audit = ListenerDef::new("audit", async |line: String| println!("{line}")).queue("audit");
 /// app.listener_registrar().register(audit).await?;
+/// app.listener_registrar().unregister("audit").await?;
 /// # Ok(()) }
 /// ```
 #[derive(Clone, Debug)]

@@ -46,6 +46,16 @@ pub use xa::XaSession;
 /// Clones share the same session, and concurrent calls are serialised. The session closes when its last
 /// handle is dropped; producers, consumers and deliveries each hold a handle. Closing rolls back any open
 /// transaction.
+///
+/// ```
+/// # use corriere_core::{AcknowledgeMode, Connection, Destination, Error, Message, SendOptions};
+/// async fn send_both(connection: &Connection, queue: &Destination) -> Result<(), Error> {
+///     let session = connection.create_session(AcknowledgeMode::Transacted).await?;
+///     session.send(queue, &Message::text("debit"), &SendOptions::default()).await?;
+///     session.send(queue, &Message::text("credit"), &SendOptions::default()).await?;
+///     session.commit().await
+/// }
+/// ```
 #[derive(Clone, Debug)]
 pub struct Session {
     inner: Arc<SessionInner>,

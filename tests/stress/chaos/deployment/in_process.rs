@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::broker::fs::{CrashMode, SimFileSystem};
-use corriere::broker::journal::{JournalOptions, JournalStore};
-use corriere::broker::{Broker, BrokerConfig};
+use corriere::broker::Broker;
 use corriere::core::{Clock, RedeliveryPolicy};
-use corriere::openwire::acceptor::{Acceptor, AcceptorOptions};
+use corriere_broker::BrokerConfig;
+use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::fault_proxy::BrokerAddress;
 use tokio::sync::Mutex;
 use tokio::task::spawn_blocking;

@@ -3,8 +3,7 @@
 
 use std::sync::Arc;
 
-use corriere::core::provider::ProviderError;
-use corriere::core::{Error, Message};
+use corriere::core::{Error, Message, ProviderError};
 
 use super::{
     AckState, DeliveryHandle, Link, MessageKey, Oracle, SendSpec, TransactionNumber, TransactionStatus,

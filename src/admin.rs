@@ -1,0 +1,13 @@
+//! Call the admin API of a broker. An application serves the API and the web console if it sets `broker.admin`.
+
+/// The requests and responses of the admin API.
+pub mod model {
+    pub use corriere_admin::model::{
+        AssignRequest, AssignResponse, BodyData, BrowsePage, BrowseQuery, BrowsedMessage, ConnectionInfo,
+        ConsumerInfo, Counts, DeadLetterGroup, DeadLetterSummary, DestinationInfo, DestinationQuery,
+        EXPORT_VERSION, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo, MessageData,
+        MessageFilter, MessageState, MoveRequest, OperationResult, Overview, QuotaInfo, Rates,
+        ReceiveRequest, ReceiveResponse, Record, Sample, ScheduleInfo, SendRequest, SendResponse, Stall,
+        StallReason, SubscriptionDefinition, SubscriptionInfo, TransactionInfo, TypedValue,
+    };
+}

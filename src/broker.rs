@@ -1,0 +1,25 @@
+//! Inspect and manage the embedded [`Broker`]. The application starts it from the `[broker]` table.
+//!
+//! ```
+//! use corriere::broker::all;
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! # let app = Application::builder().listeners([]).start().await?;
+//! app.template()?.convert_and_send_to("orders", &7).await?;
+//!
+//! let orders = app.broker()?.queue("orders")?;
+//! assert_eq!(orders.purge(all).await?.done, 1);
+//! # Ok(()) }
+//! ```
+
+pub use corriere_broker::journal::OpenError;
+pub use corriere_broker::store::{LifetimeStats, StoreError, StoredId, SubscriptionName};
+pub use corriere_broker::{
+    BranchState, BranchStatus, Broker, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStats,
+    DestinationStatus, DurableSubscription, InvalidSetting, MessageState, OperationCounts, PendingMessage,
+    QueueCursor, QueueError, QueueHandle, Resolution, StartError, WaitReason, all,
+};
+pub use corriere_core::provider::RemotePeer;
+#[cfg(feature = "openwire")]
+pub use corriere_net::BindError;

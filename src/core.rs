@@ -1,0 +1,64 @@
+//! Use messages, destinations, connections, sessions, producers and consumers directly, as in Jakarta Messaging.
+//!
+//! ```
+//! use corriere::core::{AcknowledgeMode, ConnectionFactory, Destination};
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! # let app = Application::builder().listeners([]).start().await?;
+//! let factory: ConnectionFactory = app.bean_by_type()?;
+//! let connection = factory.create_connection().await?;
+//! connection.start()?;
+//! let session = connection.create_session(AcknowledgeMode::Auto).await?;
+//! let orders = Destination::queue("orders")?;
+//!
+//! let producer = session.create_producer(Some(&orders)).await?;
+//! producer.send(&Message::text("tea")).await?;
+//!
+//! let consumer = session.create_consumer(&orders).await?;
+//! let delivery = consumer.receive().await?.expect("the consumer is open");
+//! assert_eq!(delivery.delivery_count(), 1);
+//! connection.close().await?;
+//! # Ok(()) }
+//! ```
+
+pub use corriere_core::client::{ListenerFailure, Messages};
+pub use corriere_core::error::{UrlError, UrlOptionError};
+pub use corriere_core::id::MessageIdError;
+pub use corriere_core::provider::{
+    Capabilities, Capability, Cause, CauseKind, MemoryHolder, ProviderError, SubscriptionKind,
+};
+pub use corriere_core::{
+    AcknowledgeMode, Body, Clock, Connection, ConnectionFactory, ConnectionId, Consumer, ConsumerOptions,
+    Delivery, DeliveryMode, Destination, DestinationError, DestinationKind, Error, Headers, Message,
+    MessageError, MessageId, Priority, Producer, Properties, QueueBrowser, RedeliveryOverrides,
+    RedeliveryPolicy, Release, Schedule, Selector, SelectorError, SendOptions, Session, SlowConsumer,
+    TemporaryDestination, Timestamp, Value, XaSession, Xid, with_session, with_session_sync,
+};
+
+/// Subscribe to the broker's events, such as a new connection or a slow consumer.
+pub mod advisory {
+    pub use corriere_core::advisory::{
+        Advisory, AdvisoryTopic, CONNECTION_TOPIC, CONSUMER_TOPICS, ConnectionDetails, ConsumerDetails,
+    };
+}
+
+/// The bodies of a [`Message`], and the names of the properties that the broker interprets.
+pub mod message {
+    pub use corriere_core::message::{
+        BytesBody, BytesReader, BytesWriter, DELIVERY_TIME, DUPLICATE_ID, FromValue, GROUP_FIRST, GROUP_ID,
+        GROUP_SEQUENCE, MapBody, ObjectBody, RETAIN, RETAINED, StreamBody, StreamReader,
+    };
+}
+
+/// The names of the properties of a message that has a [`Schedule`].
+pub mod schedule {
+    pub use corriere_core::schedule::{
+        CRON, DELAY, DELIVERIES, JOB_ID, NEXT_TIME, PERIOD, REPEAT, SUSPENDED,
+    };
+}
+
+/// The results of the two-phase commit of an [`XaSession`].
+pub mod xa {
+    pub use corriere_core::xa::{Vote, XaCode};
+}

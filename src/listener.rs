@@ -1,0 +1,32 @@
+//! Write a listener: its arguments, its reply and its errors. Start with [`jms_listener`](macro@crate::jms_listener).
+//!
+//! ```
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! # let app = Application::builder().listeners([]).start().await?;
+//! async fn on_quote(quantity: u64) -> Result<Reply<u64>, ListenerError> {
+//!     if quantity == 0 {
+//!         return Err(ListenerError::dead_letter("the quantity is zero"));
+//!     }
+//!     Ok(Reply::new(quantity * 5).property("currency", "EUR"))
+//! }
+//!
+//! app.listener_registrar().register(ListenerDef::new("quote", on_quote).queue("quotes")).await?;
+//! let total: u64 = app.template()?.to("quotes").convert_send_and_receive(&3).await?;
+//! assert_eq!(total, 15);
+//! # Ok(()) }
+//! ```
+
+#[cfg(feature = "validation")]
+pub use corriere_container::listener::Valid;
+pub use corriere_container::listener::{
+    AckMode, AckModeError, Batch, Concurrency, ConcurrencyError, Disposition, FromDelivery, FromHeader,
+    IntoHandler, IntoListenerError, Invocation, ListenerDef, ListenerError, OrListenerError, Outcome,
+    OutgoingReply, Payload, Reply, secs,
+};
+
+/// Marker types that select a [`FromDelivery`] implementation.
+pub mod via {
+    pub use corriere_container::listener::via::{Body, Context};
+}

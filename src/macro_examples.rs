@@ -1,0 +1,20 @@
+//! Runs the examples of the attribute macros, whose own crate cannot depend on this one.
+
+#[doc = include_str!("../macros/src/examples/bean.md")]
+mod bean {}
+
+#[doc = include_str!("../macros/src/examples/jms_listener.md")]
+mod jms_listener {}
+
+#[doc = include_str!("../macros/src/examples/jms_listeners.md")]
+mod jms_listeners {}
+
+#[doc = include_str!("../macros/src/examples/main.md")]
+mod main {}
+
+#[doc = include_str!("../macros/src/examples/repeated_listener.md")]
+mod repeated_listener {}
+
+#[cfg(feature = "testing")]
+#[doc = include_str!("../macros/src/examples/test.md")]
+mod test {}

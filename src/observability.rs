@@ -1,0 +1,17 @@
+//! Check an application's health, and integrate its logs and traces with your own.
+//!
+//! ```
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! # let app = Application::builder().listeners([]).start().await?;
+//! let report = app.health().liveness();
+//! assert!(!report.is_down());
+//! # Ok(()) }
+//! ```
+
+#[cfg(feature = "opentelemetry")]
+pub use corriere_container::observability::continue_trace;
+pub use corriere_container::observability::{
+    ComponentHealth, EscapedFields, Health, HealthReport, HealthStatus, log_filter,
+};

@@ -1,0 +1,20 @@
+//! Commonly used types, traits and macros.
+//!
+//! `Serialize` and `Deserialize` are re-exported from serde. To derive them, add `serde` to your dependencies.
+
+pub use corriere_container::application::{Application, Error};
+pub use corriere_container::beans::Bean;
+#[cfg(feature = "validation")]
+pub use corriere_container::listener::Valid;
+pub use corriere_container::listener::{
+    Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
+    Reply, secs,
+};
+#[cfg(feature = "testing")]
+pub use corriere_container::testing::TestApp;
+pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};
+pub use corriere_macros::{jms_listener, jms_listeners};
+#[cfg(feature = "sql")]
+pub use corriere_sql::{BeginWrite, Inbox, SendInTransaction};
+pub use corriere_templates::{JmsTemplate, Queue, ReceiveTimeout, TemplateError, Topic};
+pub use serde::{Deserialize, Serialize};

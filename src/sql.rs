@@ -1,0 +1,8 @@
+//! Send messages in a database transaction with the outbox ([`SendInTransaction`]), and process each message once
+//! with the [`Inbox`].
+
+pub use corriere_sql::store::SqlStoreError;
+pub use corriere_sql::{
+    BeginWrite, Dialect, Driver, Inbox, InboxError, MESSAGE_KEY, Outbox, OutboxStatus, SendInTransaction,
+    SqlError, sqlx,
+};

@@ -1,0 +1,35 @@
+//! Send and receive with a [`JmsTemplate`], and convert between message bodies and your types with a
+//! [`MessageConverter`].
+//!
+//! | Converter | Message body |
+//! | --- | --- |
+//! | [`JsonConverter`] (default) | JSON text |
+//! | [`TextConverter`], [`BytesConverter`], [`MapConverter`], [`ObjectConverter`] | The JMS body of that name |
+//! | `XmlConverter`, `MessagePackConverter` | XML (feature `xml`) or MessagePack (feature `msgpack`) |
+//! | [`CompositeConverter`] | Selected by content type |
+//! | [`TypeIdConverter`] | That of another converter, with a type id in a property |
+//!
+//! ```
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! # let app = Application::builder().listeners([]).start().await?;
+//! const ORDER_IDS: Queue<u64> = Queue::new("order.ids");
+//!
+//! let template = app.template()?;
+//! template.to(ORDER_IDS).priority(7).convert_and_send(&17).await?;
+//! assert_eq!(template.receive_and_convert_from(ORDER_IDS).await?, Some(17));
+//! # Ok(()) }
+//! ```
+
+#[cfg(feature = "msgpack")]
+pub use corriere_templates::MessagePackConverter;
+#[cfg(feature = "xml")]
+pub use corriere_templates::XmlConverter;
+pub use corriere_templates::converter::{MessageContext, Visit};
+pub use corriere_templates::{
+    BytesConverter, Carries, CompositeConverter, ConversionError, DestinationRef, DestinationResolver,
+    DynamicDestinationResolver, JmsTemplate, JmsTemplateBuilder, JsonConverter, MapConverter,
+    MessageConverter, ObjectConverter, Queue, ReceiveBuilder, ReceiveTimeout, RepliesWith, ScheduledMessage,
+    SendBuilder, SendCompletion, TemplateError, TextConverter, Topic, TypeIdConverter, TypeIds, erased_serde,
+};

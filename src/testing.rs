@@ -1,0 +1,15 @@
+//! Test listeners with an isolated broker and a manual clock. Enable the `testing` feature under
+//! `[dev-dependencies]`. [`test`](macro@crate::test) gives a test its [`TestApp`].
+//!
+//! ```
+//! use corriere::prelude::*;
+//!
+//! # #[corriere::main] async fn main() -> Result<(), Error> {
+//! let double = ListenerDef::new("double", async |number: u64| number * 2).queue("in").set("send_to", "out");
+//! let app = TestApp::new().listeners([double]).start().await;
+//! app.send("in", &21).await;
+//! assert_eq!(app.take_one::<u64>("out").await, 42);
+//! # Ok(()) }
+//! ```
+
+pub use corriere_container::testing::{CountAssertion, ListenerStats, RunningTestApp, TestApp};
