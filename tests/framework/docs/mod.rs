@@ -1,5 +1,6 @@
 //! Checks the README and the user guide. Their Rust snippets are compiled by `tests/src/docs.rs`.
 
+mod public_api;
 mod testing_example;
 #[allow(clippy::needless_pass_by_value, reason = "listeners must take arguments by value")]
 mod tutorial_example;
