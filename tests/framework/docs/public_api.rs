@@ -81,7 +81,7 @@ fn root() -> Module {
 
 #[test]
 fn exported_items_match_the_snapshot() {
-    const SNAPSHOT: &str = "tests/docs/public_api.txt";
+    const SNAPSHOT: &str = "tests/framework/docs/public_api.txt";
     let mut actual = exports(&read("src/lib.rs"), root()).unwrap();
     actual.sort();
     if std::env::var("CONFIG_DOCS").is_ok_and(|value| value == "overwrite") {
