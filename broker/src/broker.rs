@@ -10,16 +10,16 @@ use corriere_core::provider::{
 use corriere_core::{Clock, Destination, DestinationKind, Xid};
 use tokio::runtime::Handle;
 
+use crate::admin::stats::DestinationStats;
+use crate::admin::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
+};
+use crate::admin::subscriptions::DurableSubscription;
 use crate::admin::{QueueCursor, QueueError, QueueHandle};
 use crate::config::BrokerConfig;
 use crate::machine::{AdminRequest, ConnectionKey};
 use crate::runtime::{BrokerRuntime, registry};
-use crate::stats::DestinationStats;
-use crate::status::{
-    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, Resolution,
-};
 use crate::store::{LifetimeStats, MessageStore, StoreError, SubscriptionName};
-use crate::subscriptions::DurableSubscription;
 use crate::validation::InvalidSetting;
 use crate::vm::VmConnection;
 

@@ -12,29 +12,24 @@ mod internal;
 pub mod journal;
 #[doc(hidden)]
 pub mod machine;
-mod operation_counts;
 mod policy;
 mod producers;
 mod runtime;
 mod schedule_guard;
-mod spill;
-mod stats;
-mod status;
 pub mod store;
-mod subscriptions;
 mod validation;
 mod vm;
 
-pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
-pub use broker::{Broker, StartError};
-pub use config::BrokerConfig;
-pub use operation_counts::OperationCounts;
-pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
-pub use schedule_guard::ScheduleGuard;
-pub use stats::DestinationStats;
-pub use status::{
+pub use admin::operation_counts::OperationCounts;
+pub use admin::stats::DestinationStats;
+pub use admin::status::{
     BranchState, BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus,
     MessageState, Resolution, WaitReason,
 };
-pub use subscriptions::DurableSubscription;
+pub use admin::subscriptions::DurableSubscription;
+pub use admin::{PendingMessage, QueueCursor, QueueError, QueueHandle, all};
+pub use broker::{Broker, StartError};
+pub use config::BrokerConfig;
+pub use policy::{DeadLetterStrategy, DestinationLimits, DestinationPolicy, FullPolicy};
+pub use schedule_guard::ScheduleGuard;
 pub use validation::InvalidSetting;

@@ -7,9 +7,9 @@ use corriere_core::schedule::SUSPENDED;
 use corriere_core::{Message, Value};
 use tokio::sync::oneshot;
 
+use crate::admin::status::MessageState;
 use crate::machine::{AdminRequest, BrowseCursor, BrowsedMessage, JobCandidate, Location, Machine, job};
 use crate::runtime::BrokerRuntime;
-use crate::status::MessageState;
 use crate::store::{Recipient, StoreError, StoredId};
 
 /// Maximum number of messages fetched per acquisition of the broker lock.

@@ -9,11 +9,11 @@ use corriere_core::quota::Account;
 use corriere_core::{Destination, Message};
 
 use super::browse::{PendingMessage, QueueCursor};
+use crate::admin::operation_counts::OperationCounts;
+use crate::admin::stats::DestinationStats;
 use crate::internal;
 use crate::machine::{AdminAction, AdminRequest, BrowseCursor, MessageOperation, job};
-use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
-use crate::stats::DestinationStats;
 use crate::store::{LifetimeStats, Recipient};
 
 /// Maximum number of messages in one batch of an admin operation. A batch also has a size limit in bytes, but

@@ -9,9 +9,9 @@ use corriere_core::schedule::{SchedulerAction, SchedulerRequest};
 use corriere_core::{DeliveryMode, Destination, Message, MessageId};
 
 use super::{QueueCursor, QueueError, QueueHandle};
+use crate::admin::operation_counts::OperationCounts;
 use crate::internal;
 use crate::machine::{AdminAction, Machine, job};
-use crate::operation_counts::OperationCounts;
 use crate::runtime::BrokerRuntime;
 
 /// Starts executing `request`, which was parsed from `message`. The receipt resolves when the request is

@@ -24,9 +24,9 @@ mod store;
 mod tests;
 mod write;
 
+pub use crate::store::codec::message::{decode_message, encode_message};
 #[doc(hidden)]
 pub use attempts::{AttemptsFile, InFlight};
 pub use error::OpenError;
-pub use format::message::{decode_message, encode_message};
 pub use options::JournalOptions;
 pub use store::JournalStore;

@@ -8,8 +8,8 @@ use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
-use crate::operation_counts::OperationCounts;
-use crate::status::MessageState;
+use crate::admin::operation_counts::OperationCounts;
+use crate::admin::status::MessageState;
 use crate::store::{
     Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
     StoredId, SubscriptionName,
@@ -261,7 +261,7 @@ pub enum AdminRequest {
     /// Creates the missing queues and topics that a destination names, and charges them to the account.
     CreateCharged(Destination, corriere_core::quota::Account),
     /// Completes or forgets an in-doubt XA branch.
-    ResolveBranch(corriere_core::Xid, crate::status::Resolution),
+    ResolveBranch(corriere_core::Xid, crate::admin::status::Resolution),
     /// Deletes an inactive durable subscription and its messages.
     DeleteSubscription(SubscriptionName),
     /// Gives an inactive durable subscription the second name, which must be unused.

@@ -22,11 +22,11 @@ use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
 use super::warnings::Warnings;
+use crate::admin::stats::DestinationStats;
+use crate::admin::subscriptions::DurableSubscription;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::stats::DestinationStats;
 use crate::store::{LifetimeStats, Recipient, SubscriptionName};
-use crate::subscriptions::DurableSubscription;
 
 /// The state machine that implements a broker's delivery logic.
 ///

@@ -19,7 +19,7 @@ use super::ids::{
     ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, RequestId, Target, TransactionKey, transaction_key,
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
-use crate::status::{BranchState, BranchStatus};
+use crate::admin::status::{BranchState, BranchStatus};
 use crate::store::{StoreOperation, StoreTransaction, StoredId};
 
 /// The maximum length of the global transaction id and of the branch qualifier (X/Open XA, section 4.2).

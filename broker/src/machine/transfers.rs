@@ -18,7 +18,7 @@ use super::ids::{ConsumerKey, EntryKey, RequestId};
 use super::queue::Entry;
 use super::timers::{Timer, Timers};
 use super::usage::UsageToken;
-use crate::operation_counts::OperationCounts;
+use crate::admin::operation_counts::OperationCounts;
 use crate::store::{RemoveReason, StoreOperation};
 
 /// How long to wait before retrying dead-letter moves that the store rejected. The retry happens even if the

@@ -29,12 +29,12 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
-use crate::operation_counts::OperationCounts;
 use crate::schedule_guard::ScheduleGuard;
-use crate::spill::SpillStore;
+use crate::store::spill::SpillStore;
 use crate::store::{
     CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
     StoredId,

@@ -14,11 +14,11 @@ use tokio::sync::oneshot;
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};
 use super::recorder::{Follows, Recorder, Records};
+use crate::admin::operation_counts::OperationCounts;
 use crate::machine::{
     Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
     QuarantinedMessage, RequestId, SpillRequest,
 };
-use crate::operation_counts::OperationCounts;
 use crate::store::{ScanRange, StoreError, StoredId, WriteBatch};
 
 pub(super) type Outcome = Result<Confirmation, ProviderError>;

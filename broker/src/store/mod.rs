@@ -1,8 +1,10 @@
 //! The message store interface. The broker submits batches of operations and receives one completion per
 //! batch.
 
+pub(crate) mod codec;
 mod memory;
 mod recovered;
+pub(crate) mod spill;
 
 use std::fmt::{self, Debug};
 use std::ops::RangeInclusive;

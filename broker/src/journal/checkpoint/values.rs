@@ -5,10 +5,10 @@ use corriere_core::message::Priority;
 use corriere_core::{ConnectionId, Destination, DestinationKind, Timestamp};
 
 use crate::journal::format::change::LargeFile;
-use crate::journal::format::fields::{DecodeError, FieldReader, put_u32, put_u64};
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::record::{put_state, read_state};
 use crate::journal::index::{Operation, Owner, Page, QueueState, Reference};
+use crate::store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
 use crate::store::{
     DeliveryState, EnqueueReason, LifetimeStats, RemoveReason, StoreTransaction, StoredId, SubscriptionName,
 };

@@ -1,10 +1,8 @@
-//! The on-disk encoding of batches, records and messages.
+//! The on-disk encoding of batches and records.
 
 pub(super) mod batch;
 pub(super) mod change;
-pub(super) mod fields;
 pub(super) mod lsn;
-pub(super) mod message;
 pub(super) mod page;
 pub(super) mod recipients;
 pub(super) mod record;

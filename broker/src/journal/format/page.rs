@@ -6,9 +6,9 @@ use std::sync::Arc;
 use corriere_core::Timestamp;
 use corriere_core::message::Priority;
 
-use super::fields::{DecodeError, FieldReader, put_u32, put_u64};
 use super::lsn::Lsn;
 use crate::store::StoredId;
+use crate::store::codec::fields::{DecodeError, FieldReader, put_u32, put_u64};
 
 /// The maximum number of consecutive message sequence numbers that one index page can cover.
 pub(crate) const MAX_SPAN: u64 = 1_024;

@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use corriere_core::Destination;
 
-use super::fields::{DecodeError, FieldReader, TooLong, put_count, put_option};
-use super::message::{put_destination, put_text, read_destination};
+use crate::store::codec::fields::{DecodeError, FieldReader, TooLong, put_count, put_option};
+use crate::store::codec::message::{put_destination, put_text, read_destination};
 use crate::store::{Addressee, SubscriptionName};
 
 /// The tags that say which `JMSDestination` a recipient sees.

@@ -7,17 +7,17 @@ use corriere_core::id::Xid;
 use corriere_core::{ConnectionId, Message, Timestamp};
 
 use super::change::{AppendMeta, Change, LargeFile};
-use super::fields::{
-    DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
-};
 use super::lsn::Lsn;
-use super::message::{
-    Summary, put_destination, put_payload, put_text, put_timestamp, read_destination, read_message,
-    read_timestamp,
-};
 use super::page::IndexPage;
 use super::recipients::{RecipientList, WRONG_MESSAGE, put_recipients, put_subscription, read_subscription};
 use crate::producers::{qualify, send_id, sender};
+use crate::store::codec::fields::{
+    DecodeError, FieldReader, TooLong, put_attributes, put_bytes, put_option, put_u32, put_u64,
+};
+use crate::store::codec::message::{
+    Summary, put_destination, put_payload, put_text, put_timestamp, read_destination, read_message,
+    read_timestamp,
+};
 use crate::store::{
     Addressee, DeliveryState, EnqueueReason, RemoveReason, StoreOperation, StoreTransaction, StoredId,
     group_key, readdress,

@@ -13,12 +13,12 @@ use super::Reference;
 use crate::fs::is_out_of_handles;
 use crate::journal::error::io_hint;
 use crate::journal::format::change::Change;
-use crate::journal::format::fields::DecodeError;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::page::IndexPage;
 use crate::journal::format::recipients::WRONG_MESSAGE;
 use crate::journal::format::record::{StoredMessage, read_change, record_at};
 use crate::journal::segments::Segments;
+use crate::store::codec::fields::DecodeError;
 use crate::store::{StoreError, StoredId};
 
 /// Maximum size of a coalesced read, which fetches several journal records with one system call.

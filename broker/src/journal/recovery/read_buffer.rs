@@ -7,10 +7,10 @@ use crate::fs::DataFile;
 use crate::journal::error::ScanError;
 use crate::journal::format::batch::{self, BatchHeader, BatchProbe};
 use crate::journal::format::change::Entry;
-use crate::journal::format::fields::DecodeError;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::record;
 use crate::journal::segments::{Segment, Segments};
+use crate::store::codec::fields::DecodeError;
 
 /// A read-ahead buffer for scanning a segment sequentially.
 pub(crate) struct ReadBuffer {

@@ -300,7 +300,8 @@ fn delivery_count_header_is_not_written_to_the_journal() {
 
 #[test]
 fn decoder_skips_unknown_optional_records_and_unknown_attributes() {
-    use crate::journal::format::{fields, record};
+    use crate::journal::format::record;
+    use crate::store::codec::fields;
 
     let mut bytes = Vec::new();
     fields::put_attributes(&mut bytes, &[Some(b"known"), None, Some(b"later")]).unwrap();

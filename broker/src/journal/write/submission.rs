@@ -3,10 +3,10 @@
 use std::ops::Range;
 
 use crate::journal::format::change::{Change, Entry};
-use crate::journal::format::fields::TooLong;
 use crate::journal::format::lsn::Lsn;
 use crate::journal::format::record::{self, LargePayload};
 use crate::journal::index::{SizeEstimate, max_change_size, max_transaction_size};
+use crate::store::codec::fields::TooLong;
 use crate::store::{Durability, EnqueueReason, StoreError, StoreOperation, StoreTransaction, StoredId};
 
 /// A batch of store operations, encoded as journal records. The records get their LSNs later, when they are

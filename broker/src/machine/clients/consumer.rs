@@ -20,6 +20,7 @@ use corriere_core::quota::Charge;
 use corriere_core::{Destination, RedeliveryPolicy, SessionId, Timestamp, TransactionId};
 
 use super::credit::ExplicitCredit;
+use crate::admin::status::ConsumerStatus;
 use crate::machine::destinations::Destinations;
 use crate::machine::dispatch_marks::DispatchMarks;
 use crate::machine::errors::Expected;
@@ -27,7 +28,6 @@ use crate::machine::ids::{ConsumerKey, EntryKey, Position, QueueKey};
 use crate::machine::queue::{Backlog, Entry, Queue, SCAN_BUDGET};
 use crate::machine::sequence_map::SequenceMap;
 use crate::machine::usage::UsageToken;
-use crate::status::ConsumerStatus;
 use crate::store::StoredId;
 
 /// The broker-side state of a consumer. A closed consumer is retained until all its deliveries are settled.

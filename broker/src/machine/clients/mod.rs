@@ -21,7 +21,7 @@ use super::errors::{Expected, already_exists, not_found};
 use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
-use crate::status::ConnectionStatus;
+use crate::admin::status::ConnectionStatus;
 use crate::store::SubscriptionName;
 
 #[derive(Debug, Default)]

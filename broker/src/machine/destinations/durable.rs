@@ -19,11 +19,11 @@ use corriere_core::{Destination, Selector, Timestamp};
 use super::registry::Destinations;
 use super::renames::{Renames, Swap};
 use super::topic::Filter;
+use crate::admin::subscriptions::DurableSubscription;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConsumerKey, QueueKey};
 use crate::machine::queue::QueueKind;
 use crate::store::{RecoveredSubscription, SubscriptionName};
-use crate::subscriptions::DurableSubscription;
 
 #[derive(Debug)]
 pub(crate) struct Durable {

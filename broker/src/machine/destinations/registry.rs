@@ -12,6 +12,7 @@ use hashlink::{DefaultHashBuilder, LinkedHashMap};
 use super::bindings::{Binding, Bindings};
 use super::temporary::Temporaries;
 use super::topic::{Filter, Topic};
+use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
 use crate::machine::budget::{COPY_COST, MAX_ATOMIC_COST, MESSAGE_COST, WorkBudget};
@@ -21,7 +22,6 @@ use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target, TopicKey};
 use crate::machine::queue::{Backlog, Entry, Policy, Queue, QueueKind};
 use crate::machine::usage::{Usage, UsageToken};
 use crate::policy::DestinationLimits;
-use crate::stats::DestinationStats;
 use crate::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction};
 
 /// All queues and topics.

@@ -7,6 +7,7 @@ use corriere_core::advisory::{Advisory, AdvisoryTopic, ConnectionDetails};
 use corriere_core::provider::Subscribe;
 use corriere_core::{Destination, SessionId};
 
+use crate::admin::status::ConnectionStatus;
 use crate::internal::{is_internal, public_name};
 use crate::machine::advisories::{Endpoint, EndpointKey, Notice, Subscriber, subscribed_topics};
 use crate::machine::errors::Expected;
@@ -14,7 +15,6 @@ use crate::machine::ids::{ConnectionKey, ConsumerKey, EntryKey, ProducerKey, Que
 use crate::machine::state::Machine;
 use crate::machine::timers::Timer;
 use crate::machine::warnings::WarningKind;
-use crate::status::ConnectionStatus;
 use crate::store::EnqueueReason;
 
 /// The number of pending advisories at which a subscriber counts as stalled. Advisories are exempt from flow

@@ -9,15 +9,15 @@ use std::mem::discriminant;
 
 use corriere_core::{Destination, Timestamp};
 
+use crate::admin::status::{
+    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
+};
 use crate::internal::is_internal;
 use crate::machine::admission::Limit;
 use crate::machine::clients::Consumer;
 use crate::machine::ids::Target;
 use crate::machine::queue::Queue;
 use crate::machine::state::Machine;
-use crate::status::{
-    BranchStatus, BrokerStatus, ConnectionStatus, ConsumerStatus, DestinationStatus, WaitReason,
-};
 
 impl Machine {
     /// Returns the state of the broker, without its destinations.

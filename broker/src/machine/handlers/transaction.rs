@@ -8,6 +8,7 @@ use std::sync::Arc;
 use corriere_core::provider::{Cause, Confirmation, Event, ProviderError};
 use corriere_core::{DiscardReason, TransactionId, Xid};
 
+use crate::admin::status::{BranchState, Resolution};
 use crate::machine::cache::RoutedMessage;
 use crate::machine::continuation::OnStored;
 use crate::machine::errors::Expected;
@@ -16,7 +17,6 @@ use crate::machine::queue::Failure;
 use crate::machine::state::Machine;
 use crate::machine::transactions::{Decision, TransactedAck, Transaction};
 use crate::machine::uncommitted::UncommittedSend;
-use crate::status::{BranchState, Resolution};
 use crate::store::{EnqueueReason, RemoveReason};
 
 impl Machine {

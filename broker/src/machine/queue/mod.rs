@@ -33,9 +33,9 @@ use super::errors::Expected;
 use super::ids::{ConsumerKey, Location, Position, QueueKey, Target, TopicKey};
 use super::io::BrowsedMessage;
 use super::usage::Usage;
+use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;
 use crate::policy::FullPolicy;
-use crate::stats::DestinationStats;
 use crate::store::{
     Addressee, EnqueueReason, LifetimeStats, PageSummary, Recipient, RecoveredMessage, RemoveReason,
     ScanRange, SubscriptionName,

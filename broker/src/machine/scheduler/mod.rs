@@ -12,8 +12,8 @@ use super::cache::RoutedMessage;
 use super::ids::{EntryKey, Location, QueueKey};
 use super::io::BrowsedMessage;
 use super::usage::UsageToken;
+use crate::admin::status::MessageState;
 use crate::config::BrokerConfig;
-use crate::status::MessageState;
 use crate::store::{RecoveredMessage, ScanRange, StoredId};
 
 /// A job whose id has the hash that a search asked for. The caller must compare the id itself.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use corriere_core::provider::RemotePeer;
 use corriere_core::{ConnectionId, Destination, Selector, Timestamp, Xid};
 
-use crate::stats::DestinationStats;
+use crate::admin::stats::DestinationStats;
 
 /// A consistent snapshot of the broker and its destinations.
 #[derive(Clone, Debug)]

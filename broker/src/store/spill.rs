@@ -13,8 +13,8 @@ use corriere_core::{Destination, Message};
 use parking_lot::Mutex;
 
 use crate::fs::{DataFile, Disk, FileSystem, OpenMode};
-use crate::journal::{decode_message, encode_message};
 use crate::machine::SpillRequest;
+use crate::store::codec::message::{decode_message, encode_message};
 use crate::store::{LoadCallback, MessageStore, StoreError, StoredId};
 
 const FILE_NAME: &str = "spill";

@@ -4,7 +4,7 @@ use std::sync::Arc;
 
 use corriere_core::{Destination, Selector};
 
-use crate::stats::DestinationStats;
+use crate::admin::stats::DestinationStats;
 use crate::store::LifetimeStats;
 
 /// A snapshot of a durable subscription and its statistics.
