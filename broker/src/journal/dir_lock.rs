@@ -17,7 +17,6 @@ use std::sync::atomic::{AtomicBool, Ordering};
 
 use parking_lot::Mutex;
 
-use super::checkpoint::Checkpoint;
 use super::directory::Directory;
 use crate::fs::{DataFile, Lock};
 
@@ -33,16 +32,16 @@ pub(crate) struct DirLock {
 }
 
 impl DirLock {
-    /// Combines `lock`, the result of [`Directory::lock`], with the lock of `checkpoint`.
+    /// Takes ownership of `locks`: the lock of `checkpoint`, followed by the result of [`Directory::lock`].
     pub(crate) fn new(
         directory: &Directory,
-        lock: Box<dyn Lock>,
-        checkpoint: &mut Checkpoint,
+        locks: Vec<Box<dyn Lock>>,
+        checkpoint: Arc<dyn DataFile>,
         crashed: &Arc<AtomicBool>,
     ) -> Self {
         Self {
-            locks: Mutex::new(checkpoint.lock.take().into_iter().chain([lock]).collect()),
-            checkpoint: Arc::clone(checkpoint.extent().file()),
+            locks: Mutex::new(locks),
+            checkpoint,
             checkpoint_path: directory.checkpoint(),
             crashed: Arc::clone(crashed),
         }

@@ -9,7 +9,6 @@ use corriere_core::{Destination, DiscardReason, Message, Timestamp};
 use super::ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 use super::queue::BrowseCursor;
 use crate::admin::operation_counts::OperationCounts;
-use crate::admin::status::MessageState;
 use crate::store::{
     Attempt, AttemptSlot, DispatchMark, Recipient, RecoveredMessage, ScanRange, StoreError, StoreOperation,
     StoredId, SubscriptionName,
@@ -293,21 +292,4 @@ pub enum AdminAction {
     Move(Destination),
     /// Copy the message to the given destination.
     Copy(Destination),
-}
-
-/// A queued message returned by a browse query.
-#[derive(Clone, Debug)]
-pub struct BrowsedMessage {
-    /// The message's location in the broker. Admin requests use this value to refer to the message.
-    pub location: Location,
-    /// The message, or `None` if it is paged out.
-    pub body: Option<Arc<Message>>,
-    /// The message size in bytes.
-    pub size: u64,
-    /// The delivery state.
-    pub state: MessageState,
-    /// The number of failed delivery attempts.
-    pub failed_deliveries: u32,
-    /// For a scheduled message, its destination and next delivery time. `None` for any other message.
-    pub job: Option<(Destination, Timestamp)>,
 }

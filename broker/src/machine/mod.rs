@@ -36,9 +36,9 @@ mod warnings;
 
 pub use ids::{BatchId, ConnectionKey, ConsumerKey, Location, PageKey, RequestId};
 pub use io::{
-    AdminAction, AdminRequest, Batch, BrowsedMessage, Discard, Effects, FlowWarning, Input, MessageOperation,
+    AdminAction, AdminRequest, Batch, Discard, Effects, FlowWarning, Input, MessageOperation,
     QuarantinedMessage, SlotUpdate, SpillRequest,
 };
-pub use queue::BrowseCursor;
+pub use queue::{BrowseCursor, BrowsedMessage};
 pub(crate) use scheduler::{JobCandidate, job, time_zone};
 pub use state::Machine;

@@ -7,7 +7,7 @@ use corriere_core::text::Escaped;
 
 use super::BrokerRuntime;
 use super::recorder::Records;
-use super::state::Work;
+use super::work::Work;
 use crate::machine::{Discard, FlowWarning, Input, QuarantinedMessage};
 use crate::store::Completion;
 

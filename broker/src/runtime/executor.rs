@@ -10,7 +10,8 @@ use parking_lot::MutexGuard;
 
 use super::BrokerRuntime;
 use super::effect_queue::{EffectQueue, QueueGuard};
-use super::state::{State, Work};
+use super::state::State;
+use super::work::Work;
 
 /// Maximum number of effects that one `run_effects` call executes. Without a limit, the call might never
 /// return while other threads keep queueing effects.

@@ -17,6 +17,7 @@ mod recorder;
 pub(crate) mod registry;
 mod state;
 mod timer;
+mod work;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Once, Weak, mpsc};
@@ -39,7 +40,8 @@ use crate::store::{
     CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
     StoredId,
 };
-use state::{State, StoreState, Work};
+use state::{State, StoreState};
+use work::Work;
 
 /// The maximum number of sends for which `defer_effects` postpones side effects, such as waking consumers.
 /// When the limit is reached, the sending thread executes the postponed effects itself.

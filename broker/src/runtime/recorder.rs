@@ -12,7 +12,7 @@ use std::sync::Arc;
 use corriere_core::SubscriptionId;
 use corriere_core::provider::{Command, DeliverySink, Dispatch, Event};
 
-use super::state::Work;
+use super::work::Work;
 use crate::machine::{ConnectionKey, ConsumerKey, SlotUpdate};
 use crate::store::DispatchMark;
 

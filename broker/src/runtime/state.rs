@@ -4,26 +4,16 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere_core::provider::{
-    Command, Confirmation, Confirmer, ConnectOptions, DeliverySink, Dispatch, Event, ProviderError,
-};
-use corriere_core::{Destination, Message, Timestamp};
+use corriere_core::Timestamp;
+use corriere_core::provider::{Command, ConnectOptions, DeliverySink, Event, ProviderError};
 use hashlink::LinkedHashMap;
-use tokio::sync::oneshot;
 
 use super::effect_queue::EffectQueue;
 use super::pending::{PendingCommand, PendingCommands};
 use super::recorder::{Follows, Recorder, Records};
-use crate::admin::operation_counts::OperationCounts;
-use crate::machine::{
-    Batch, BatchId, ConnectionKey, Discard, Effects, FlowWarning, Input, Machine, PageKey,
-    QuarantinedMessage, RequestId, SpillRequest,
-};
-use crate::store::{ScanRange, StoreError, StoredId, WriteBatch};
-
-pub(super) type Outcome = Result<Confirmation, ProviderError>;
-type AdminResult = Result<OperationCounts, ProviderError>;
-type AdminReplySender = oneshot::Sender<AdminResult>;
+use super::work::{AdminReplySender, Work};
+use crate::machine::{Batch, BatchId, ConnectionKey, Effects, Input, Machine, RequestId};
+use crate::store::{StoreError, WriteBatch};
 
 #[derive(Debug)]
 pub(super) struct State {
@@ -77,37 +67,6 @@ enum Warning {
 pub(super) struct ConnectionEntry {
     pub(super) sink: Arc<dyn DeliverySink>,
     pub(super) client_id: Option<Arc<str>>,
-}
-
-/// A side effect requested by the state machine, with the data needed to execute it without holding the state
-/// lock.
-#[derive(Debug)]
-pub(super) enum Work {
-    Store(BatchId, WriteBatch),
-    Load(Vec<StoredId>),
-    Scan(PageKey, ScanRange),
-    QuarantinePage(Destination, StoreError),
-    Spill(Vec<SpillRequest>),
-    RemoveSpilled(Vec<StoredId>),
-    FlowWarning(FlowWarning),
-    Discards(Vec<Discard>),
-    LogDeadLetter(Arc<Message>),
-    /// Logs that a message was quarantined because it could not be loaded.
-    Quarantine(QuarantinedMessage),
-    Deliver(ConnectionKey, Arc<dyn DeliverySink>, Vec<Dispatch>),
-    Notify(Arc<dyn DeliverySink>, Event),
-    Confirm(Confirmer, Outcome),
-    /// Sends the result of an admin request.
-    AdminReply(AdminReplySender, AdminResult),
-    /// Logs a rejected request.
-    Warn(ProviderError),
-    /// Reports a fatal error to the tasks that watch for a broker failure.
-    Fail(ProviderError),
-    /// Drops a delivery sink outside the broker lock, because the sink's destructor may call back into the
-    /// broker.
-    Release(Arc<dyn DeliverySink>),
-    /// Drops the reply handles of pending commands, which makes the commands fail with `ConnectionLost`.
-    Drop(Vec<Confirmer>),
 }
 
 impl State {

@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use super::contents::SECTOR_BYTES;
 use super::faults::{InjectedFailure, Operation};
-use super::file_system::SimLock;
 use super::{Node, SimFileSystem, State};
 use crate::fs::{DataFile, Lock};
 
@@ -133,5 +132,19 @@ impl State {
 impl fmt::Debug for SimFile {
     fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.debug_tuple("SimFile").field(&self.path).finish()
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct SimLock {
+    pub(super) files: SimFileSystem,
+    pub(super) node: Node,
+}
+
+impl Lock for SimLock {}
+
+impl Drop for SimLock {
+    fn drop(&mut self) {
+        self.files.state().locks.retain(|(node, _)| !Arc::ptr_eq(node, &self.node));
     }
 }

@@ -4,7 +4,7 @@ use std::io;
 use std::path::Path;
 use std::sync::Arc;
 
-use super::data_file::SimFile;
+use super::data_file::{SimFile, SimLock};
 use super::faults::Operation;
 use super::{Node, SimFileSystem, State};
 use crate::fs::{DataFile, FileEntry, FileSystem, Lock, LockError, NonFileEntry, OpenMode};
@@ -183,20 +183,6 @@ impl State {
     fn check_directory(&self, directory: &Path) -> io::Result<()> {
         let root = directory.parent().is_none();
         if root || self.directories.contains(directory) { Ok(()) } else { Err(not_found(directory)) }
-    }
-}
-
-#[derive(Debug)]
-pub(super) struct SimLock {
-    pub(super) files: SimFileSystem,
-    pub(super) node: Node,
-}
-
-impl Lock for SimLock {}
-
-impl Drop for SimLock {
-    fn drop(&mut self) {
-        self.files.state().locks.retain(|(node, _)| !Arc::ptr_eq(node, &self.node));
     }
 }
 

@@ -135,7 +135,9 @@ pub(super) fn open(
     let index = Arc::new(SharedIndex::new(index, scanned.end, Arc::clone(&segments)));
     let extent = Arc::clone(checkpoint.extent());
     let reserve = Arc::new(CheckpointReserve::new(extent, pages, Arc::clone(&segments), Arc::clone(&index)));
-    let dir_lock = Arc::new(DirLock::new(&directory, lock, &mut checkpoint, crashed));
+    let locks = checkpoint.lock.take().into_iter().chain([lock]).collect();
+    let checkpoint_file = Arc::clone(checkpoint.extent().file());
+    let dir_lock = Arc::new(DirLock::new(&directory, locks, checkpoint_file, crashed));
     segments.set_dir_lock(&dir_lock);
     Ok(RecoveredJournal {
         dir_lock,

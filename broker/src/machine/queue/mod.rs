@@ -4,6 +4,7 @@
 //! balance: messages added = messages removed + messages pending.
 
 mod backlog;
+mod browsed;
 mod cursor;
 mod dispatcher;
 mod entry;
@@ -21,6 +22,7 @@ use corriere_core::{Destination, Message, Timestamp};
 
 pub use backlog::BrowseCursor;
 pub(crate) use backlog::{Backlog, MAX_LOADS};
+pub use browsed::BrowsedMessage;
 pub(crate) use dispatcher::{Dispatcher, SCAN_BUDGET};
 pub(crate) use entry::{Entry, EntryState, Failure};
 pub(crate) use job_ids::JobIds;
@@ -31,7 +33,6 @@ use super::budget::WorkBudget;
 use super::cache::MessageRef;
 use super::errors::Expected;
 use super::ids::{ConsumerKey, Location, Position, QueueKey, Target, TopicKey};
-use super::io::BrowsedMessage;
 use super::usage::Usage;
 use crate::admin::stats::DestinationStats;
 use crate::config::BrokerConfig;

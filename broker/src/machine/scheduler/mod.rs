@@ -10,7 +10,7 @@ pub(crate) use self::calendar::{Calendar, time_zone};
 use self::suspended::SuspendedJobs;
 use super::cache::RoutedMessage;
 use super::ids::{EntryKey, Location, QueueKey};
-use super::io::BrowsedMessage;
+use super::queue::BrowsedMessage;
 use super::usage::UsageToken;
 use crate::admin::status::MessageState;
 use crate::config::BrokerConfig;
