@@ -1,25 +1,20 @@
 //! Reads JSON request bodies within limits on memory and time.
 
-use std::collections::HashMap;
 use std::convert::Infallible;
 use std::marker::PhantomData;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use axum::body::{Bytes, HttpBody};
 use axum::extract::{FromRequest, Request};
 use axum::http::StatusCode;
-use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
+use crate::turns::Turn;
 
 /// The size above which a request must wait for its [`Turn`].
 const SMALL_BODY_BYTES: usize = 16 * 1024;
-/// The maximum number of large requests in progress. Each user can have one.
-const MAX_LARGE_REQUESTS: usize = 4;
 /// The maximum number of values in a body. The two bytes `{}` become a message of several hundred bytes, so the size
 /// of a body does not limit the size of its parsed form.
 const MAX_VALUES: usize = 100_000;
@@ -76,58 +71,12 @@ fn count_values(json: &[u8]) -> usize {
     count
 }
 
-/// The right to hold a large request in memory.
-#[derive(Debug, Default)]
-pub(crate) struct Turn {
-    _permits: [Option<OwnedSemaphorePermit>; 2],
-}
-
-#[derive(Debug)]
-pub(crate) struct Turns {
-    all: Arc<Semaphore>,
-    users: Mutex<HashMap<Option<Arc<str>>, Weak<Semaphore>>>,
-}
-
-impl Turns {
-    pub(crate) fn new() -> Self {
-        Self { all: Arc::new(Semaphore::new(MAX_LARGE_REQUESTS)), users: Mutex::default() }
-    }
-
-    async fn wait(&self, user: Option<&Arc<str>>) -> Turn {
-        let own = self.semaphore_of(user).acquire_owned().await;
-        Turn { _permits: [own.ok(), Arc::clone(&self.all).acquire_owned().await.ok()] }
-    }
-
-    fn semaphore_of(&self, user: Option<&Arc<str>>) -> Arc<Semaphore> {
-        let mut users = self.users.lock();
-        users.retain(|_, semaphore| semaphore.strong_count() > 0);
-        let entry = users.entry(user.cloned()).or_default();
-        let semaphore = entry.upgrade().unwrap_or_else(|| Arc::new(Semaphore::new(1)));
-        *entry = Arc::downgrade(&semaphore);
-        semaphore
-    }
-}
-
 #[cfg(test)]
 mod tests {
-    use futures_util::FutureExt;
-
     use super::*;
 
     #[test]
     fn punctuation_in_strings_is_not_counted() {
         assert_eq!(count_values(br#"{"a,\"{": [1, "\\", {}]}"#), 5);
-    }
-
-    #[test]
-    fn large_requests_wait_for_the_same_user_and_for_a_full_server() {
-        let turns = Turns::new();
-        let take = |user: usize| turns.wait(Some(&user.to_string().into())).now_or_never();
-        let first = take(0);
-        assert!(first.is_some() && take(0).is_none());
-        let others: Vec<_> = (1..MAX_LARGE_REQUESTS).map(take).collect();
-        assert!(others.iter().all(Option::is_some) && take(MAX_LARGE_REQUESTS).is_none());
-        drop(first);
-        assert!(take(0).is_some());
     }
 }

@@ -4,13 +4,10 @@ use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
 use corriere_broker::Broker;
-use corriere_core::provider::{
-    ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError, RemotePeer,
-};
-use corriere_core::{Clock, Connection};
+use corriere_core::provider::{ConnectOptions, DeliverySink, Provider, ProviderConnection, ProviderError};
+use corriere_core::{Clock, Connection, ConnectionFactory};
 use corriere_net::{Client, Registration};
 
-use crate::context::Caller;
 use crate::error::ApiResult;
 
 /// A JMS connection on which the caller's identity and permissions apply to every command.
@@ -22,22 +19,9 @@ pub(crate) struct CallerConnection {
 }
 
 impl CallerConnection {
-    pub(crate) async fn open(caller: &Caller) -> ApiResult<Self> {
-        let context = &caller.context;
-        let is_tls = context.address.is_tls();
-        let peer = RemotePeer {
-            address: caller.peer,
-            protocol: "admin",
-            is_tls,
-            verified_user: None,
-            account: None,
-        };
-        let provider = ClientProvider {
-            client: Client::authenticated(context.network.clone(), peer, caller.principal.clone()),
-            broker: context.broker.clone(),
-            registration: OnceLock::new(),
-        };
-        let jms = context.connection_factory()?.create_connection_to(&provider).await?;
+    pub(crate) async fn open(factory: &ConnectionFactory, broker: Broker, client: Client) -> ApiResult<Self> {
+        let provider = ClientProvider { client, broker, registration: OnceLock::new() };
+        let jms = factory.create_connection_to(&provider).await?;
         Ok(Self { jms, _registration: provider.registration.into_inner() })
     }
 }

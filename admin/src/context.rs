@@ -8,22 +8,23 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use corriere_broker::{Broker, BrokerStatus, DurableSubscription, QueueHandle};
-use corriere_core::provider::Provider;
+use corriere_core::provider::{Provider, RemotePeer};
 use corriere_core::quota::Account;
 use corriere_core::{ConnectionFactory, Destination, DestinationKind, Timestamp};
-use corriere_net::Network;
 use corriere_net::security::{AccessDenied, Permission, Principal};
+use corriere_net::{Client, Network};
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
 use crate::audit::AuditDetails;
-use crate::body::Turns;
+use crate::connection::CallerConnection;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
 use crate::model::{ListenerInfo, ScheduleInfo};
 use crate::slots::RequestGuard;
+use crate::turns::Turns;
 
 #[derive(Debug)]
 pub(crate) struct Context {
@@ -44,7 +45,7 @@ impl Context {
     }
 
     /// Returns a factory for in-process connections. These connections bypass authorisation, so only an import
-    /// may use them. Other requests use a [`CallerConnection`](crate::connection::CallerConnection).
+    /// may use them. Other requests use a [`CallerConnection`].
     pub(crate) fn connection_factory(&self) -> ApiResult<ConnectionFactory> {
         Ok(ConnectionFactory::from_url(&format!("vm://{}", self.broker.name()))?)
     }
@@ -106,6 +107,17 @@ impl Caller {
 
     pub(crate) fn broker(&self) -> &Broker {
         &self.context.broker
+    }
+
+    /// Opens a JMS connection with the user's identity and permissions.
+    pub(crate) async fn connect(&self) -> ApiResult<CallerConnection> {
+        let context = &self.context;
+        let is_tls = context.address.is_tls();
+        let peer =
+            RemotePeer { address: self.peer, protocol: "admin", is_tls, verified_user: None, account: None };
+        let client = Client::authenticated(context.network.clone(), peer, self.principal.clone());
+        let factory = context.connection_factory()?;
+        CallerConnection::open(&factory, context.broker.clone(), client).await
     }
 
     /// Returns the account that pays for the destinations that the request creates. Members of `admins` do not pay.

@@ -30,6 +30,7 @@ mod leases;
 pub mod model;
 mod server;
 mod slots;
+mod turns;
 
 pub use address::AdminAddress;
 pub use application::{BridgeMetrics, ManagedApplication};

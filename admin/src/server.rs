@@ -22,12 +22,12 @@ use tokio::time::MissedTickBehavior;
 
 use crate::address::AdminAddress;
 use crate::application::ManagedApplication;
-use crate::body::Turns;
 use crate::context::Context;
 use crate::error::StartError;
 use crate::history::SAMPLE_INTERVAL;
 use crate::leases::Leases;
 use crate::slots::{MAX_CONNECTIONS, Slot, Slots};
+use crate::turns::Turns;
 use crate::{api, console, guard};
 
 /// The time within which a new or idle connection must send the headers of a request.

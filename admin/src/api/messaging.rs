@@ -8,7 +8,6 @@ use corriere_core::{AcknowledgeMode, ConsumerOptions, DestinationKind, Message, 
 use corriere_net::security::Permission;
 
 use crate::body::JsonBody;
-use crate::connection::CallerConnection;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, in_range, parse_selector};
@@ -55,7 +54,7 @@ async fn send_to(
     let (request, _turn) = body.read(caller).await?;
     caller.audit.add("messages", request.messages.len());
     let messages = request.messages.into_iter().map(outgoing_message).collect::<ApiResult<Vec<_>>>()?;
-    let connection = CallerConnection::open(caller).await?;
+    let connection = caller.connect().await?;
     let session = connection.jms.create_session(AcknowledgeMode::Transacted).await?;
     let mut ids = Vec::new();
     for message in messages {
@@ -115,7 +114,7 @@ pub(super) async fn receive(
     let selector = parse_selector(request.selector.as_deref())?;
     caller.context.leases.check_capacity(caller.principal.user())?;
 
-    let connection = CallerConnection::open(&caller).await?;
+    let connection = caller.connect().await?;
     connection.jms.start()?;
     let session = connection.jms.create_session(AcknowledgeMode::Client).await?;
     let options = ConsumerOptions { prefetch: Some(0), selector, ..ConsumerOptions::default() };
