@@ -216,3 +216,10 @@ fn read_repeats(message: &Message) -> Result<u32, MessageError> {
             .map_err(|_| MessageError::property_value(REPEAT, format!("{count} is out of range"))),
     }
 }
+
+/// Returns whether only a broker with a scheduler can accept `message`.
+pub(crate) fn needs_scheduler(message: &Message) -> bool {
+    let is_immediate =
+        |schedule: Option<Schedule>| schedule.is_none_or(|it| it.has_elapsed(message.headers().timestamp));
+    !Schedule::of(message).is_ok_and(is_immediate) || SchedulerRequest::of(message).is_some()
+}

@@ -17,12 +17,7 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Duration;
-
-use tokio::runtime::Handle;
-use tokio::task::AbortHandle;
 
 use super::ack_policy::FlushPoint;
 use super::settlement::{DeliveryTracker, remove_if_settled};
@@ -182,41 +177,5 @@ impl SessionInner {
         tracker.batched.clear();
         tracker.last_flush = self.connection.clock().monotonic();
         tracker.on_acknowledged(highest);
-    }
-}
-
-/// Handle to a task that periodically flushes a consumer's batched acks. Dropping the handle aborts the task.
-#[derive(Debug)]
-pub(super) struct FlushTimer(AbortHandle);
-
-impl FlushTimer {
-    /// Starts the timer, which does not keep the session alive. Returns `None` outside a tokio runtime.
-    pub(super) fn start(
-        interval: Duration,
-        session: &Arc<SessionInner>,
-        subscription: SubscriptionId,
-    ) -> Option<Self> {
-        let (clock, session) = (session.connection.clock().clone(), Arc::downgrade(session));
-        let Ok(runtime) = Handle::try_current() else {
-            tracing::warn!(
-                "consumer created outside a tokio runtime; ignoring \
-                 `jms.optimizedAckScheduledAckInterval`"
-            );
-            return None;
-        };
-        let task = runtime.spawn(async move {
-            loop {
-                clock.sleep(interval).await;
-                let Some(session) = session.upgrade() else { return };
-                drop(session.flush_consumer_acks(subscription));
-            }
-        });
-        Some(Self(task.abort_handle()))
-    }
-}
-
-impl Drop for FlushTimer {
-    fn drop(&mut self) {
-        self.0.abort();
     }
 }

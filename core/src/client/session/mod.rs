@@ -5,6 +5,7 @@ mod ack_policy;
 mod adaptive_prefetch;
 mod capture;
 mod close;
+mod flush_timer;
 mod pipeline;
 mod send;
 mod settlement;

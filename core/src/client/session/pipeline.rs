@@ -26,7 +26,6 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::ack_policy::MAX_ACK_DELAY;
-use super::send::needs_scheduler;
 use super::settlement::remove_if_settled;
 use super::{AcknowledgeMode, Session, SessionInner, SessionState};
 use crate::client::producer::set_send_headers;
@@ -37,7 +36,7 @@ use crate::error::Error;
 use crate::id::{MessageId, TransactionId};
 use crate::message::Message;
 use crate::provider::{AckKind, Capability, Cause, CauseKind, Command, ProviderError, Receipt, SendMessage};
-use crate::schedule::SchedulerRequest;
+use crate::schedule::{SchedulerRequest, needs_scheduler};
 
 /// The size of a session's inputs, including their outputs, at which the listener stops receiving.
 const MAX_RETAINED_BYTES: usize = 2 * 1024 * 1024;

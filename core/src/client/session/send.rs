@@ -15,7 +15,7 @@ use crate::error::Error;
 use crate::id::{MessageId, ProducerId, TransactionId};
 use crate::message::{DeliveryMode, Message};
 use crate::provider::{Capability, Command, Confirmation, ProviderError, Receipt, SendMessage};
-use crate::schedule::{Schedule, SchedulerRequest};
+use crate::schedule::needs_scheduler;
 
 /// The maximum number of producers that a session opens for asynchronous sends. Each destination gets its own
 /// producer up to this limit. Sends to any additional destinations are synchronous.
@@ -220,12 +220,6 @@ impl SessionInner {
         let send = SendMessage { producer, message, transaction, timeout };
         Ok((id, self.connection.submit(Command::Send(send)), completion))
     }
-}
-
-pub(super) fn needs_scheduler(message: &Message) -> bool {
-    let is_immediate =
-        |schedule: Option<Schedule>| schedule.is_none_or(|it| it.has_elapsed(message.headers().timestamp));
-    !Schedule::of(message).is_ok_and(is_immediate) || SchedulerRequest::of(message).is_some()
 }
 
 /// The action to take when the provider reports the result of a send.

@@ -13,9 +13,9 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use super::super::buffer::{Buffer, CloseReason};
-use super::ack_batch::FlushTimer;
 use super::ack_policy::{AckBatching, AckPolicy, FlushPoint};
 use super::adaptive_prefetch::AdaptivePrefetch;
+use super::flush_timer::FlushTimer;
 use super::small_set::SmallSet;
 use super::{SessionInner, SessionState};
 use crate::id::{SubscriptionId, TransactionId};

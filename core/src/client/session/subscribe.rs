@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use super::super::buffer::Buffer;
 use super::super::{Consumer, QueueBrowser, TemporaryDestination, validate_name};
-use super::ack_batch::FlushTimer;
 use super::ack_policy::AckPolicy;
 use super::adaptive_prefetch::AdaptivePrefetch;
+use super::flush_timer::FlushTimer;
 use super::settlement::DeliveryTracker;
 use super::{HeldSends, Session};
 use crate::destination::{Destination, DestinationKind};
