@@ -9,59 +9,22 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Instant;
 
 use corriere_core::client::{Input, Pipeline};
-use corriere_core::panic::{catch_panic, catch_panic_sync};
-use corriere_core::provider::{Cause, CauseKind, ProviderError};
-use corriere_core::{Delivery, Destination, DiscardReason, Error, Message, Release, SendOptions, Session};
+use corriere_core::panic::catch_panic;
+use corriere_core::provider::ProviderError;
+use corriere_core::{Delivery, Destination, DiscardReason, Error, Message, SendOptions, Session};
 use corriere_templates::telemetry::SendObservation;
 use futures_util::future::try_join_all;
-use tracing::{Instrument, Span};
+use tracing::Instrument;
 
 use super::chain::Chain;
-use super::failure::{self, Failure, ReplyError};
+use super::failure::{Failure, ReplyError};
 use super::pool::ActiveInvocation;
+use super::settlement::{SessionState, Settlement, release_for, report};
 use super::settler::{Finished, Settler};
-use super::shared::{Counters, Shared};
-use super::{DeliveryOutcome, DeliveryReport, span};
-use crate::listener::{
-    AckMode, Disposition, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply,
-};
+use super::shared::Shared;
+use super::{DeliveryOutcome, span};
+use crate::listener::{AckMode, Invocation, ListenerError, ListenerThread, Outcome, OutgoingReply};
 use crate::middleware::Next;
-
-/// Whether the session is still usable after a delivery.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum SessionState {
-    Usable,
-    /// The messages were returned to the broker without an outcome, because their batch failed or an earlier
-    /// message must be redelivered first. The session can still be used.
-    Requeued,
-    Broken,
-}
-
-/// The result of settling a delivery.
-pub(super) struct Settlement {
-    pub(super) outcome: DeliveryOutcome,
-    pub(super) failure: Option<String>,
-    pub(super) panicked: bool,
-    pub(super) session_state: SessionState,
-}
-
-impl Settlement {
-    pub(super) fn success(outcome: DeliveryOutcome) -> Self {
-        Self { outcome, failure: None, panicked: false, session_state: SessionState::Usable }
-    }
-
-    /// Describes a message whose handler succeeded, but whose ack or commit failed with `error`.
-    pub(super) fn rejected(error: &Error) -> Self {
-        // A rollback releases the message.
-        let rolled_back = matches!(error, Error::TransactionRolledBack { .. });
-        Self {
-            outcome: if rolled_back { DeliveryOutcome::Redelivered } else { DeliveryOutcome::Unsettled },
-            failure: Some(format!("the listener returned Ok, but the message could not be settled: {error}")),
-            panicked: false,
-            session_state: if rolled_back { SessionState::Usable } else { SessionState::Broken },
-        }
-    }
-}
 
 /// How far a message has got when the worker is free for the next one.
 enum Progress {
@@ -170,71 +133,6 @@ pub(super) async fn handle(
     } else {
         session_state
     }
-}
-
-/// Reports the outcome of one handler call to its span, the log, the counters and the observer.
-pub(super) fn report(
-    shared: &Arc<Shared>,
-    worker: u64,
-    started_at: Instant,
-    span: &Span,
-    deliveries: &[Delivery],
-    settlement: &Settlement,
-) {
-    span::record(span, settlement.outcome, settlement.failure.as_deref(), settlement.panicked);
-    if settlement.session_state == SessionState::Requeued {
-        return;
-    }
-    if settlement.outcome == DeliveryOutcome::Redelivered && settlement.session_state == SessionState::Usable
-    {
-        // The broker sends this worker nothing during the redelivery delay, so it cannot see a backlog build up.
-        shared.pool().await_redelivery(worker);
-        shared.grow();
-    }
-    let is_observed = cfg!(feature = "metrics") || shared.settings.observer.is_some();
-    if !is_observed && settlement.failure.is_none() {
-        // Nothing would read the reports, which cost a clock read and a copy of each message's ids.
-        shared.counters.handled.fetch_add(deliveries.len() as u64, Ordering::Relaxed);
-        return;
-    }
-    let elapsed = started_at.elapsed();
-    for (index, delivery) in deliveries.iter().enumerate() {
-        let report = DeliveryReport {
-            listener: shared.listener.id,
-            message_id: delivery.headers().message_id.clone(),
-            preserved_id: delivery.headers().preserved_id.clone(),
-            delivery_count: delivery.delivery_count(),
-            outcome: settlement.outcome,
-            panicked: settlement.panicked,
-            failure: settlement.failure.clone(),
-            elapsed,
-        };
-        if index == 0 {
-            failure::log(&report);
-        }
-        notify(shared, &report);
-    }
-}
-
-/// Records a delivery's outcome in the container's counters and reports it to the observer.
-pub(super) fn notify(shared: &Shared, report: &DeliveryReport) {
-    #[cfg(feature = "metrics")]
-    shared.metrics.record(report);
-    let counts = &shared.counters;
-    Counters::increment(if report.failure.is_none() { &counts.handled } else { &counts.failed });
-    if report.panicked {
-        Counters::increment(&counts.panicked);
-    }
-    if let Some(observer) = &shared.settings.observer
-        && let Err(panic) = catch_panic_sync(|| observer.on_delivery(report))
-    {
-        tracing::error!(listener = shared.listener.id, panic, "delivery observer panicked");
-    }
-}
-
-/// Builds the [`Cause`] that tells the broker why a delivery failed.
-pub(super) fn cause(listener: &str, kind: CauseKind, text: &str) -> Cause {
-    Cause { kind, text: text.into(), listener: Some(listener.into()) }
 }
 
 /// Calls the handler, sends its reply and settles the message.
@@ -399,22 +297,6 @@ async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure:
         }
     };
     Settlement { outcome, failure: Some(failure.text), panicked: failure.panicked, session_state }
-}
-
-/// Returns how to release a failed message, as selected by the error's [`Disposition`].
-pub(super) fn release_for(shared: &Shared, failure: &Failure) -> (Release, DeliveryOutcome) {
-    let cause = cause(shared.listener.id, failure.kind, &failure.text);
-    match failure.disposition {
-        Disposition::Redeliver { delay } => {
-            (Release::Redeliver { delay, cause }, DeliveryOutcome::Redelivered)
-        }
-        Disposition::Postpone { delay } => {
-            let cause = Cause { kind: CauseKind::Resource, ..cause };
-            (Release::Redeliver { delay: Some(delay), cause }, DeliveryOutcome::Redelivered)
-        }
-        Disposition::DeadLetter => (Release::DeadLetter { cause }, DeliveryOutcome::DeadLettered),
-        Disposition::Discard => (Release::Discard, DeliveryOutcome::Discarded),
-    }
 }
 
 /// Redelivers, dead-letters or discards a message after its handler failed.

@@ -7,8 +7,8 @@ use std::time::Duration;
 use corriere_core::Release;
 use corriere_core::provider::CauseKind;
 
-use super::dispatch::{cause, notify};
 use super::pool::ActiveInvocation;
+use super::settlement::{cause, notify};
 use super::shared::Shared;
 use super::{AbandonedInvocation, ContainerState, DeliveryOutcome, DeliveryReport, StopReport};
 

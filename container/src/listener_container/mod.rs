@@ -22,6 +22,7 @@ mod observer;
 mod pool;
 mod registry;
 mod settings;
+mod settlement;
 mod settler;
 mod shared;
 mod span;

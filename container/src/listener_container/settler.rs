@@ -22,9 +22,9 @@ use tracing::{Instrument, Span};
 
 use super::DeliveryOutcome;
 use super::chain::Chain;
-use super::dispatch::{self, SessionState, Settlement};
 use super::failure::{Failure, ReplyError};
 use super::pool::ActiveInvocation;
+use super::settlement::{self, SessionState, Settlement};
 use super::shared::Shared;
 use crate::listener::{AckMode, Invocation, ListenerError};
 
@@ -289,7 +289,7 @@ impl Settler {
             pin!(Failure::resolve(error, &finished.invocation, self.chain.error_handler.as_deref()));
         let resolve = self.shared.id.scope(self.pipeline.handle_rejection(resolve));
         let failure = resolve.instrument(finished.span.clone()).await;
-        let (release, outcome) = dispatch::release_for(&self.shared, &failure);
+        let (release, outcome) = settlement::release_for(&self.shared, &failure);
         let Failure { text, panicked, .. } = failure;
         (release, Settlement { outcome, failure: Some(text), panicked, session_state: SessionState::Usable })
     }
@@ -302,7 +302,14 @@ impl Settler {
         // One report for all messages logs only one warning.
         if let Some(Finished { activity, span, .. }) = unsettled.first() {
             let deliveries: Vec<_> = unsettled.iter().map(|it| it.input.delivery().clone()).collect();
-            dispatch::report(&self.shared, self.worker, activity.started_at, span, &deliveries, &settlement);
+            settlement::report(
+                &self.shared,
+                self.worker,
+                activity.started_at,
+                span,
+                &deliveries,
+                &settlement,
+            );
         }
         // An idle worker checks the flag when its task is next polled.
         tokio::task::yield_now().await;
@@ -331,7 +338,7 @@ impl Settler {
         let Finished { activity, span, input, .. } = finished;
         let deliveries = std::slice::from_ref(input.delivery());
         activity.finished.store(true, Ordering::Release);
-        dispatch::report(&self.shared, self.worker, activity.started_at, span, deliveries, settlement);
+        settlement::report(&self.shared, self.worker, activity.started_at, span, deliveries, settlement);
     }
 }
 

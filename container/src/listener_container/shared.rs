@@ -13,7 +13,6 @@ use tokio::sync::watch;
 use super::chain::Chain;
 use super::connector::Connector;
 use super::pool::{Pool, Summary};
-use super::worker;
 use super::{ContainerSettings, ContainerState, StopReport};
 use crate::listener::ListenerDef;
 use crate::listener::current::ContainerId;
@@ -164,31 +163,6 @@ impl Shared {
         // Publish while holding the pool lock, so that an older summary never replaces a newer one.
         self.summary.send_replace(pool.summary());
         result
-    }
-
-    /// Starts workers until the minimum concurrency is reached.
-    pub(super) fn fill(self: &Arc<Self>) {
-        while let Some(id) = self.update(Pool::add_missing) {
-            self.spawn(id);
-        }
-    }
-
-    /// Starts another worker if all workers are busy and the pool is below its maximum size. Returns `true`
-    /// if a worker was started.
-    pub(super) fn grow(self: &Arc<Self>) -> bool {
-        if self.is_stopping() {
-            return false;
-        }
-        let added = self.update(Pool::add_if_none_available);
-        if let Some(id) = added {
-            self.spawn(id);
-        }
-        added.is_some()
-    }
-
-    fn spawn(self: &Arc<Self>, id: u64) {
-        let task = self.runtime.spawn(worker::work(Arc::clone(self), id));
-        self.pool().set_task(id, task.abort_handle());
     }
 }
 

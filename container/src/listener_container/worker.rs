@@ -15,11 +15,11 @@ use tokio::sync::watch;
 
 use super::batcher::Batcher;
 use super::chain::Chain;
-use super::dispatch::{self, SessionState};
-use super::pool::Summary;
+use super::pool::{Pool, Summary};
+use super::settlement::SessionState;
 use super::settler::Settler;
 use super::shared::Shared;
-use super::{ContainerState, drain};
+use super::{ContainerState, dispatch, drain};
 use crate::listener::AckMode;
 use crate::middleware::Pause;
 
@@ -566,6 +566,33 @@ impl Drop for Worker {
     }
 }
 
+impl Shared {
+    /// Starts workers until the minimum concurrency is reached.
+    pub(super) fn fill(self: &Arc<Self>) {
+        while let Some(id) = self.update(Pool::add_missing) {
+            self.spawn(id);
+        }
+    }
+
+    /// Starts another worker if all workers are busy and the pool is below its maximum size. Returns `true`
+    /// if a worker was started.
+    pub(super) fn grow(self: &Arc<Self>) -> bool {
+        if self.is_stopping() {
+            return false;
+        }
+        let added = self.update(Pool::add_if_none_available);
+        if let Some(id) = added {
+            self.spawn(id);
+        }
+        added.is_some()
+    }
+
+    fn spawn(self: &Arc<Self>, id: u64) {
+        let task = self.runtime().spawn(work(Arc::clone(self), id));
+        self.pool().set_task(id, task.abort_handle());
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use corriere_core::panic::catch_panic_sync;
@@ -575,7 +602,6 @@ mod tests {
     use super::*;
     use crate::listener::ListenerDef;
     use crate::listener_container::ContainerSettings;
-    use crate::listener_container::pool::Pool;
 
     fn shared() -> Arc<Shared> {
         let listener = ListenerDef::new("listener", async || {});

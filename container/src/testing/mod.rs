@@ -140,7 +140,7 @@ impl TestApp {
         }
         let Self { document, customizers, listeners, .. } = self;
         let setup = Setup { document, customizers, listeners, databases, clock: Clock::manual(START_TIME) };
-        setup.start(SimFileSystem::new(), "").await
+        RunningTestApp::new(setup.start(SimFileSystem::new(), "").await)
     }
 }
 

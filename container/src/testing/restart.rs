@@ -3,7 +3,8 @@
 use corriere_broker::Broker;
 use corriere_broker::fs::CrashMode;
 
-use super::running_app::{Instance, RunningTestApp};
+use super::running_app::RunningTestApp;
+use super::setup::Instance;
 use crate::listener_container::ListenerContainer;
 
 impl RunningTestApp {
@@ -44,7 +45,7 @@ impl RunningTestApp {
         application.stop().await;
         stop(broker).await;
         // Invalidate any file handles that are still open.
-        setup.start(files.crash(CrashMode::Process), " after the restart").await
+        Self::new(setup.start(files.crash(CrashMode::Process), " after the restart").await)
     }
 
     async fn crash_and_restart(self, mode: CrashMode, context: &str) -> Self {
@@ -57,7 +58,7 @@ impl RunningTestApp {
             kill.await;
         }
         drop((application, template));
-        setup.start(surviving_files, context).await
+        Self::new(setup.start(surviving_files, context).await)
     }
 }
 

@@ -4,16 +4,14 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
+use corriere_broker::Broker;
 use corriere_broker::fs::SimFileSystem;
-use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::{Clock, ConnectionFactory, Destination, Message};
 use corriere_templates::{JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
-use super::faults::FaultProvider;
-use super::observer::OutcomeRecorder;
-use super::setup::Setup;
+use super::setup::Instance;
 use crate::application::Application;
 
 /// Timeout for every wait in the harness. The test fails if the timeout expires.
@@ -26,17 +24,6 @@ pub(super) const WAIT_TIMEOUT: Duration = Duration::from_secs(30);
 pub struct RunningTestApp {
     pub(super) instance: Instance,
     pub(super) template: JmsTemplate,
-}
-
-/// The state of a test application between one start and the next stop or crash.
-pub(super) struct Instance {
-    pub(super) setup: Setup,
-    pub(super) files: SimFileSystem,
-    pub(super) application: Application,
-    pub(super) broker: Broker,
-    pub(super) config: BrokerConfig,
-    pub(super) outcomes: Arc<OutcomeRecorder>,
-    pub(super) faults: Arc<FaultProvider>,
 }
 
 impl RunningTestApp {

@@ -4,15 +4,14 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere_broker::Broker;
 use corriere_broker::fs::SimFileSystem;
 use corriere_broker::journal::JournalStore;
+use corriere_broker::{Broker, BrokerConfig};
 use corriere_core::Clock;
 use tempfile::TempDir;
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
-use super::running_app::{Instance, RunningTestApp};
 use crate::application::{Application, ApplicationBuilder, broker_settings, journal_options};
 use crate::config::Document;
 use crate::listener::ListenerDef;
@@ -38,10 +37,21 @@ pub(super) struct Setup {
     pub(super) clock: Clock,
 }
 
+/// The state of a test application between one start and the next stop or crash.
+pub(super) struct Instance {
+    pub(super) setup: Setup,
+    pub(super) files: SimFileSystem,
+    pub(super) application: Application,
+    pub(super) broker: Broker,
+    pub(super) config: BrokerConfig,
+    pub(super) outcomes: Arc<OutcomeRecorder>,
+    pub(super) faults: Arc<FaultProvider>,
+}
+
 impl Setup {
     /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
     /// fails, the panic message includes `context`, such as " after the crash".
-    pub(super) async fn start(self, files: SimFileSystem, context: &str) -> RunningTestApp {
+    pub(super) async fn start(self, files: SimFileSystem, context: &str) -> Instance {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
@@ -73,6 +83,6 @@ impl Setup {
             .start()
             .await
             .unwrap_or_else(|error| panic!("the application did not start{context}: {error:?}{hint}"));
-        RunningTestApp::new(Instance { setup: self, files, application, broker, config, outcomes, faults })
+        Instance { setup: self, files, application, broker, config, outcomes, faults }
     }
 }
