@@ -14,19 +14,13 @@ use corriere_core::{
 use tokio::sync::mpsc::{UnboundedSender, WeakUnboundedSender};
 
 use crate::demand::{Route, RouteKind};
-use crate::options::{Peer, Settings};
+use crate::options::{Peer, Settings, Side};
 use crate::provenance;
 
 const ADVISORY_CREDIT: Credit = Credit::Window { prefetch: 1_000, extension: None };
 /// The time that ActiveMQ gets to fill a prefetch window. It dispatches asynchronously, so a response does not
 /// prove that it has done so.
 const ACTIVEMQ_DISPATCH_TIME: Duration = Duration::from_secs(1);
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Side {
-    Source,
-    Target,
-}
 
 #[derive(Debug)]
 pub(crate) enum Input {

@@ -15,10 +15,10 @@ use tokio_util::sync::CancellationToken;
 use crate::counters::Counters;
 use crate::demand::{Consumers, Route, dynamic_routes, static_queue_routes};
 use crate::durable::{DurableDemand, stored_routes};
-use crate::endpoint::{Endpoint, Input, Side, check_event};
+use crate::endpoint::{Endpoint, Input, check_event};
 use crate::forwarder::Forwarder;
 use crate::listing;
-use crate::options::Settings;
+use crate::options::{Settings, Side};
 
 /// The subscription that receives advisories. Routes have greater ids.
 const ADVISORIES: SubscriptionId = SubscriptionId(1);

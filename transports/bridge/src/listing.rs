@@ -8,8 +8,8 @@ use corriere_core::provider::{AckKind, Command, Confirmation, ListedSubscription
 use corriere_core::{Error, SubscriptionId};
 use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 
-use crate::endpoint::{Endpoint, Input, Side, check_event};
-use crate::options::Settings;
+use crate::endpoint::{Endpoint, Input, check_event};
+use crate::options::{Settings, Side};
 
 const TIMEOUT: Duration = Duration::from_secs(30);
 const QUEUE_ADVISORIES: &str = "ActiveMQ.Advisory.Queue,ActiveMQ.Advisory.TempQueue";

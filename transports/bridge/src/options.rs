@@ -3,8 +3,13 @@
 use corriere_core::advisory::is_advisory_topic;
 use corriere_core::{ConnectionFactory, ConnectionId, Destination, DestinationPattern};
 
-use crate::endpoint::Side;
 use crate::provenance;
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Side {
+    Source,
+    Target,
+}
 
 /// A broker at one end of a bridge.
 #[derive(Clone, Debug)]

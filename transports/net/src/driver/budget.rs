@@ -7,7 +7,7 @@ use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
-use super::meter::{Meter, Pool};
+use super::pool::{Direction, Pool};
 
 /// The memory budget that all connections of one user share. Its limit is the quota
 /// [`Resource::BufferedBytes`]. Users never wait for each other.
@@ -15,7 +15,7 @@ use super::meter::{Meter, Pool};
 /// Input (partial frames, inflated bodies, pending commands and their responses) and output (encoded copies of
 /// large messages) share the limit with each other and with the user's objects. Each direction can always use
 /// a [reserve](corriere_core::quota::RESERVE_DIVISOR), so blocked sends cannot prevent the deliveries that would
-/// unblock them. [`Meter`] describes what happens at the limit.
+/// unblock them. [`Meter`](super::Meter) describes what happens at the limit.
 ///
 /// Anonymous clients share one budget. On a broker without users that is every client, so each connection is
 /// also guaranteed an equal share of the limit, and each direction has the whole limit.
@@ -30,24 +30,12 @@ struct Pools {
     orphaned_send_bytes: Arc<Semaphore>,
 }
 
-#[derive(Clone, Copy, Debug)]
-pub(super) enum Direction {
-    Input,
-    Output,
-}
-
 impl Budget {
     /// Creates a budget of `limit` bytes that nothing else shares and that allows no orphaned sends. Protocols get their
     /// budget from [`Client::budget`](crate::Client::budget).
     #[must_use]
     pub fn new(limit: usize) -> Self {
         Budgets::new(0).get(&ledger_with_limit(limit).account(""))
-    }
-
-    /// Creates a meter for the input of one connection or request.
-    #[must_use]
-    pub fn input_meter(&self) -> Meter {
-        Meter::new(self.clone(), Direction::Input)
     }
 
     pub(super) fn pool(&self, direction: Direction) -> &Pool {

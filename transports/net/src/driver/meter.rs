@@ -1,13 +1,10 @@
 //! Divides one memory limit between connections without deadlock.
 
-use std::collections::BTreeMap;
 use std::future::poll_fn;
-use std::task::{Context, Poll, Waker};
+use std::task::{Context, Poll};
 
-use corriere_core::quota::{Charge, RESERVE_DIVISOR, Resource};
-use parking_lot::Mutex;
-
-use super::budget::{Budget, Direction};
+use super::budget::Budget;
+use super::pool::{Decision, Direction, Pool, Request};
 
 /// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to memory.
 pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
@@ -15,12 +12,6 @@ pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 /// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At this rate, a
 /// 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
-
-/// A user's input may take the budget divided by this number. The rest is headroom: buffers double as they grow,
-/// and the message in the overflow slot exists twice while it is decoded.
-const INPUT_DIVISOR: usize = 4;
-/// The size below which [`INPUT_DIVISOR`] does not reduce the limit of a user's input.
-const MIN_INPUT_BYTES: usize = 64 * 1024 * 1024;
 
 /// The memory that one connection holds in a [`Budget`]. Dropping the meter frees it.
 ///
@@ -44,6 +35,14 @@ pub struct Meter {
     has_overflow_slot: bool,
     /// The position in the queue of waiters.
     ticket: Option<u64>,
+}
+
+impl Budget {
+    /// Creates a meter for the input of one connection or request.
+    #[must_use]
+    pub fn input_meter(&self) -> Meter {
+        Meter::new(self.clone(), Direction::Input)
+    }
 }
 
 impl Meter {
@@ -198,136 +197,5 @@ impl Drop for Meter {
     fn drop(&mut self) {
         self.release();
         self.set_buffered(0);
-    }
-}
-
-/// The totals of a budget's meters in one direction.
-#[derive(Debug)]
-pub(super) struct Pool(Mutex<State>);
-
-impl Pool {
-    pub(super) fn for_user(limit: usize, charge: Charge, direction: Direction) -> Self {
-        let needs_headroom = matches!(direction, Direction::Input);
-        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), ..State::default() }))
-    }
-
-    pub(super) fn with_shares(limit: usize) -> Self {
-        Self(Mutex::new(State { limit, has_shares: true, ..State::default() }))
-    }
-
-    pub(super) fn set_limit(&self, limit: usize) {
-        let mut state = self.0.lock();
-        if state.limit != limit {
-            state.limit = limit;
-            state.wake_waiters();
-        }
-    }
-
-    pub(super) fn used_bytes(&self) -> usize {
-        let state = self.0.lock();
-        state.buffered + state.reserved
-    }
-}
-
-#[derive(Debug, Default)]
-struct State {
-    limit: usize,
-    /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
-    /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
-    has_shares: bool,
-    /// Whether [`INPUT_DIVISOR`] applies.
-    needs_headroom: bool,
-    buffered: usize,
-    reserved: usize,
-    /// Mirrors the totals in the user's quota account.
-    charge: Option<Charge>,
-    /// The bytes of the user's objects and of the pool for the other direction, when the account was last read.
-    /// Freeing them wakes no waiter. A waiter always waits for memory in this pool too, whose release wakes it.
-    held_elsewhere: usize,
-    /// The number of meters that hold memory.
-    holders: usize,
-    is_overflow_slot_taken: bool,
-    waiters: BTreeMap<u64, (Request, Waker)>,
-    last_ticket: u64,
-}
-
-#[derive(Clone, Copy, Debug)]
-struct Request {
-    /// The bytes that the meter holds if the request is granted.
-    total: usize,
-    growth: usize,
-    is_consumer: bool,
-}
-
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Decision {
-    Grant,
-    Overflow,
-    Wait,
-}
-
-impl State {
-    /// Decides on a request, assuming that `promised` bytes go to earlier waiters.
-    fn decide(&self, request: Request, promised: usize) -> Decision {
-        if self.has_shares && request.total < self.limit / (self.holders + 1) {
-            return Decision::Grant;
-        }
-        let mut limit =
-            self.limit.saturating_sub(self.held_elsewhere).max(self.limit / RESERVE_DIVISOR as usize);
-        if self.needs_headroom {
-            limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
-        }
-        let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
-        if self.buffered > max_buffered {
-            Decision::Wait
-        } else if request.growth == 0 || self.buffered + self.reserved + promised + request.growth <= limit {
-            Decision::Grant
-        } else if self.is_overflow_slot_taken {
-            Decision::Wait
-        } else {
-            Decision::Overflow
-        }
-    }
-
-    fn read_account(&mut self) {
-        if let Some(charge) = &self.charge {
-            let bytes = charge.account().used(Resource::BufferedBytes).saturating_sub(charge.amount());
-            self.held_elsewhere = usize::try_from(bytes).unwrap_or(usize::MAX);
-        }
-    }
-
-    fn report_usage(&mut self) {
-        if let Some(charge) = &mut self.charge {
-            charge.set((self.buffered + self.reserved) as u64);
-        }
-    }
-
-    fn next_ticket(&mut self) -> u64 {
-        self.last_ticket += 1;
-        self.last_ticket
-    }
-
-    /// Returns the earliest waiter that needs the overflow slot and may take it now.
-    fn next_for_overflow_slot(&self) -> Option<(u64, &Waker)> {
-        if self.is_overflow_slot_taken {
-            return None;
-        }
-        let mut waiters = self.waiters.iter();
-        let (ticket, (_, waker)) =
-            waiters.find(|(_, (request, _))| self.decide(*request, 0) == Decision::Overflow)?;
-        Some((*ticket, waker))
-    }
-
-    /// Wakes only as many waiters as can proceed. Each of them calls this again when it leaves the queue.
-    fn wake_waiters(&self) {
-        let (mut promised, mut is_slot_promised) = (0, false);
-        for (request, waker) in self.waiters.values() {
-            match self.decide(*request, promised) {
-                Decision::Grant => promised += request.growth,
-                Decision::Overflow if !is_slot_promised => is_slot_promised = true,
-                Decision::Overflow | Decision::Wait => continue,
-            }
-            waker.wake_by_ref();
-        }
     }
 }

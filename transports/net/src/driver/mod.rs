@@ -20,6 +20,7 @@ mod error;
 mod limits;
 mod meter;
 mod pending;
+mod pool;
 mod reader;
 #[cfg(test)]
 mod tests;

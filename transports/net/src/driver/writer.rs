@@ -10,11 +10,12 @@ use std::{fmt, io, mem};
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 use tokio::time::Instant;
 
-use super::budget::{Budget, Direction};
+use super::budget::Budget;
 use super::deadline::{Timer, alarm};
 use super::error::Error;
 use super::limits::{BUFFER_RETENTION, Limits, UNMETERED_BYTES, metered};
 use super::meter::Meter;
+use super::pool::Direction;
 use crate::stream::WriteHalf;
 
 /// The capacity that a buffer keeps between batches. A tighter limit would reallocate for every full batch.

@@ -17,8 +17,8 @@ use super::authorized::AuthorizedConnection;
 use super::login::{ClientCertificate, ExternalLogin, ExternalUser, Login};
 use super::ownership::Ownership;
 use super::password::{Hash, MAX_PASSWORD_BYTES};
-use super::principal::{ANONYMOUS, Permission, Principal, Rule};
-use super::rules::Rules;
+use super::principal::{ANONYMOUS, Permission, Principal};
+use super::rules::{Rule, Rules};
 use super::throttle::{Throttle, source};
 use super::users::{User, Users, UsersError, file_error, is_valid_name};
 

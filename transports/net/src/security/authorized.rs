@@ -15,7 +15,7 @@ use tokio::sync::Notify;
 
 use super::ownership::Ownership;
 use super::principal::{AccessDenied, Permission, Principal, scoped_name};
-use super::rules::ConnectionKey;
+use super::rules::{ConnectionKey, Reauthorize};
 
 /// Number of access denials to log per connection before rate limiting starts. Beyond this number, a denial
 /// is logged only when the running total is a power of two.
@@ -58,7 +58,8 @@ impl AuthorizedConnection {
             eviction,
             last_written: Mutex::default(),
         });
-        connection.principal.rules().add_connection(connection.key(), &connection);
+        let weak = Arc::<Self>::downgrade(&connection);
+        connection.principal.rules().add_connection(connection.key(), weak);
         // A revocation during the login could not find this connection.
         if connection.principal.is_revoked() {
             connection.reauthorize();
@@ -68,15 +69,6 @@ impl AuthorizedConnection {
 
     fn key(&self) -> ConnectionKey {
         (self.principal.id(), std::ptr::from_ref(self).addr())
-    }
-
-    /// Ends whatever depends on a permission that the client has lost. That is the whole connection only if the
-    /// login is no longer valid.
-    pub(super) fn reauthorize(&self) {
-        if self.principal.is_revoked() {
-            self.eviction.notify_one();
-        }
-        self.inner.submit_oneway(Command::Reauthorize(Arc::new(CurrentAccess(self.principal.clone()))));
     }
 
     /// Passes `command` to `submit` if it is permitted.
@@ -280,6 +272,15 @@ impl ProviderConnection for AuthorizedConnection {
     fn submit_oneway(&self, command: Command) {
         // A denial has been logged, and the client expects no response.
         _ = self.forward(command, |it| self.inner.submit_oneway(it));
+    }
+}
+
+impl Reauthorize for AuthorizedConnection {
+    fn reauthorize(&self) {
+        if self.principal.is_revoked() {
+            self.eviction.notify_one();
+        }
+        self.inner.submit_oneway(Command::Reauthorize(Arc::new(CurrentAccess(self.principal.clone()))));
     }
 }
 

@@ -30,5 +30,6 @@ pub(crate) use login::{Login, Validity};
 #[cfg(feature = "oidc")]
 pub use login::{Oidc, OidcOptions};
 pub(crate) use principal::ANONYMOUS;
-pub use principal::{AccessDenied, Permission, Principal, Rule, scoped_name};
+pub use principal::{AccessDenied, Permission, Principal, scoped_name};
+pub use rules::Rule;
 pub use users::{User, Users, UsersError};

@@ -1,15 +1,15 @@
-//! Permissions and the rules that grant them.
+//! Principals and their permissions.
 
 use std::fmt;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
+use corriere_core::Destination;
 use corriere_core::provider::ProviderError;
-use corriere_core::{Destination, DestinationPattern};
 use thiserror::Error;
 use tokio::sync::watch;
 
-use super::rules::Rules;
+use super::rules::{Rule, Rules};
 
 /// The user name assigned to clients without credentials. It is also the name of the only group to which they
 /// belong.
@@ -42,24 +42,6 @@ impl fmt::Display for Permission {
             Self::Admin => "admin",
         })
     }
-}
-
-/// An authorization rule that grants groups access to the destinations matching a pattern.
-///
-/// The special group `*` contains every authenticated user. The special group `anonymous` contains all
-/// clients without credentials.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Rule {
-    /// The name that identifies the rule in errors and logs.
-    pub name: String,
-    /// The destinations to which the rule applies. Only the most specific matching rule applies.
-    pub pattern: DestinationPattern,
-    /// The groups with [`Permission::Read`].
-    pub read: Vec<String>,
-    /// The groups with [`Permission::Write`].
-    pub write: Vec<String>,
-    /// The groups with [`Permission::Admin`].
-    pub admin: Vec<String>,
 }
 
 /// The error returned when a principal lacks a permission.

@@ -5,11 +5,34 @@ use std::ops::RangeInclusive;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 
+use corriere_core::DestinationPattern;
 use parking_lot::{Mutex, RwLock, RwLockReadGuard};
 use tokio::sync::watch;
 
-use super::authorized::AuthorizedConnection;
-use super::principal::Rule;
+/// An authorization rule that grants groups access to the destinations matching a pattern.
+///
+/// The special group `*` contains every authenticated user. The special group `anonymous` contains all
+/// clients without credentials.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Rule {
+    /// The name that identifies the rule in errors and logs.
+    pub name: String,
+    /// The destinations to which the rule applies. Only the most specific matching rule applies.
+    pub pattern: DestinationPattern,
+    /// The groups with [`Permission::Read`](super::Permission::Read).
+    pub read: Vec<String>,
+    /// The groups with [`Permission::Write`](super::Permission::Write).
+    pub write: Vec<String>,
+    /// The groups with [`Permission::Admin`](super::Permission::Admin).
+    pub admin: Vec<String>,
+}
+
+/// A connection that depends on the rules.
+pub(super) trait Reauthorize: Send + Sync {
+    /// Ends whatever depends on a permission that the client has lost. That is the whole connection only if the
+    /// login is no longer valid.
+    fn reauthorize(&self);
+}
 
 /// The id of a connection's principal, and the id of the connection.
 pub(super) type ConnectionKey = (usize, usize);
@@ -21,7 +44,7 @@ pub(super) struct Rules {
     sorted: RwLock<Vec<Rule>>,
     /// The number of times that the rules have been replaced.
     version: AtomicU64,
-    connections: Mutex<BTreeMap<ConnectionKey, Weak<AuthorizedConnection>>>,
+    connections: Mutex<BTreeMap<ConnectionKey, Weak<dyn Reauthorize>>>,
     changes: watch::Sender<()>,
 }
 
@@ -65,8 +88,8 @@ impl Rules {
         self.changes.subscribe()
     }
 
-    pub(super) fn add_connection(&self, key: ConnectionKey, connection: &Arc<AuthorizedConnection>) {
-        self.connections.lock().insert(key, Arc::downgrade(connection));
+    pub(super) fn add_connection(&self, key: ConnectionKey, connection: Weak<dyn Reauthorize>) {
+        self.connections.lock().insert(key, connection);
     }
 
     pub(super) fn remove_connection(&self, key: ConnectionKey) {

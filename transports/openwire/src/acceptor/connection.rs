@@ -13,14 +13,15 @@ use tokio::sync::mpsc::{UnboundedReceiver, unbounded_channel};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
+use super::close_reason::CloseReason;
 use super::confirmations::{PendingAction, Responder};
 use super::deliveries::{ConnectionEvent, Deliveries};
 use super::exceptions::Rejection;
-use super::handlers::InflatingSend;
+use super::inflating::InflatingSend;
 use super::lost_sends::LostSends;
 use super::pulls::PullTimers;
+use super::reject::reject_handshake;
 use super::shared::Shared;
-use super::shutdown::{CloseReason, reject_handshake};
 use super::transactions::Transactions;
 use super::writer::WriteLoop;
 use crate::codec::{Structure, structures as wire};

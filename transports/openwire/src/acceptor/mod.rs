@@ -19,16 +19,19 @@
 //! responses and deliveries. The acceptor depends only on the provider SPI, not on the broker.
 
 mod advisories;
+mod close_reason;
 mod confirmations;
 mod connection;
 mod consumer_info;
 mod deliveries;
 mod exceptions;
 mod handlers;
+mod inflating;
 mod listener;
 mod lost_sends;
 mod protocol;
 mod pulls;
+mod reject;
 mod shared;
 mod shutdown;
 mod transactions;

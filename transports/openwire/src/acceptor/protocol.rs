@@ -10,8 +10,8 @@ use corriere_net::{Client, ListenOptions, Protocol, Stream, parse_max_frame_size
 
 use super::advisories::{AdvisoryPublisher, SharedTemporaries};
 use super::connection::serve;
+use super::reject::reject_connection;
 use super::shared::{AcceptorOptions, Shared};
-use super::shutdown::reject_connection;
 use crate::codec::negotiation::WireFormatOptions;
 use crate::extensions;
 

@@ -4,72 +4,22 @@
 //! control, and logs the sends that it has to discard.
 
 use std::future::ready;
-use std::net::SocketAddr;
-use std::sync::Arc;
 
 use corriere_core::provider::Command;
-use corriere_net::driver::{self, Event, Output};
-use corriere_net::{Stream, shutdown_requested};
+use corriere_net::driver::{Event, Output};
+use corriere_net::shutdown_requested;
 use tokio::sync::watch;
-use tokio::task::{JoinError, JoinSet};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
+use super::close_reason::CloseReason;
 use super::confirmations::Responder;
 use super::connection::Connection;
 use super::exceptions::Rejection;
-use super::shared::Shared;
 use super::unacked::LAST_DELIVERED_UNKNOWN;
 use crate::codec::Structure;
-use crate::codec::structures::{ConnectionError, JavaException};
-use crate::link::{CommandReader, CommandWriter, LinkError};
-
-/// The reason a connection is closing.
-#[derive(Debug)]
-pub(super) enum CloseReason {
-    /// The client sent `ShutdownInfo`.
-    ClientShutdown,
-    ReadFailed(LinkError),
-    WriteFailed(LinkError),
-    WriterPanicked(JoinError),
-    /// A fatal error that is sent to the client before the connection is closed.
-    Rejected(Rejection),
-    /// The client's `ConnectionInfo` was rejected. The error response has already been added to the outbox.
-    ConnectRejected,
-    /// The broker evicted the connection. Either the client reconnected with the same connection id, or its
-    /// user account was removed or assigned to different groups.
-    Evicted,
-    /// The broker has stopped or failed, or has closed the connection. The client gets no error, because a
-    /// failover client passes errors to the application but hides a closed socket from it.
-    ProviderLost,
-    /// The acceptor is stopping.
-    Stopping,
-}
-
-impl From<driver::Error> for CloseReason {
-    fn from(error: driver::Error) -> Self {
-        let reason = match error {
-            driver::Error::Deadlock(_) => format!("{error}, or set `jms.producerWindowSize`"),
-            driver::Error::BudgetFull(_) => error.to_string(),
-            error => return Self::ReadFailed(error.into()),
-        };
-        Self::Rejected(Rejection::new(JavaException::ResourceAllocation, reason))
-    }
-}
-
-impl CloseReason {
-    pub(super) fn from_writer_result(result: Result<Result<(), LinkError>, JoinError>) -> Self {
-        match result {
-            Ok(Ok(())) => Self::ClientShutdown,
-            Ok(Err(error)) => Self::WriteFailed(error),
-            Err(error) => Self::WriterPanicked(error),
-        }
-    }
-
-    /// Returns whether sends that are blocked by flow control may keep waiting after the socket has closed.
-    fn allows_orphaned_sends(&self) -> bool {
-        !matches!(self, Self::Evicted | Self::ProviderLost | Self::Stopping)
-    }
-}
+use crate::codec::structures::JavaException;
+use crate::link::{CommandReader, LinkError};
 
 impl Connection {
     /// Closes the connection: reports any error to the client, processes the remaining input where possible,
@@ -386,70 +336,4 @@ fn has_lasting_effect(command: &Structure) -> bool {
 /// resend such commands after a failover.
 fn is_oneway(command: &Structure) -> bool {
     matches!(command, Structure::Message(_) | Structure::MessageAck(_)) && !command.response_required()
-}
-
-/// Sends the handshake error to the client, then closes the socket. The error is encoded in the initial wire
-/// format, because no other format was negotiated.
-pub(super) async fn reject_handshake(
-    shared: &Shared,
-    reader: CommandReader,
-    writer: CommandWriter,
-    peer: SocketAddr,
-    error: &LinkError,
-) {
-    // Health checks close without reading the `WireFormatInfo`, which resets the connection.
-    if matches!(error, LinkError::Closed | LinkError::Io(_)) {
-        tracing::debug!(%peer, %error, "client disconnected before handshake");
-        return;
-    }
-    tracing::warn!(%peer, %error, "connection rejected: handshake failed");
-    let rejection = Rejection::new(JavaException::Io, error);
-    send_error_and_close(shared, reader, writer, rejection).await;
-}
-
-/// Rejects a new client because a connection limit has been reached. Sends an error, then closes the
-/// socket.
-pub(super) async fn reject_connection(shared: Arc<Shared>, stream: Stream, reason: String) {
-    let (read, write) = stream.into_split();
-    let reader = CommandReader::new(read, 0);
-    let mut writer = CommandWriter::new(write);
-    let Ok(info) = shared.wire_options.info() else { return };
-    if writer.put(&info.into()).is_ok() {
-        let rejection = Rejection::new(JavaException::ResourceAllocation, reason);
-        send_error_and_close(&shared, reader, writer, rejection).await;
-    }
-}
-
-async fn send_error_and_close(
-    shared: &Shared,
-    reader: CommandReader,
-    mut writer: CommandWriter,
-    rejection: Rejection,
-) {
-    let exception = Some(rejection.into_throwable());
-    let error = ConnectionError { exception, ..ConnectionError::default() };
-    if writer.put(&error.into()).is_ok() {
-        let linger = shared.options.network.limits().close_linger;
-        driver::close(reader.socket, writer.socket, writer.output, linger).await;
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[tokio::test]
-    async fn writer_panic_is_not_treated_as_a_graceful_close() {
-        let mut writer: JoinSet<Result<(), LinkError>> = JoinSet::new();
-        writer.spawn(async { panic!("injected panic {}", 7) });
-        let CloseReason::WriterPanicked(error) =
-            CloseReason::from_writer_result(writer.join_next().await.unwrap())
-        else {
-            panic!("expected WriterPanicked");
-        };
-        assert!(error.to_string().contains("injected panic 7"), "{error}");
-        writer.spawn(async { Err(LinkError::Closed) });
-        let close_reason = CloseReason::from_writer_result(writer.join_next().await.unwrap());
-        assert!(matches!(close_reason, CloseReason::WriteFailed(LinkError::Closed)));
-    }
 }

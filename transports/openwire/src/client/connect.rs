@@ -10,11 +10,12 @@ use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::address::Address;
-use super::connection::TcpConnection;
+use super::connection::{FIRST_COMMAND_ID, TcpConnection};
 use super::error::{RequestContext, to_provider_error};
+use super::io_task::Link;
 use super::state::Peer;
 use crate::codec::Structure;
-use crate::codec::negotiation::{NegotiatedFormat, WireFormatOptions};
+use crate::codec::negotiation::WireFormatOptions;
 use crate::codec::structures::{ConnectionId, ConnectionInfo, WireFormatInfo};
 use crate::extensions;
 use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
@@ -23,15 +24,6 @@ use crate::link::{CommandReader, CommandWriter, LinkError, handshake};
 const STEP_TIMEOUT: Duration = Duration::from_secs(10);
 /// The default for `jms.closeTimeout`, the same as in ActiveMQ's client.
 const DEFAULT_CLOSE_TIMEOUT: Duration = Duration::from_secs(15);
-/// The id of the first command on a connection, which is always `ConnectionInfo`.
-pub(super) const FIRST_COMMAND_ID: i32 = 1;
-
-/// The read and write halves of a connected socket, together with the negotiated wire format.
-pub(super) struct Link {
-    pub(super) reader: CommandReader,
-    pub(super) writer: CommandWriter,
-    pub(super) negotiated: NegotiatedFormat,
-}
 
 /// Connects to the broker. Dropping the future closes the socket.
 pub(super) async fn connect(

@@ -6,33 +6,16 @@ use std::time::Duration;
 use corriere_core::provider::{
     Capabilities, Command, DeliverySink, ProviderConnection, Receipt, SendMessage,
 };
-use parking_lot::{Mutex, MutexGuard};
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::task::JoinHandle;
 
-use super::connect::{FIRST_COMMAND_ID, Link};
-use super::io_task::run;
+use super::io_task::{Link, Shared, run};
 use super::state::{Peer, State};
 use crate::link::Outbox;
 
-/// State shared between the connection handle and its I/O task.
-#[derive(Debug)]
-pub(super) struct Shared {
-    state: Mutex<State>,
-    /// Wakes the I/O task. Signalled when a delivery, event or confirmation is queued, and when the next
-    /// redelivery deadline changes.
-    pub(super) changed: Notify,
-    /// Signalled when the application closes the connection.
-    pub(super) closing: Notify,
-    /// How long closing the connection waits for the broker.
-    pub(super) close_timeout: Duration,
-}
-
-impl Shared {
-    pub(super) fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock()
-    }
-}
+/// The id of the first command on a connection, which is always `ConnectionInfo`.
+pub(super) const FIRST_COMMAND_ID: i32 = 1;
 
 /// A connection to a remote broker.
 #[derive(Debug)]

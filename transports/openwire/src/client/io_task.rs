@@ -9,18 +9,45 @@ use std::task::{Context, Waker};
 use std::time::Duration;
 
 use corriere_core::provider::{DeliverySink, ProviderError};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::runtime::Handle;
+use tokio::sync::Notify;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::connect::Link;
-use super::connection::Shared;
-use super::state::Effects;
+use super::state::{Effects, State};
 use crate::codec::Structure;
+use crate::codec::negotiation::NegotiatedFormat;
 use crate::link::{CommandReader, CommandWriter, LinkError, Outbox, drain_outbox};
 
 /// The maximum number of commands to read from the broker before the resulting deliveries are passed to the
 /// sink.
 pub(super) const MAX_READ_BATCH: usize = 256;
+
+/// The read and write halves of a connected socket, together with the negotiated wire format.
+pub(super) struct Link {
+    pub(super) reader: CommandReader,
+    pub(super) writer: CommandWriter,
+    pub(super) negotiated: NegotiatedFormat,
+}
+
+/// State shared between the connection handle and its I/O task.
+#[derive(Debug)]
+pub(super) struct Shared {
+    pub(super) state: Mutex<State>,
+    /// Wakes the I/O task. Signalled when a delivery, event or confirmation is queued, and when the next
+    /// redelivery deadline changes.
+    pub(super) changed: Notify,
+    /// Signalled when the application closes the connection.
+    pub(super) closing: Notify,
+    /// How long closing the connection waits for the broker.
+    pub(super) close_timeout: Duration,
+}
+
+impl Shared {
+    pub(super) fn state(&self) -> MutexGuard<'_, State> {
+        self.state.lock()
+    }
+}
 
 /// Drives the connection's I/O until the connection ends, then completes all pending requests with an error.
 /// Aborting the task closes the socket.

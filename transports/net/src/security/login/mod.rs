@@ -235,7 +235,7 @@ mod tests {
     use corriere_core::{Destination, DestinationPattern};
 
     use super::*;
-    use crate::security::principal::{Permission, Rule};
+    use crate::security::{Permission, Rule};
 
     fn user(name: &str, groups: &[&str]) -> Result<ExternalUser, AuthenticationError> {
         ExternalUser::new(OIDC_PREFIX, name, groups, Validity::Until { time: SystemTime::now(), reason: "" })

@@ -6,9 +6,9 @@ use corriere_core::SessionId;
 use corriere_core::provider::{AcknowledgeMode, Command, ConnectOptions};
 
 use super::{PendingAction, Rejection, Responder};
+use crate::acceptor::close_reason::CloseReason;
 use crate::acceptor::connection::{Connection, Upstream};
 use crate::acceptor::deliveries::Outgoing;
-use crate::acceptor::shutdown::CloseReason;
 use crate::codec::Structure;
 use crate::codec::structures::{self as wire, ConnectionInfo, JavaException, KeepAliveInfo};
 

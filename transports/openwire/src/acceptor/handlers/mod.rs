@@ -11,8 +11,6 @@ mod sessions;
 mod temporary;
 mod transactions;
 
-pub(super) use send::InflatingSend;
-
 use super::confirmations::{PendingAction, Responder};
 use super::connection::Connection;
 use super::exceptions::Rejection;

@@ -9,36 +9,13 @@ use corriere_core::provider::{Command, SendMessage};
 use corriere_net::driver::{Cost, SMALL_FRAME_BYTES};
 
 use super::{Connection, PendingAction, Rejection, Responder};
+use crate::acceptor::inflating::InflatingSend;
 use crate::acceptor::lost_sends::SendInfo;
 use crate::codec::conversion::{ConversionError, ConversionLimits, Inflater};
 use crate::codec::structures::{self as wire, JavaException};
 
 /// The per-message overhead that ActiveMQ clients add when they calculate a message's size for flow control.
 const MESSAGE_OVERHEAD_BYTES: usize = 1_024;
-
-/// The most that a body is inflated at a time. Other connections run between two steps.
-const MAX_INFLATE_STEP_BYTES: usize = 1024 * 1024;
-
-/// A send whose compressed body is too large to inflate without reserving memory. The connection handles no
-/// further command until it has been submitted.
-#[derive(Debug)]
-pub(crate) struct InflatingSend {
-    pub(crate) message: Box<wire::Message>,
-    pub(crate) responder: Responder,
-    frame_bytes: usize,
-    inflater: Inflater,
-}
-
-impl InflatingSend {
-    /// Returns the memory that the send holds after the next step.
-    pub(crate) fn needed_bytes(&self) -> usize {
-        self.frame_bytes + self.inflater.inflated_bytes() + self.step_bytes()
-    }
-
-    fn step_bytes(&self) -> usize {
-        self.inflater.inflated_bytes().min(MAX_INFLATE_STEP_BYTES)
-    }
-}
 
 impl Connection {
     /// Submits a message to the provider, or stores it in `inflating` if its body needs more memory.
