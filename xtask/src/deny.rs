@@ -5,7 +5,7 @@ use std::path::PathBuf;
 use anyhow::{Context, Result};
 use xshell::cmd;
 
-use crate::interop::{install_from_conda_forge, succeeds};
+use crate::programs::{install_from_conda_forge, succeeds};
 use crate::workspace::Workspace;
 
 const PACKAGE: &str = "cargo-deny=0.19";

@@ -4,6 +4,7 @@ mod checks;
 mod deny;
 mod dependencies;
 mod interop;
+mod programs;
 mod soak;
 mod source;
 mod workspace;

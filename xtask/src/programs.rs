@@ -1,0 +1,32 @@
+//! Finds and installs external programs.
+
+use std::path::PathBuf;
+
+use anyhow::{Result, ensure};
+use xshell::{Cmd, cmd};
+
+use crate::workspace::Workspace;
+
+/// Installs `package` in the subdirectory `name` of the target directory, unless an earlier run has done so.
+pub(crate) fn install_from_conda_forge(workspace: &Workspace, name: &str, package: &str) -> Result<PathBuf> {
+    let (shell, directory) = (&workspace.shell, workspace.metadata.target_directory.join(name));
+    // The scripts of a conda environment contain its path, so a moved or incomplete one is created again.
+    let marker = directory.join("installed-at");
+    if shell.read_file(&marker).is_ok_and(|path| path == directory.as_str()) {
+        return Ok(directory.into());
+    }
+    ensure!(
+        succeeds(&cmd!(shell, "micromamba --version")),
+        "installing `{package}` requires micromamba; get it from \
+         https://mamba.readthedocs.io/en/latest/installation/micromamba-installation.html"
+    );
+    shell.remove_path(&directory)?;
+    cmd!(shell, "micromamba create --yes --quiet --prefix {directory} --channel conda-forge {package}")
+        .run()?;
+    shell.write_file(marker, directory.as_str())?;
+    Ok(directory.into())
+}
+
+pub(crate) fn succeeds(command: &Cmd<'_>) -> bool {
+    command.output().is_ok_and(|output| output.status.success())
+}
