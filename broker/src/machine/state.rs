@@ -13,20 +13,19 @@ use super::continuation::OnStored;
 use super::destinations::{Destinations, DurableSubscriptions, Publications, Reaper, RetainedMessages};
 use super::dispatch_marks::DispatchMarks;
 use super::ids::{ConnectionKey, transaction_key};
-use super::io::BrowsedMessage;
 use super::paging::Pager;
-use super::queue::{BrowseCursor, Queue};
+use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::scheduler::Scheduler;
 use super::store_writes::StoreWrites;
 use super::timers::Timers;
 use super::transactions::Transactions;
 use super::transfers::Transfers;
 use super::warnings::Warnings;
+use crate::admin::stats::DestinationStats;
+use crate::admin::subscriptions::DurableSubscription;
 use crate::config::BrokerConfig;
 use crate::internal::is_internal;
-use crate::stats::DestinationStats;
 use crate::store::{LifetimeStats, Recipient, SubscriptionName};
-use crate::subscriptions::DurableSubscription;
 
 /// The state machine that implements a broker's delivery logic.
 ///

@@ -17,6 +17,7 @@ mod recorder;
 pub(crate) mod registry;
 mod state;
 mod timer;
+mod work;
 
 use std::collections::VecDeque;
 use std::sync::{Arc, Once, Weak, mpsc};
@@ -29,17 +30,18 @@ use parking_lot::{Condvar, Mutex, MutexGuard};
 use tokio::runtime::Handle;
 use tokio::sync::{Notify, oneshot, watch};
 
+use crate::admin::operation_counts::OperationCounts;
 use crate::config::BrokerConfig;
 use crate::internal::DUPLICATE_ID_QUEUE;
 use crate::machine::{AdminRequest, BatchId, ConnectionKey, Input, Machine, RequestId};
-use crate::operation_counts::OperationCounts;
 use crate::schedule_guard::ScheduleGuard;
-use crate::spill::SpillStore;
+use crate::store::spill::SpillStore;
 use crate::store::{
     CompletionHint, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreEvent,
     StoredId,
 };
-use state::{State, StoreState, Work};
+use state::{State, StoreState};
+use work::Work;
 
 /// The maximum number of sends for which `defer_effects` postpones side effects, such as waking consumers.
 /// When the limit is reached, the sending thread executes the postponed effects itself.
