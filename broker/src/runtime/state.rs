@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::Timestamp;
-use corriere_core::provider::{Command, ConnectOptions, DeliverySink, Event, ProviderError};
+use corriere_core::provider::{AcceptorCommand, Command, ConnectOptions, DeliverySink, Event, ProviderError};
 use hashlink::LinkedHashMap;
 
 use super::effect_queue::EffectQueue;

@@ -5,7 +5,7 @@
 
 use std::future::ready;
 
-use corriere_core::provider::Command;
+use corriere_core::provider::{AcceptorCommand, Command};
 use corriere_net::driver::{Event, Output};
 use corriere_net::shutdown_requested;
 use tokio::sync::watch;
