@@ -8,9 +8,10 @@ use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 use super::meter::{Meter, Pool};
+use super::share::{Share, Totals};
 
 /// The memory budget that all connections of one user share. Its limit is the quota
-/// [`Resource::BufferedBytes`]. Users never wait for each other.
+/// [`Resource::BufferedBytes`]. What users hold beyond 16 MiB also counts towards the limits of all other users.
 ///
 /// Input (partial frames, inflated bodies, pending commands and their responses) and output (encoded copies of
 /// large messages) share the limit with each other and with the user's objects. Each direction can always use
@@ -70,13 +71,20 @@ impl Budget {
 #[derive(Debug)]
 pub(crate) struct Budgets {
     by_user: Mutex<HashMap<Option<Arc<str>>, Weak<Pools>>>,
+    input_totals: Arc<Mutex<Totals>>,
+    output_totals: Arc<Mutex<Totals>>,
     max_orphaned_send_bytes: usize,
 }
 
 impl Budgets {
     pub(crate) fn new(max_orphaned_send_bytes: usize) -> Self {
         let max_orphaned_send_bytes = max_orphaned_send_bytes.min(Semaphore::MAX_PERMITS);
-        Self { by_user: Mutex::default(), max_orphaned_send_bytes }
+        Self {
+            by_user: Mutex::default(),
+            input_totals: Arc::default(),
+            output_totals: Arc::default(),
+            max_orphaned_send_bytes,
+        }
     }
 
     /// Returns the budget of the user who owns `account`, after applying the account's current limit.
@@ -93,13 +101,15 @@ impl Budgets {
         if by_user.len() == by_user.capacity() {
             by_user.retain(|_, pools| pools.strong_count() > 0);
         }
-        let pool = |direction| match user {
-            Some(_) => Pool::for_user(limit, account.charge_unchecked(Resource::BufferedBytes, 0), direction),
+        let pool = |direction, share| match user {
+            Some(_) => {
+                Pool::for_user(limit, account.charge_unchecked(Resource::BufferedBytes, 0), share, direction)
+            }
             None => Pool::with_shares(limit),
         };
         let pools = Arc::new(Pools {
-            input: pool(Direction::Input),
-            output: pool(Direction::Output),
+            input: pool(Direction::Input, Share::new(&self.input_totals)),
+            output: pool(Direction::Output, Share::new(&self.output_totals)),
             max_orphaned_send_bytes: self.max_orphaned_send_bytes,
             orphaned_send_bytes: Arc::new(Semaphore::new(self.max_orphaned_send_bytes)),
         });

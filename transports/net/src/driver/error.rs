@@ -41,9 +41,9 @@ pub enum Error {
          from being read; use separate connections for sending and receiving"
     )]
     Deadlock(Duration),
-    /// The user's blocked sends leave no memory for a frame, and the connection's acks are behind that frame.
+    /// Blocked sends leave no memory for a frame, and the connection's acks are behind that frame.
     #[error(
-        "the user's blocked sends exceed the limit of {0} bytes ({BUFFERED_BYTES_SETTING}) and prevent this \
+        "blocked sends exceed the limit of {0} bytes ({BUFFERED_BYTES_SETTING}) and prevent this \
          connection's acknowledgements from being read"
     )]
     BudgetFull(usize),

@@ -8,6 +8,7 @@ use corriere_core::quota::{Charge, RESERVE_DIVISOR, Resource};
 use parking_lot::Mutex;
 
 use super::budget::{Budget, Direction};
+use super::share::{GUARANTEED_BYTES, Share};
 
 /// The minimum rate at which a peer must send a frame, so that a slow peer cannot hold on to memory.
 pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
@@ -15,6 +16,10 @@ pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 /// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At this rate, a
 /// 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
+/// While other users wait for a frame's turn, its minimum rate doubles at this interval. Otherwise a peer could keep
+/// the turn forever by interleaving other frames with a message that it never completes.
+const RATE_DOUBLING_SECS: u64 = 240;
+const MAX_RATE_DOUBLINGS: u64 = 12;
 
 /// A user's input may take the budget divided by this number. The rest is headroom: buffers double as they grow,
 /// and the message in the overflow slot exists twice while it is decoded.
@@ -30,7 +35,8 @@ const MIN_INPUT_BYTES: usize = 64 * 1024 * 1024;
 /// - *Buffered* bytes belong to complete messages. They already exist, so they are charged without asking.
 ///
 /// Growing messages could use up the limit so that none of them completes. One of them at a time therefore gets
-/// the *overflow slot*, in order of arrival, and may grow without limit.
+/// the *overflow slot*, in order of arrival, and may grow without limit. Beyond 16 MiB, the incoming messages in the
+/// slots of different users take turns.
 ///
 /// While the buffered bytes exceed the limit, the budget is *full*, and nothing but the message in the overflow
 /// slot proceeds. For a connection with unacknowledged messages it is full only at twice the limit, because that
@@ -85,16 +91,22 @@ impl Meter {
         let request = Request { total: self.buffered + self.reserved.max(bytes), growth: 0, is_consumer };
         let mut state = self.pool().0.lock();
         state.read_account();
-        state.decide(request, 0) == Decision::Wait
+        state.decide(request, 0) == Decision::Wait || state.share.is_turn_withheld()
     }
 
     /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
     #[must_use]
     pub fn min_rate(&self) -> usize {
-        if self.has_overflow_slot && self.is_contended() {
-            MIN_OVERFLOW_BYTES_PER_SEC
-        } else {
-            MIN_BYTES_PER_SEC
+        if !self.has_overflow_slot {
+            return MIN_BYTES_PER_SEC;
+        }
+        let contended_turn = self.pool().0.lock().share.contended_turn();
+        match contended_turn {
+            Some(held) => {
+                MIN_OVERFLOW_BYTES_PER_SEC << (held.as_secs() / RATE_DOUBLING_SECS).min(MAX_RATE_DOUBLINGS)
+            }
+            None if self.is_contended() => MIN_OVERFLOW_BYTES_PER_SEC,
+            None => MIN_BYTES_PER_SEC,
         }
     }
 
@@ -143,15 +155,19 @@ impl Meter {
             Decision::Overflow => (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true),
             Decision::Grant => {}
         }
-        state.holders += usize::from(held == 0 && growth > 0);
-        state.reserved += growth;
-        state.report_usage();
-        self.reserved += growth;
+        let poll =
+            if self.has_overflow_slot { state.poll_turn(cx, self.reserved, growth) } else { Poll::Ready(()) };
+        if poll.is_ready() {
+            state.holders += usize::from(held == 0 && growth > 0);
+            state.reserved += growth;
+            state.report_usage();
+            self.reserved += growth;
+        }
         if let Some(ticket) = self.ticket.take() {
             state.waiters.remove(&ticket);
             state.wake_waiters();
         }
-        Poll::Ready(())
+        poll
     }
 
     /// Lowers the reservation to at most `bytes`. Zero also frees the overflow slot.
@@ -169,19 +185,29 @@ impl Meter {
             state.waiters.remove(&ticket);
             state.wake_waiters();
         }
+        if self.has_overflow_slot {
+            self.pool().0.lock().stop_waiting_for_turn();
+            // A meter that waited for the turn can have the slot without any reserved bytes.
+            if self.reserved == 0 {
+                self.update(self.buffered, 0);
+            }
+        }
     }
 
     fn update(&mut self, buffered: usize, reserved: usize) {
         let mut state = self.budget.pool(self.direction).0.lock();
-        let is_freeing = buffered < self.buffered || reserved < self.reserved;
+        let frees_slot = self.has_overflow_slot && reserved == 0;
+        let is_freeing = frees_slot || buffered < self.buffered || reserved < self.reserved;
         state.holders += usize::from(buffered + reserved > 0);
         state.holders -= usize::from(self.buffered + self.reserved > 0);
         state.buffered = state.buffered - self.buffered + buffered;
         state.reserved = state.reserved - self.reserved + reserved;
         state.report_usage();
         (self.buffered, self.reserved) = (buffered, reserved);
-        if self.has_overflow_slot && reserved == 0 {
+        if frees_slot {
             (state.is_overflow_slot_taken, self.has_overflow_slot) = (false, false);
+            state.stop_waiting_for_turn();
+            state.share.end_turn();
         }
         if is_freeing {
             state.read_account();
@@ -206,9 +232,9 @@ impl Drop for Meter {
 pub(super) struct Pool(Mutex<State>);
 
 impl Pool {
-    pub(super) fn for_user(limit: usize, charge: Charge, direction: Direction) -> Self {
+    pub(super) fn for_user(limit: usize, charge: Charge, share: Share, direction: Direction) -> Self {
         let needs_headroom = matches!(direction, Direction::Input);
-        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), ..State::default() }))
+        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), share, ..State::default() }))
     }
 
     pub(super) fn with_shares(limit: usize) -> Self {
@@ -235,7 +261,8 @@ struct State {
     /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
     /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
     has_shares: bool,
-    /// Whether [`INPUT_DIVISOR`] applies.
+    /// Whether [`INPUT_DIVISOR`] applies, and a large message needs the turn. Output never does, because a consumer
+    /// that reads slowly could then stop the deliveries to other users.
     needs_headroom: bool,
     buffered: usize,
     reserved: usize,
@@ -244,6 +271,12 @@ struct State {
     /// The bytes of the user's objects and of the pool for the other direction, when the account was last read.
     /// Freeing them wakes no waiter. A waiter always waits for memory in this pool too, whose release wakes it.
     held_elsewhere: usize,
+    share: Share,
+    /// The large holdings of other users. They are read together with `held_elsewhere`, and wake no waiter either.
+    held_by_others: usize,
+    /// The reserved bytes of the message that waits for the turn. They do not count towards the limit, so that the
+    /// user's smaller messages do not wait for other users too.
+    parked: Option<usize>,
     /// The number of meters that hold memory.
     holders: usize,
     is_overflow_slot_taken: bool,
@@ -277,10 +310,12 @@ impl State {
         if self.needs_headroom {
             limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
         }
+        limit = limit.saturating_sub(self.held_by_others).max(limit.min(GUARANTEED_BYTES));
+        let reserved = self.reserved.saturating_sub(self.parked.unwrap_or(0));
         let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
         if self.buffered > max_buffered {
             Decision::Wait
-        } else if request.growth == 0 || self.buffered + self.reserved + promised + request.growth <= limit {
+        } else if request.growth == 0 || self.buffered + reserved + promised + request.growth <= limit {
             Decision::Grant
         } else if self.is_overflow_slot_taken {
             Decision::Wait
@@ -289,16 +324,38 @@ impl State {
         }
     }
 
+    /// Completes when the message in the overflow slot, which has `reserved` bytes, may grow by `growth`.
+    fn poll_turn(&mut self, cx: &Context<'_>, reserved: usize, growth: usize) -> Poll<()> {
+        let needs_turn = self.needs_headroom && growth > 0 && reserved + growth > GUARANTEED_BYTES;
+        // At the default limits, the blocked sends of one user are not enough to withhold the turn.
+        let max_buffered = self.limit.max(MIN_INPUT_BYTES * INPUT_DIVISOR);
+        if !needs_turn || self.share.poll_turn(cx, max_buffered).is_ready() {
+            self.stop_waiting_for_turn();
+            return Poll::Ready(());
+        }
+        if self.parked.replace(reserved).is_none() {
+            self.wake_waiters();
+        }
+        Poll::Pending
+    }
+
+    fn stop_waiting_for_turn(&mut self) {
+        self.parked = None;
+        self.share.stop_waiting();
+    }
+
     fn read_account(&mut self) {
         if let Some(charge) = &self.charge {
             let bytes = charge.account().used(Resource::BufferedBytes).saturating_sub(charge.amount());
             self.held_elsewhere = usize::try_from(bytes).unwrap_or(usize::MAX);
+            self.held_by_others = self.share.held_by_others();
         }
     }
 
     fn report_usage(&mut self) {
         if let Some(charge) = &mut self.charge {
             charge.set((self.buffered + self.reserved) as u64);
+            self.share.report(self.buffered, self.reserved);
         }
     }
 

@@ -21,6 +21,7 @@ mod limits;
 mod meter;
 mod pending;
 mod reader;
+mod share;
 #[cfg(test)]
 mod tests;
 mod writer;

@@ -7,7 +7,7 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::budget::ledger_with_limit;
+use super::budget::{Direction, ledger_with_limit};
 use super::*;
 
 const KIB: usize = 1024;
@@ -162,6 +162,68 @@ async fn input_of_a_user_is_limited_to_a_quarter_of_a_large_budget() {
     assert!(third.reserve(MIB).now_or_never().is_some());
     first.set_buffered(65 * MIB);
     assert!(third.is_full(MIB, false) && !third.is_full(MIB, true));
+}
+
+fn reserves(meter: &mut Meter, bytes: usize) -> bool {
+    meter.reserve(bytes).now_or_never().is_some()
+}
+
+#[tokio::test(start_paused = true)]
+async fn users_take_turns_with_very_large_messages_and_never_wait_with_ordinary_ones() {
+    let budgets = Budgets::new(0);
+    let [mut eve, mut bob, mut ann, mut ordinary] =
+        ["eve", "bob", "ann", "ann"].map(|name| user(&budgets, name, 256 * MIB).input_meter());
+    assert!(reserves(&mut eve, 100 * MIB));
+    assert_eq!(eve.min_rate(), 8 * KIB);
+    assert!(!reserves(&mut bob, 17 * MIB));
+    assert!(reserves(&mut ann, 16 * MIB) && !reserves(&mut ann, 17 * MIB));
+    assert!(reserves(&mut ordinary, 8 * MIB));
+    assert_eq!(eve.min_rate(), 512 * KIB);
+    sleep(250 * SECOND).await;
+    assert_eq!(eve.min_rate(), MIB);
+
+    eve.set_buffered(100 * MIB);
+    eve.release();
+    assert!(!reserves(&mut ann, 17 * MIB), "bob has waited longer");
+    let ann = tokio::spawn(async move { ann.reserve(100 * MIB).await });
+    sleep(SECOND).await;
+    // This frees bob's place in the queue, and the overflow slot that he holds without any bytes.
+    bob.release();
+    assert!(timeout(SECOND, ann).await.unwrap().unwrap());
+    assert!(reserves(&mut user(&budgets, "bob", 256 * MIB).input_meter(), 100 * MIB));
+}
+
+#[tokio::test(start_paused = true)]
+async fn blocked_sends_of_all_users_together_are_bounded() {
+    let budgets = Budgets::new(0);
+    let meter = |name: &str| user(&budgets, name, 256 * MIB).input_meter();
+    let mut blocked = ["a", "b", "c", "d"].map(meter);
+    for sender in &mut blocked {
+        assert!(reserves(sender, 100 * MIB));
+        sender.set_buffered(100 * MIB);
+        sender.release();
+    }
+    let (mut large, mut ordinary) = (meter("ann"), meter("ann"));
+    assert!(!reserves(&mut large, 100 * MIB));
+    assert!(large.is_full(SMALL_FRAME_BYTES, true), "a consumer must not wait with its acks forever");
+    assert!(reserves(&mut ordinary, 8 * MIB));
+
+    let large = tokio::spawn(async move { large.reserve(100 * MIB).await });
+    sleep(SECOND).await;
+    blocked[0].set_buffered(0);
+    assert!(timeout(SECOND, large).await.unwrap().unwrap());
+}
+
+#[tokio::test]
+async fn large_output_of_one_user_lowers_the_limit_of_the_others() {
+    let budgets = Budgets::new(0);
+    let [mut eve, mut first, mut second, mut third] = ["eve", "ann", "ann", "ann"]
+        .map(|name| Meter::new(user(&budgets, name, 256 * MIB), Direction::Output));
+    eve.set_buffered(300 * MIB);
+    assert!(reserves(&mut first, 16 * MIB) && reserves(&mut second, 100 * MIB));
+    assert!(!reserves(&mut third, MIB));
+    drop(eve);
+    assert!(reserves(&mut third, MIB));
 }
 
 #[tokio::test]
