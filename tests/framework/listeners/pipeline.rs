@@ -14,7 +14,8 @@ use corriere::middleware::{ErrorHandler, async_trait};
 use corriere::prelude::*;
 use corriere_broker::{BrokerConfig, DestinationPolicy};
 use corriere_core::provider::{
-    Command, Confirmation, Confirmer, ProviderConnection, ProviderError, ProviderScheme, Receipt,
+    Capabilities, Capability, Command, Confirmation, Confirmer, ProviderConnection, ProviderError,
+    ProviderScheme, Receipt,
 };
 use corriere_openwire::acceptor::{Acceptor, AcceptorOptions};
 use corriere_tests::client_helpers::run_other_tasks;
@@ -42,6 +43,8 @@ struct LinkState {
     rejected: Option<&'static str>,
     /// If set, sends never reach the broker or get a response, as if their destination were full.
     blocked: Option<Vec<Confirmer>>,
+    /// Whether the link hides broker-side redelivery. The container then treats the broker like ActiveMQ.
+    hides_capabilities: bool,
     commits: usize,
     /// The highest delivery number that has been reported with `MarkDelivered`.
     marked_delivered: u64,
@@ -51,6 +54,18 @@ struct LinkState {
 struct SlowLink;
 
 impl Interceptor for SlowLink {
+    fn capabilities(&self, broker: &dyn ProviderConnection) -> Capabilities {
+        if LINK.with_borrow(|link| link.hides_capabilities) {
+            Capabilities::of(&[
+                Capability::ExplicitCredit,
+                Capability::IndividualAcknowledge,
+                Capability::DupsOkAcknowledge,
+            ])
+        } else {
+            broker.capabilities()
+        }
+    }
+
     fn submit(&self, broker: &dyn ProviderConnection, command: Command) -> Receipt {
         match &command {
             Command::Send(send)
@@ -470,6 +485,32 @@ async fn stopping_or_pausing_returns_the_prefetched_messages_while_an_output_is_
         assert_eq!(fixture.reports.outcomes(), [DeliveryOutcome::Settled; 4], "{mode:?} {is_stop}");
         fixture.wait_until_empty("in").await;
         assert_eq!(outputs(&fixture).await, ["b", "c", "slow"], "{mode:?} {is_stop}");
+    }
+}
+
+#[tokio::test]
+async fn paused_worker_returns_all_its_messages_after_the_send_timeout_if_the_broker_cannot_separate_them() {
+    for mode in MODES {
+        let fixture = fixture_with(&["a", "b", "slow", "x"]).await;
+        LINK.with_borrow_mut(|link| link.hides_capabilities = true);
+        block_sends();
+        let url = format!("slow://{}?jms.sendTimeout=10", fixture.broker.name());
+        let container = start_with(&fixture, forward::DEF, mode, |settings| {
+            settings.factory = ConnectionFactory::from_url(&url).unwrap();
+        })
+        .await;
+        fixture.log.wait_for(3).await;
+        container.pause().unwrap();
+        let other = fixture.session.create_consumer(&queue("in")).await.unwrap();
+        let mut texts = Vec::new();
+        for _ in 0..3 {
+            let received = with_timeout("the other consumer to take over", other.receive()).await;
+            texts.push(text_of(&received.unwrap().unwrap()));
+        }
+        texts.sort();
+        assert_eq!(texts, ["a", "b", "x"], "{mode:?}");
+        assert!(outputs(&fixture).await.is_empty(), "{mode:?}");
+        fixture.log.gate.add_permits(1);
     }
 }
 
