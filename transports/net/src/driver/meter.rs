@@ -12,6 +12,10 @@ pub(super) const MIN_BYTES_PER_SEC: usize = 8 * 1024;
 /// The minimum rate for the frame in the overflow slot, while other large frames wait for it. At this rate, a
 /// 100 MiB frame arrives within about four minutes.
 const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
+/// While other users wait for a frame's turn, its minimum rate doubles at this interval. Otherwise a peer could keep
+/// the turn forever by interleaving other frames with a message that it never completes.
+const RATE_DOUBLING_SECS: u64 = 240;
+const MAX_RATE_DOUBLINGS: u64 = 12;
 
 /// The memory that one connection holds in a [`Budget`]. Dropping the meter frees it.
 ///
@@ -21,7 +25,8 @@ const MIN_OVERFLOW_BYTES_PER_SEC: usize = 512 * 1024;
 /// - *Buffered* bytes belong to complete messages. They already exist, so they are charged without asking.
 ///
 /// Growing messages could use up the limit so that none of them completes. One of them at a time therefore gets
-/// the *overflow slot*, in order of arrival, and may grow without limit.
+/// the *overflow slot*, in order of arrival, and may grow without limit. Beyond 16 MiB, the incoming messages in the
+/// slots of different users take turns.
 ///
 /// While the buffered bytes exceed the limit, the budget is *full*, and nothing but the message in the overflow
 /// slot proceeds. For a connection with unacknowledged messages it is full only at twice the limit, because that
@@ -84,16 +89,22 @@ impl Meter {
         let request = Request { total: self.buffered + self.reserved.max(bytes), growth: 0, is_consumer };
         let mut state = self.pool().0.lock();
         state.read_account();
-        state.decide(request, 0) == Decision::Wait
+        state.decide(request, 0) == Decision::Wait || state.share.is_turn_withheld()
     }
 
     /// Returns the minimum rate at which the peer must send the growing message, in bytes per second.
     #[must_use]
     pub fn min_rate(&self) -> usize {
-        if self.has_overflow_slot && self.is_contended() {
-            MIN_OVERFLOW_BYTES_PER_SEC
-        } else {
-            MIN_BYTES_PER_SEC
+        if !self.has_overflow_slot {
+            return MIN_BYTES_PER_SEC;
+        }
+        let contended_turn = self.pool().0.lock().share.contended_turn();
+        match contended_turn {
+            Some(held) => {
+                MIN_OVERFLOW_BYTES_PER_SEC << (held.as_secs() / RATE_DOUBLING_SECS).min(MAX_RATE_DOUBLINGS)
+            }
+            None if self.is_contended() => MIN_OVERFLOW_BYTES_PER_SEC,
+            None => MIN_BYTES_PER_SEC,
         }
     }
 
@@ -142,15 +153,19 @@ impl Meter {
             Decision::Overflow => (state.is_overflow_slot_taken, self.has_overflow_slot) = (true, true),
             Decision::Grant => {}
         }
-        state.holders += usize::from(held == 0 && growth > 0);
-        state.reserved += growth;
-        state.report_usage();
-        self.reserved += growth;
+        let poll =
+            if self.has_overflow_slot { state.poll_turn(cx, self.reserved, growth) } else { Poll::Ready(()) };
+        if poll.is_ready() {
+            state.holders += usize::from(held == 0 && growth > 0);
+            state.reserved += growth;
+            state.report_usage();
+            self.reserved += growth;
+        }
         if let Some(ticket) = self.ticket.take() {
             state.waiters.remove(&ticket);
             state.wake_waiters();
         }
-        Poll::Ready(())
+        poll
     }
 
     /// Lowers the reservation to at most `bytes`. Zero also frees the overflow slot.
@@ -168,19 +183,29 @@ impl Meter {
             state.waiters.remove(&ticket);
             state.wake_waiters();
         }
+        if self.has_overflow_slot {
+            self.pool().0.lock().stop_waiting_for_turn();
+            // A meter that waited for the turn can have the slot without any reserved bytes.
+            if self.reserved == 0 {
+                self.update(self.buffered, 0);
+            }
+        }
     }
 
     fn update(&mut self, buffered: usize, reserved: usize) {
         let mut state = self.budget.pool(self.direction).0.lock();
-        let is_freeing = buffered < self.buffered || reserved < self.reserved;
+        let frees_slot = self.has_overflow_slot && reserved == 0;
+        let is_freeing = frees_slot || buffered < self.buffered || reserved < self.reserved;
         state.holders += usize::from(buffered + reserved > 0);
         state.holders -= usize::from(self.buffered + self.reserved > 0);
         state.buffered = state.buffered - self.buffered + buffered;
         state.reserved = state.reserved - self.reserved + reserved;
         state.report_usage();
         (self.buffered, self.reserved) = (buffered, reserved);
-        if self.has_overflow_slot && reserved == 0 {
+        if frees_slot {
             (state.is_overflow_slot_taken, self.has_overflow_slot) = (false, false);
+            state.stop_waiting_for_turn();
+            state.share.end_turn();
         }
         if is_freeing {
             state.read_account();

@@ -22,6 +22,7 @@ mod meter;
 mod pending;
 mod pool;
 mod reader;
+mod share;
 #[cfg(test)]
 mod tests;
 mod writer;

@@ -1,10 +1,12 @@
 //! The totals that the meters of one budget share, and the rule that grants their requests.
 
 use std::collections::BTreeMap;
-use std::task::Waker;
+use std::task::{Context, Poll, Waker};
 
 use corriere_core::quota::{Charge, RESERVE_DIVISOR, Resource};
 use parking_lot::Mutex;
+
+use super::share::{GUARANTEED_BYTES, Share};
 
 /// A user's input may take the budget divided by this number. The rest is headroom: buffers double as they grow,
 /// and the message in the overflow slot exists twice while it is decoded.
@@ -23,9 +25,9 @@ pub(super) enum Direction {
 pub(super) struct Pool(pub(super) Mutex<State>);
 
 impl Pool {
-    pub(super) fn for_user(limit: usize, charge: Charge, direction: Direction) -> Self {
+    pub(super) fn for_user(limit: usize, charge: Charge, share: Share, direction: Direction) -> Self {
         let needs_headroom = matches!(direction, Direction::Input);
-        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), ..State::default() }))
+        Self(Mutex::new(State { limit, needs_headroom, charge: Some(charge), share, ..State::default() }))
     }
 
     pub(super) fn with_shares(limit: usize) -> Self {
@@ -52,7 +54,8 @@ pub(super) struct State {
     /// Whether each meter may hold an equal share of the limit, whatever the others hold. Earlier meters keep
     /// their larger shares, so the total can exceed the limit, by a factor that is logarithmic in their number.
     has_shares: bool,
-    /// Whether [`INPUT_DIVISOR`] applies.
+    /// Whether [`INPUT_DIVISOR`] applies, and a large message needs the turn. Output never does, because a consumer
+    /// that reads slowly could then stop the deliveries to other users.
     needs_headroom: bool,
     pub(super) buffered: usize,
     pub(super) reserved: usize,
@@ -61,6 +64,12 @@ pub(super) struct State {
     /// The bytes of the user's objects and of the pool for the other direction, when the account was last read.
     /// Freeing them wakes no waiter. A waiter always waits for memory in this pool too, whose release wakes it.
     held_elsewhere: usize,
+    pub(super) share: Share,
+    /// The large holdings of other users. They are read together with `held_elsewhere`, and wake no waiter either.
+    held_by_others: usize,
+    /// The reserved bytes of the message that waits for the turn. They do not count towards the limit, so that the
+    /// user's smaller messages do not wait for other users too.
+    parked: Option<usize>,
     /// The number of meters that hold memory.
     pub(super) holders: usize,
     pub(super) is_overflow_slot_taken: bool,
@@ -94,10 +103,12 @@ impl State {
         if self.needs_headroom {
             limit = limit.min(MIN_INPUT_BYTES.max(self.limit / INPUT_DIVISOR));
         }
+        limit = limit.saturating_sub(self.held_by_others).max(limit.min(GUARANTEED_BYTES));
+        let reserved = self.reserved.saturating_sub(self.parked.unwrap_or(0));
         let max_buffered = if request.is_consumer { limit.saturating_mul(2) } else { limit };
         if self.buffered > max_buffered {
             Decision::Wait
-        } else if request.growth == 0 || self.buffered + self.reserved + promised + request.growth <= limit {
+        } else if request.growth == 0 || self.buffered + reserved + promised + request.growth <= limit {
             Decision::Grant
         } else if self.is_overflow_slot_taken {
             Decision::Wait
@@ -106,16 +117,38 @@ impl State {
         }
     }
 
+    /// Completes when the message in the overflow slot, which has `reserved` bytes, may grow by `growth`.
+    pub(super) fn poll_turn(&mut self, cx: &Context<'_>, reserved: usize, growth: usize) -> Poll<()> {
+        let needs_turn = self.needs_headroom && growth > 0 && reserved + growth > GUARANTEED_BYTES;
+        // At the default limits, the blocked sends of one user are not enough to withhold the turn.
+        let max_buffered = self.limit.max(MIN_INPUT_BYTES * INPUT_DIVISOR);
+        if !needs_turn || self.share.poll_turn(cx, max_buffered).is_ready() {
+            self.stop_waiting_for_turn();
+            return Poll::Ready(());
+        }
+        if self.parked.replace(reserved).is_none() {
+            self.wake_waiters();
+        }
+        Poll::Pending
+    }
+
+    pub(super) fn stop_waiting_for_turn(&mut self) {
+        self.parked = None;
+        self.share.stop_waiting();
+    }
+
     pub(super) fn read_account(&mut self) {
         if let Some(charge) = &self.charge {
             let bytes = charge.account().used(Resource::BufferedBytes).saturating_sub(charge.amount());
             self.held_elsewhere = usize::try_from(bytes).unwrap_or(usize::MAX);
+            self.held_by_others = self.share.held_by_others();
         }
     }
 
     pub(super) fn report_usage(&mut self) {
         if let Some(charge) = &mut self.charge {
             charge.set((self.buffered + self.reserved) as u64);
+            self.share.report(self.buffered, self.reserved);
         }
     }
 
