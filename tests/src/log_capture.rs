@@ -4,14 +4,15 @@
 
 use std::io::Write;
 use std::sync::{Arc, Mutex, OnceLock};
+use std::thread::{self, ThreadId};
 
 use tracing::Level;
 use tracing_subscriber::fmt::MakeWriter;
 use tracing_subscriber::fmt::format::FmtSpan;
 
-/// Captured log output.
+/// Captured log output, as the text of each event and the thread that logged it.
 #[derive(Clone, Debug, Default)]
-pub struct LogCapture(Arc<Mutex<Vec<u8>>>);
+pub struct LogCapture(Arc<Mutex<Vec<(ThreadId, String)>>>);
 
 impl LogCapture {
     /// Starts capturing log events and span closes at `level` or above, on all threads. Later calls return
@@ -42,6 +43,20 @@ impl LogCapture {
         (log, tracing::subscriber::set_default(subscriber))
     }
 
+    /// Returns everything that has been logged.
+    #[must_use]
+    pub fn text(&self) -> String {
+        self.0.lock().unwrap().iter().map(|(_, text)| text.as_str()).collect()
+    }
+
+    /// Returns what the calling thread has logged. For a test whose runtime has one thread, that excludes the
+    /// output of other tests.
+    #[must_use]
+    pub fn text_of_this_thread(&self) -> String {
+        let (events, current) = (self.0.lock().unwrap(), thread::current().id());
+        events.iter().filter(|(id, _)| *id == current).map(|(_, text)| text.as_str()).collect()
+    }
+
     /// Returns the number of lines that contain `text`.
     #[must_use]
     pub fn lines_with(&self, text: &str) -> usize {
@@ -51,7 +66,7 @@ impl LogCapture {
     /// Returns the lines that contain all of `parts`.
     #[must_use]
     pub fn lines_containing(&self, parts: &[&str]) -> Vec<String> {
-        let text = String::from_utf8_lossy(&self.0.lock().unwrap()).into_owned();
+        let text = self.text();
         let found = text.lines().filter(|line| parts.iter().all(|part| line.contains(part)));
         found.map(str::to_owned).collect()
     }
@@ -59,7 +74,9 @@ impl LogCapture {
 
 impl Write for LogCapture {
     fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
-        self.0.lock().unwrap().write(bytes)
+        let event = (thread::current().id(), String::from_utf8_lossy(bytes).into_owned());
+        self.0.lock().unwrap().push(event);
+        Ok(bytes.len())
     }
 
     fn flush(&mut self) -> std::io::Result<()> {

@@ -222,7 +222,7 @@ async fn exhaust_file_descriptors() {
     if std::env::var_os("CORRIERE_FD_LIMITED").is_none() {
         return;
     }
-    crate::openwire::log::capture_logs(tracing::Level::DEBUG);
+    corriere_tests::log_capture::LogCapture::global(tracing::Level::DEBUG);
     let server = Server::start().await;
     let address = server.acceptor.local_address();
     let _waiting = std::net::TcpStream::connect(address).unwrap();

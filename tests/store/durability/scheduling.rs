@@ -161,8 +161,7 @@ async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivere
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.options.store_limit = Some(16 * env.options.max_file_length);
     let config = BrokerConfig { memory_limit: 64 * 1024, ..broker_config() };
-    let in_memory =
-        RunningBroker { broker: start_unique_broker(config, Arc::new(MemoryStore), env.clock.clone()) };
+    let in_memory = RunningBroker(TestBroker::crashable(config, Arc::new(MemoryStore), env.clock.clone()));
     for broker in [in_memory, env.start()] {
         let (session, message) = (broker.session(Auto).await, Message::text("x".repeat(10_000)));
         let options = SendOptions {

@@ -1,15 +1,15 @@
 //! A restart harness for a journal-backed broker. The harness simulates a graceful stop, a process kill or a
 //! power failure, and then restarts the broker from the surviving data.
 
+use std::ops::Deref;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::Arc;
-use std::time::Duration;
 
 use corriere_broker::fs::{CrashMode, Disk, FileSystem, OpenMode, SimFileSystem};
 use corriere_broker::journal::{JournalOptions, JournalStore, OpenError};
-use corriere_broker::{Broker, BrokerConfig, DestinationStats};
-use corriere_core::{AcknowledgeMode, Clock, Connection, Consumer, Destination, Message, Session, Timestamp};
+use corriere_broker::{BrokerConfig, DestinationStats};
+use corriere_core::{AcknowledgeMode, Clock, Destination, Message, Session, Timestamp};
 use corriere_tests::random::env_u64;
 use tempfile::TempDir;
 
@@ -131,8 +131,7 @@ impl TestEnv {
     }
 
     pub(crate) fn start_on(&self, store: JournalStore) -> RunningBroker {
-        let broker = start_unique_broker(self.config.clone(), Arc::new(store), self.clock.clone());
-        RunningBroker { broker }
+        RunningBroker(TestBroker::crashable(self.config.clone(), Arc::new(store), self.clock.clone()))
     }
 
     pub(crate) fn shutdown(&mut self, running: RunningBroker, shutdown: Shutdown) {
@@ -152,13 +151,7 @@ impl TestEnv {
 
     /// Awaits `future` while advancing the broker's clock at ten times real speed.
     pub(crate) async fn with_clock_running<F: Future>(&self, future: F) -> F::Output {
-        tokio::pin!(future);
-        loop {
-            tokio::select! {
-                outcome = &mut future => return outcome,
-                () = tokio::time::sleep(Duration::from_millis(25)) => self.clock.advance(Duration::from_millis(250)),
-            }
-        }
+        with_clock_running(&self.clock, future).await
     }
 
     fn journal(&self) -> PathBuf {
@@ -215,27 +208,19 @@ impl TestEnv {
     }
 }
 
+/// A [`TestBroker`] that is started by a [`TestEnv`].
 #[derive(Debug)]
-pub(crate) struct RunningBroker {
-    pub(crate) broker: Broker,
+pub(crate) struct RunningBroker(pub(crate) TestBroker);
+
+impl Deref for RunningBroker {
+    type Target = TestBroker;
+
+    fn deref(&self) -> &TestBroker {
+        &self.0
+    }
 }
 
 impl RunningBroker {
-    /// Opens and starts a connection with a prefetch of 10.
-    pub(crate) async fn connect(&self) -> Connection {
-        vm_connection(&self.broker, "jms.prefetchPolicy.all=10").await
-    }
-
-    /// Creates a session on a new connection.
-    pub(crate) async fn session(&self, mode: AcknowledgeMode) -> Session {
-        self.connect().await.create_session(mode).await.unwrap()
-    }
-
-    /// Creates a consumer on a new session.
-    pub(crate) async fn consumer(&self, mode: AcknowledgeMode, destination: &Destination) -> Consumer {
-        self.session(mode).await.create_consumer(destination).await.unwrap()
-    }
-
     /// Sends one text message per number in `numbers`, with bodies such as `m1` and `m2`.
     pub(crate) async fn send(&self, to: &Destination, numbers: std::ops::RangeInclusive<usize>) {
         let session = self.session(AcknowledgeMode::Auto).await;
@@ -245,7 +230,7 @@ impl RunningBroker {
     }
 
     pub(crate) fn counts(&self, destination: &Destination) -> DestinationStats {
-        self.broker.counts(destination).unwrap_or_default()
+        self.stats(destination)
     }
 
     /// Waits until a destination's statistics satisfy `predicate`.
