@@ -1,11 +1,12 @@
 //! Tests that a real Prometheus server can scrape the admin API.
 
 use std::fs::{self, File};
-use std::net::TcpListener;
+use std::net::SocketAddr;
 use std::process::{Child, Command, Stdio};
 
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::eventually;
+use corriere_tests::free_port;
 use serde_json::{Value, json};
 
 const USERS: &str = "
@@ -43,7 +44,7 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
         "static_configs": [{ "targets": [app.admin_url().unwrap().trim_start_matches("http://")] }],
     });
     fs::write(directory.path().join("config.yml"), json!({ "scrape_configs": [job] }).to_string()).unwrap();
-    let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+    let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
     let mut command = Command::new("prometheus");
     command.args(["--config.file=config.yml", "--storage.tsdb.path=data", "--log.level=error"]);
     command.arg(format!("--web.listen-address={address}")).current_dir(directory.path());

@@ -1,10 +1,10 @@
 //! Tests how Java clients that use the failover transport handle a graceful broker restart.
 
 use std::collections::BTreeMap;
-use std::net::TcpListener;
 use std::time::{Duration, Instant};
 
 use corriere::core::{Message, MessageId};
+use corriere_tests::free_port;
 
 use crate::java::run;
 use crate::test_broker::TestBroker;
@@ -22,9 +22,7 @@ struct RestartableBroker {
 
 impl RestartableBroker {
     fn new(name: &'static str) -> Self {
-        // The OS is unlikely to reuse this port soon after it is released.
-        let port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
-        Self { directory: tempfile::tempdir().unwrap(), name, port }
+        Self { directory: tempfile::tempdir().unwrap(), name, port: free_port() }
     }
 
     async fn start(&self) -> TestBroker {

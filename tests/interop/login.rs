@@ -2,7 +2,7 @@
 
 use std::fs;
 use std::io::{BufRead, BufReader};
-use std::net::{TcpListener, TcpStream};
+use std::net::{SocketAddr, TcpStream};
 use std::process::{Child, Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,6 +12,7 @@ use corriere_core::{Connection, ConnectionFactory, Error};
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{HANG_TIMEOUT, wait_until};
+use corriere_tests::free_port;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -88,7 +89,7 @@ impl Directory {
         output_of(Command::new("/usr/sbin/slapadd").args(["-f", &config, "-l", &entries]));
         // The server exits if another process takes the port first.
         for _ in 0..5 {
-            let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
+            let address = SocketAddr::from(([127, 0, 0, 1], free_port()));
             let url = format!("ldap://{address}");
             let script = r#"exec 3<&0; (read -r _ <&3; kill $$) & exec /usr/sbin/slapd -d 0 -f "$0" -h "$1""#;
             let mut command = Command::new("sh");

@@ -15,5 +15,8 @@ pub mod model;
 pub mod rabbitmq;
 pub mod random;
 
+// Defined in `rabbitmq` because the benchmarks include that file on its own.
+pub use rabbitmq::free_port;
+
 #[cfg(doctest)]
 mod docs;

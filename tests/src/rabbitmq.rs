@@ -163,8 +163,8 @@ fn search_path() -> OsString {
     env::join_paths(erlang.into_iter().chain(env::split_paths(&inherited))).unwrap()
 }
 
-/// Returns an unused port below the ephemeral range. RabbitMQ takes seconds to bind its ports, and another test
-/// could be assigned an ephemeral port in the meantime.
+/// Returns an unused port for a server that binds it later, or again after a restart. The port is below the
+/// ephemeral range, so the OS does not assign it to another socket in the meantime.
 ///
 /// # Panics
 /// Panics if no port is free.

@@ -7,7 +7,7 @@ use corriere::middleware::{KeyStore, Middleware, Next, async_trait};
 use corriere::prelude::*;
 use corriere::testing::RunningTestApp;
 
-use crate::listeners::support::{Log, json, text_of, text_property, wait_until};
+use crate::listeners::support::{Log, json, queue, text_of, text_property, wait_until};
 
 struct Tag(&'static str);
 
@@ -77,6 +77,7 @@ async fn timeout_cancels_the_handler_and_frees_its_worker(app: TestApp) {
 fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
     tokio::runtime::Handle::current().block_on(async {
         if text == "late" {
+            log.add("started");
             log.pass_gate().await;
         }
         log.add(format!("{:?}", template.convert_and_send_to("out", &text).await));
@@ -86,10 +87,19 @@ fn timed_blocking(text: String, log: Bean<Log>, template: Bean<JmsTemplate>) {
 #[corriere::test]
 async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transaction(app: TestApp) {
     let app = app.listeners([timed_blocking::DEF]).bean(Log::default()).start().await;
-    app.send("in", "late").await;
-    log(app.idle().await).gate.add_permits(1);
-    log(&app).wait_for(1).await;
-    app.send("in", "next").await;
+    // On a loaded machine, any call can time out, even before it starts. Each step is repeated in that case.
+    let mut late_messages = 0;
+    while log(&app).all().is_empty() {
+        app.send("in", "late").await;
+        app.idle().await;
+        late_messages += 1;
+    }
+    log(&app).gate.add_permits(late_messages);
+    wait_until("the late send returns", || log(&app).all().iter().any(|line| line != "started")).await;
+    while app.broker().counts(&queue("out")).is_none_or(|stats| stats.enqueued == 0) {
+        app.send("in", "next").await;
+        app.idle().await;
+    }
     assert_eq!(app.take_one::<String>("out").await, "next");
 }
 
