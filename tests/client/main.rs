@@ -6,6 +6,7 @@
 mod ack_batch;
 mod ack_table;
 mod acknowledgement;
+mod admin;
 mod backoff;
 mod bodies;
 mod browser;
@@ -15,6 +16,7 @@ mod dead_letters;
 mod durable;
 mod expiry;
 mod individual;
+mod last_value;
 mod listener;
 mod mark_delivered;
 mod memory;

@@ -2,13 +2,14 @@
 
 use std::time::Duration;
 
-use corriere_broker::all;
+use corriere_broker::{DestinationPolicy, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
 use corriere_core::schedule::{CRON, DELAY, JOB_ID, REPEAT};
-use corriere_core::{DeliveryMode, Destination, Message, Schedule, SendOptions};
+use corriere_core::{DeliveryMode, Destination, DestinationPattern, Message, Schedule, SendOptions};
 
 use crate::support::{
-    TestBroker, first, first_deliveries, next, or_timeout, queue, receive_summaries, schedule, wait_until,
+    TestBroker, broker_config, first, first_deliveries, next, or_timeout, queue, receive_summaries, schedule,
+    wait_until, with_clock_running,
 };
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -123,4 +124,24 @@ async fn scheduled_message_is_not_routed_or_visible_to_wildcard_consumers_until_
     broker.clock.advance(SECOND);
     assert_eq!(receive_summaries(&early, 2).await, [first("m"), first("m")]);
     assert!(!broker.broker.fire_scheduled(&composite), "no consumer is attached to the job queue");
+}
+
+#[tokio::test]
+async fn full_destination_delays_only_its_own_scheduled_messages() {
+    let (mut config, full, other) = (broker_config(), queue("full"), queue("other"));
+    config.policies = vec![DestinationPolicy::new(DestinationPattern::queue(">").unwrap())];
+    config.policies[0].limits.max_messages = Some(2);
+    let broker = TestBroker::with_config(config);
+    let session = broker.session(Auto).await;
+    for (to, text) in [(&full, "m1"), (&full, "m2"), (&full, "m3"), (&other, "m1")] {
+        schedule(&session, to, text, &Schedule::after(SECOND)).await;
+    }
+    broker.clock.advance(SECOND);
+    expect_pending(&broker, &other, 1).await;
+    expect_pending(&broker, &full, 2).await;
+    let consumer = broker.consumer(Auto, &full).await;
+    assert_eq!(
+        with_clock_running(&broker.clock, receive_summaries(&consumer, 3)).await,
+        first_deliveries(1..=3)
+    );
 }

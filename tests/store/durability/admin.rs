@@ -2,9 +2,9 @@
 //! low on memory.
 
 use corriere_broker::{OperationCounts, all};
-use corriere_core::AcknowledgeMode::{Auto, Client};
+use corriere_core::AcknowledgeMode::Client;
 use corriere_core::provider::{Cause, CauseKind};
-use corriere_core::{Message, Release, SendOptions};
+use corriere_core::{Message, Release};
 
 use crate::durability::support::{RunningBroker, Shutdown, TestEnv, next, or_timeout, property, queue, text};
 
@@ -135,20 +135,4 @@ async fn retrying_dead_letters_terminates_even_if_the_consumer_keeps_failing() {
     broker.wait_for_stats(&queue("DLQ.q"), |counts| counts.pending == 300).await;
     assert_eq!(broker.counts(&queue("q")).pending, 0);
     broker.stop();
-}
-
-#[tokio::test]
-async fn admin_operations_fail_for_an_unknown_queue_or_a_stopped_broker() {
-    let env = TestEnv::simulated();
-    let broker = env.start();
-    broker.send(&queue("orders.europe"), 1..=1).await;
-    let error = broker.broker.queue("orders.eurpoe").unwrap_err().to_string();
-    let expected = "has no queue `orders.eurpoe`; did you mean `orders.europe`?";
-    assert!(error.ends_with(expected), "{error}");
-    let orders = broker.broker.queue("orders.europe").unwrap();
-    let session = broker.session(Auto).await;
-    broker.broker.stop();
-    assert!(session.send(&queue("q"), &Message::text("late"), &SendOptions::default()).await.is_err());
-    let error = or_timeout(orders.purge(all)).await.unwrap_err().to_string();
-    assert!(error.contains("stopped"), "{error}");
 }

@@ -41,26 +41,6 @@ async fn last_value_queue_keeps_only_the_latest_values_across_paging_and_restart
 }
 
 #[tokio::test]
-async fn superseded_last_value_message_is_discarded_instead_of_redelivered() {
-    let mut env = TestEnv::simulated();
-    env.config.policies = [DestinationPattern::queue("d"), DestinationPattern::topic("d")]
-        .map(|it| last_value(it.unwrap()))
-        .into();
-    let broker = env.start();
-    for destination in [queue("d"), Destination::topic("d").unwrap()] {
-        let session = broker.session(Client).await;
-        let consumer = session.create_consumer(&destination).await.unwrap();
-        for number in 1..=2 {
-            send_value(&session, &destination, 7, number).await;
-        }
-        assert_eq!(receive_summaries(&consumer, 2).await, first_deliveries(1..=2));
-        session.recover().await.unwrap();
-        assert_eq!(receive_summaries(&consumer, 1).await, [nth("m2", 2)]);
-        assert_eq!(broker.counts(&destination).discarded, 1);
-    }
-}
-
-#[tokio::test]
 async fn outdated_value_in_flight_during_a_crash_is_not_redelivered_after_its_replacement_was_consumed() {
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.config.policies = vec![last_value(DestinationPattern::queue("q").unwrap())];

@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::store::MemoryStore;
-use corriere_broker::{BrokerConfig, DestinationPolicy, all};
+use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
-use corriere_core::{Clock, Destination, DestinationPattern, Message, Schedule, SendOptions, Timestamp};
+use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
 
 use crate::durability::support::*;
 
@@ -137,23 +137,6 @@ async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_te
     env.clock.advance(20 * MINUTE);
     expect_pending(&broker, &q, 1).await;
     wait_until("no schedule remains", || broker.broker.schedules().is_empty()).await;
-}
-
-#[tokio::test]
-async fn full_destination_delays_only_its_own_scheduled_messages() {
-    let (mut env, full, other) = (TestEnv::simulated(), queue("full"), queue("other"));
-    env.config.policies = vec![DestinationPolicy::new(DestinationPattern::queue(">").unwrap())];
-    env.config.policies[0].limits.max_messages = Some(2);
-    let broker = env.start();
-    let session = broker.session(Auto).await;
-    for (to, text) in [(&full, "m1"), (&full, "m2"), (&full, "m3"), (&other, "m1")] {
-        schedule(&session, to, text, &Schedule::after(SECOND)).await;
-    }
-    env.clock.advance(SECOND);
-    expect_pending(&broker, &other, 1).await;
-    expect_pending(&broker, &full, 2).await;
-    let consumer = broker.consumer(Auto, &full).await;
-    assert_eq!(env.with_clock_running(receive_summaries(&consumer, 3)).await, first_deliveries(1..=3));
 }
 
 #[tokio::test]
