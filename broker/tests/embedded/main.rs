@@ -8,6 +8,8 @@ mod effects;
 mod events;
 mod executor;
 mod lifecycle;
+#[cfg(unix)]
+mod pipes;
 mod scheduling;
 mod store;
 mod support;

@@ -1,7 +1,5 @@
 //! Tests that the store returns an error if one of its files has been replaced by a FIFO. Opening the FIFO
 //! could otherwise block forever.
-#![cfg(unix)]
-#![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
 use std::path::Path;
 use std::sync::{Arc, mpsc};
