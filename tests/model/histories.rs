@@ -1,11 +1,11 @@
 //! Applies random operation sequences (histories) to both the broker's state machine and the reference model.
 //!
 //! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of histories. By default, the
-//! same 600 histories run every time, with a time limit of 20 seconds.
+//! same 100 histories run every time. `cargo xtask interop` runs at least 600, and checks their coverage.
 
 use std::cell::RefCell;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::{AdminAction, ConnectionKey};
@@ -25,25 +25,35 @@ use crate::operations::{AckAction, AdminKind, Operation, Pick, Target, Window};
 use crate::strategies;
 
 const DEFAULT_SEED: u64 = 1;
-const DEFAULT_CASES: u64 = 600;
+const DEFAULT_CASES: u64 = 100;
+const COVERING_CASES: u64 = 600;
 /// How many more histories may run until the rarest events have occurred.
 const EXTRA_CASES: u64 = 3_000;
-const TIME_LIMIT: Duration = Duration::from_secs(20);
 
 #[test]
 fn broker_matches_reference_model_for_random_operation_sequences() {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
-    let requested_cases = env_u64("CORRIERE_CASES");
+    if let Some(cases) = env_u64("CORRIERE_CASES") {
+        return run_until_covered(seed, cases);
+    }
+    // These are too few histories for the rarest events, so their coverage is not checked.
     let coverage = RefCell::new(Coverage::default());
-    let start = Instant::now();
-    let cases = requested_cases.unwrap_or(DEFAULT_CASES);
+    for case in 0..DEFAULT_CASES {
+        run_case(seed, case, &coverage);
+    }
+}
+
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+fn random_operation_sequences_cover_every_event() {
+    run_until_covered(env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED), COVERING_CASES);
+}
+
+/// Runs at least `cases` histories, and then more until every event has occurred.
+fn run_until_covered(seed: u64, cases: u64) {
+    let coverage = RefCell::new(Coverage::default());
     for case in 0..cases + EXTRA_CASES {
         if case >= cases && coverage.borrow().is_complete() {
-            return;
-        }
-        if requested_cases.is_none() && start.elapsed() > TIME_LIMIT {
-            // Skip the coverage check: on a slow machine too few histories ran for it to be reliable.
-            println!("seed {seed}: {case} histories in {TIME_LIMIT:?}");
             return;
         }
         run_case(seed, case, &coverage);

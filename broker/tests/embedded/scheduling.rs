@@ -153,18 +153,29 @@ async fn overdue_messages_are_delivered_in_order_even_if_they_do_not_fit_in_memo
 
 #[tokio::test]
 async fn scheduled_messages_arrive_in_delivery_time_order_from_a_paged_out_backlog() {
-    const MESSAGES: u64 = 4_000;
+    // More than the 1,024 entries of an index page, and many times the caches.
+    check_shuffled_backlog("shuffled", 1_500).await;
+}
+
+#[tokio::test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+async fn scheduled_messages_arrive_in_delivery_time_order_from_many_index_pages() {
+    check_shuffled_backlog("shuffled-pages", 4_000).await;
+}
+
+async fn check_shuffled_backlog(name: &str, messages: u64) {
     const SECONDS_PER_ROUND: u64 = 500;
     let (files, clock) = (SimFileSystem::new(), Clock::manual(Clock::system().now()));
     let mut options = JournalOptions::new("data");
     (options.resident_messages, options.max_file_length) = (32, 4 << 20);
     let store = Arc::new(JournalStore::open(Arc::new(files), options).unwrap());
     let config = BrokerConfig { memory_limit: 256 << 10, index_cache_size: 256, ..BrokerConfig::default() };
-    let broker = Broker::start("shuffled", config, store, clock.clone()).unwrap();
-    let connection = ConnectionFactory::from_url("vm://shuffled").unwrap().create_connection().await.unwrap();
+    let broker = Broker::start(name, config, store, clock.clone()).unwrap();
+    let connection =
+        ConnectionFactory::from_url(&format!("vm://{name}")).unwrap().create_connection().await.unwrap();
     connection.start().unwrap();
     let session = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
-    for seconds in (0..MESSAGES).map(|number| 1 + number * 2_221 % MESSAGES) {
+    for seconds in (0..messages).map(|number| 1 + number * 2_221 % messages) {
         let mut message = Message::text(seconds.to_string());
         Schedule::after(Duration::from_secs(seconds)).apply_to(&mut message);
         session.send(&orders(), &message, &SendOptions::default()).await.unwrap();
@@ -172,7 +183,7 @@ async fn scheduled_messages_arrive_in_delivery_time_order_from_a_paged_out_backl
     session.commit().await.unwrap();
 
     let consumer = session.create_consumer(&orders()).await.unwrap();
-    for elapsed in (0..MESSAGES).step_by(SECONDS_PER_ROUND as usize) {
+    for elapsed in (0..messages).step_by(SECONDS_PER_ROUND as usize) {
         clock.advance(Duration::from_secs(SECONDS_PER_ROUND));
         for seconds in elapsed + 1..=elapsed + SECONDS_PER_ROUND {
             let message = with_timeout(consumer.receive()).await.unwrap().unwrap();

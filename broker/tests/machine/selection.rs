@@ -363,26 +363,45 @@ impl Model {
     }
 }
 
+fn with_cases(cases: u32) -> ProptestConfig {
+    ProptestConfig { cases, failure_persistence: None, max_shrink_time: 5_000, ..ProptestConfig::default() }
+}
+
+fn histories() -> impl Strategy<Value = Vec<(u8, [u8; 3])>> {
+    prop::collection::vec((0..22_u8, any::<[u8; 3]>()), 0..300)
+}
+
+fn check_history(history: Vec<(u8, [u8; 3])>, spills: bool) {
+    let mut model = Model::new(spills);
+    (0..).zip(history).for_each(|(n, step)| model.apply(n, step));
+    while let Some(client) = model.clients.pop() {
+        model.harness.close_session(client.consumer);
+        model.check_deliveries();
+    }
+    model.open("", 1, false);
+    for _ in 0..model.pending.len() {
+        model.check_progress();
+        model.apply(0, (8, [0; 3]));
+    }
+    assert!(model.pending.is_empty() && model.harness.spilled.is_empty());
+    assert_eq!((model.harness.stats(&queue("q")).pending, model.harness.machine.memory_used()), (0, 0));
+}
+
 proptest! {
-    #![proptest_config(ProptestConfig { failure_persistence: None, max_shrink_time: 5_000, ..ProptestConfig::default() })]
+    #![proptest_config(with_cases(48))]
 
     #[test]
-    fn random_operation_sequences_never_reorder_or_starve_messages(
-        history in prop::collection::vec((0..22_u8, any::<[u8; 3]>()), 0..300),
-        spills in any::<bool>(),
-    ) {
-        let mut model = Model::new(spills);
-        (0..).zip(history).for_each(|(n, step)| model.apply(n, step));
-        while let Some(client) = model.clients.pop() {
-            model.harness.close_session(client.consumer);
-            model.check_deliveries();
-        }
-        model.open("", 1, false);
-        for _ in 0..model.pending.len() {
-            model.check_progress();
-            model.apply(0, (8, [0; 3]));
-        }
-        prop_assert!(model.pending.is_empty() && model.harness.spilled.is_empty());
-        prop_assert_eq!((model.harness.stats(&queue("q")).pending, model.harness.machine.memory_used()), (0, 0));
+    fn random_operation_sequences_never_reorder_or_starve_messages(history in histories(), spills in any::<bool>()) {
+        check_history(history, spills);
+    }
+}
+
+proptest! {
+    #![proptest_config(with_cases(256))]
+
+    #[test]
+    #[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+    fn many_random_operation_sequences_never_reorder_or_starve_messages(history in histories(), spills in any::<bool>()) {
+        check_history(history, spills);
     }
 }

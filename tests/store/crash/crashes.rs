@@ -1,8 +1,6 @@
 //! Crash recovery tests. A workload is replayed many times, crashing the broker at a different disk operation
 //! each time.
 
-use std::time::{Duration, Instant};
-
 use corriere_broker::fs::CrashMode;
 
 use crate::crash::coverage::Coverage;
@@ -12,8 +10,8 @@ use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, run};
 use corriere_tests::random::{Random, env_u64};
 
 const DEFAULT_SEED: u64 = 1;
-/// How long random histories run when `CORRIERE_CASES` is not set.
-const TIME_LIMIT: Duration = Duration::from_secs(20);
+/// The number of long histories when `CORRIERE_CASES` is not set. `cargo xtask soak` runs more.
+const LONG_HISTORIES: u64 = 50;
 /// The number of actions in a history for the exhaustive crash test. The history is kept short because it is
 /// rerun for every disk operation that it performs.
 const SHORT_HISTORY_LEN: usize = 70;
@@ -106,13 +104,8 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
 #[test]
 fn broker_recovers_from_repeated_crashes_during_a_long_workload() {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
-    let requested_cases = env_u64("CORRIERE_CASES");
     let mut coverage = Coverage::default();
-    let start = Instant::now();
-    for case in 0..requested_cases.unwrap_or(u64::MAX) {
-        if requested_cases.is_none() && start.elapsed() > TIME_LIMIT {
-            break;
-        }
+    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(LONG_HISTORIES) {
         let mut random = Random::with_stream(seed ^ 0x0001_0000, case);
         let seed = random.next();
         let length = usize::try_from(random.between(40, LONG_HISTORY_LEN as u64)).unwrap();

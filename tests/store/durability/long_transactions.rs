@@ -13,7 +13,8 @@ use crate::durability::support::{
 #[tokio::test]
 async fn large_committed_transactions_survive_a_restart() {
     for shutdown in [Shutdown::Stop, Shutdown::Kill] {
-        let count = size_from_env("CORRIERE_TRANSACTION", 10_000);
+        // By default, more than the 4,096 records that wake the index thread, and several index pages.
+        let count = size_from_env("CORRIERE_TRANSACTION", 5_000);
         let mut env = TestEnv::simulated();
         let q = queue("q");
         let broker = env.start();

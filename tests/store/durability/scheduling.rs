@@ -23,29 +23,42 @@ async fn expect_pending(broker: &RunningBroker, destination: &Destination, count
 /// The memory limit and index cache are small, so most of the messages are paged out.
 #[tokio::test]
 async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
+    // More than the 1,024 entries of an index page.
+    check_delayed_messages(1_200).await;
+}
+
+#[tokio::test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+async fn delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts() {
+    check_delayed_messages(2_400).await;
+}
+
+/// Schedules `count` messages, one per millisecond in shuffled order, and restarts the broker while they fall due.
+async fn check_delayed_messages(count: u64) {
+    let (due_before_restart, due_after_restart) = (count * 7 / 24, count * 2 / 3);
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let (mut env, q) = (TestEnv::simulated(), queue("q"));
         env.config.memory_limit = 64 * 1024;
         let broker = env.start();
         let session = broker.session(Transacted).await;
-        for millis in (0..2_400).map(|number| 1 + number * 7 % 2_400) {
+        for millis in (0..count).map(|number| 1 + number * 7 % count) {
             schedule(&session, &q, &format!("m{millis}"), &Schedule::after(Duration::from_millis(millis)))
                 .await;
         }
         session.commit().await.unwrap();
         expect_pending(&broker, &q, 0).await;
-        for (millis, due) in [(1, 1), (699, 700)] {
+        for (millis, due) in [(1, 1), (due_before_restart - 1, due_before_restart)] {
             env.clock.advance(Duration::from_millis(millis));
             expect_pending(&broker, &q, due).await;
         }
         env.shutdown(broker, shutdown);
-        env.clock.advance(Duration::from_millis(900));
+        env.clock.advance(Duration::from_millis(due_after_restart - due_before_restart));
         let broker = env.start();
-        expect_pending(&broker, &q, 1_600).await;
-        assert_eq!(broker.broker.schedules(), [(q.clone(), 800)]);
+        expect_pending(&broker, &q, due_after_restart).await;
+        assert_eq!(broker.broker.schedules(), [(q.clone(), count - due_after_restart)]);
         env.clock.advance(SECOND);
-        expect_pending(&broker, &q, 2_400).await;
-        assert_eq!(broker.drain(&q).await, first_deliveries(1..=2_400));
+        expect_pending(&broker, &q, count).await;
+        assert_eq!(broker.drain(&q).await, first_deliveries(1..=usize::try_from(count).unwrap()));
         assert_eq!((broker.broker.schedules(), broker.broker.memory_used()), (vec![], 0));
         broker.stop();
     }

@@ -102,12 +102,23 @@ fn segment_of(lsn: u64) -> u64 {
 
 #[test]
 fn replay_treats_a_bit_flip_in_the_journal_tail_as_corruption_or_a_torn_write() {
+    check_bit_flips(1);
+}
+
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+fn replay_handles_a_flip_of_every_bit_in_the_journal_tail() {
+    check_bit_flips(8);
+}
+
+/// Flips `bits_per_byte` bits of each byte in the journal's tail, one at a time.
+fn check_bit_flips(bits_per_byte: u32) {
     let fixture = write_fixture();
     let end = fixture.journal.writer.end().0;
     let tail = Tail::default();
     let mut rejections = 0;
     for lsn in end - 4_096..end {
-        for bit in 0..8 {
+        for bit in (0..8).cycle().skip((lsn % 8) as usize).take(bits_per_byte as usize) {
             let flip = || fixture.journal.files.flip(segment(segment_of(lsn)), lsn % LENGTH, bit);
             flip();
             // Reuse the open segments, because the set of files does not change.
@@ -118,15 +129,27 @@ fn replay_treats_a_bit_flip_in_the_journal_tail_as_corruption_or_a_torn_write() 
             flip();
         }
     }
-    assert!(rejections > 1_000, "only {rejections} flips were reported");
+    assert!(rejections > 125 * bits_per_byte, "only {rejections} flips were reported");
     assert!(!fixture.check(end, tail, "restored"));
 }
 
 #[test]
 fn replay_of_a_truncated_journal_recovers_the_intact_batches_or_reports_corruption() {
+    // The step is odd, so the lengths still cover every alignment within a sector.
+    check_truncations(7);
+}
+
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+fn replay_handles_a_truncation_at_every_byte_of_the_journal_tail() {
+    check_truncations(1);
+}
+
+/// Truncates the journal at every `step`th byte of its tail.
+fn check_truncations(step: u32) {
     let mut rejections = 0;
     let end = write_fixture().journal.writer.end().0;
-    for lsn in end - 4_096..end {
+    for lsn in (end - 4_096..end).step_by(step as usize) {
         let fixture = write_fixture();
         let tail = Tail::default();
         // Check with the later segments present, and then without them.
@@ -136,11 +159,11 @@ fn replay_of_a_truncated_journal_recovers_the_intact_batches_or_reports_corrupti
             fixture.journal.files.remove_now(segment(later));
         }
         fixture.check(lsn, tail, &format!("everything removed from {lsn:#x}"));
-        if lsn % 61 == 0 {
+        if lsn % 61 < u64::from(step) {
             assert_writing_resumes(&fixture, lsn);
         }
     }
-    assert!(rejections > 100, "only {rejections} truncations were reported");
+    assert!(rejections > 100 / step, "only {rejections} truncations were reported");
 }
 
 /// Recovers the truncated journal and writes more records. Asserts that a second replay returns the new

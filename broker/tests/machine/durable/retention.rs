@@ -201,10 +201,12 @@ fn backlog_of_many_offline_subscriptions_is_paged_out() {
     let memory_limit = size * 20;
     let mut harness = Harness::with_paging(BrokerConfig { memory_limit, ..BrokerConfig::default() });
     let client = harness.connect_as(Some("c"));
+    harness.checks_counters = false;
     for number in 0..SUBSCRIPTIONS {
         let consumer = harness.durable(client, &format!("d{number}"));
         harness.close(consumer, 0);
     }
+    harness.checks_counters = true;
     let sender = harness.connect();
     harness.publish(sender, 1..=50);
     assert_eq!(harness.stats(&prices()).pending, 50 * SUBSCRIPTIONS as u64);

@@ -76,6 +76,9 @@ pub(crate) struct Harness {
     /// All writes to the store's log of delivery attempts, in order. Each entry holds a consumer's slot in
     /// that log and the new value, where `None` clears the slot.
     pub(crate) attempts: Vec<(AttemptSlot, Option<Attempt>)>,
+    /// Whether each step checks the counters of every destination and subscription. A test that creates
+    /// thousands of them turns this off during its setup, which would otherwise take quadratic time.
+    pub(crate) checks_counters: bool,
     outcomes: BTreeMap<RequestId, Outcome>,
     inboxes: BTreeMap<(ConnectionKey, SubscriptionId), Vec<Dispatch>>,
     browsers: Vec<Consumer>,
@@ -128,6 +131,7 @@ impl Harness {
             store_paused: false,
             resume_count: 0,
             wake_at: None,
+            checks_counters: true,
             outcomes: BTreeMap::new(),
             inboxes: BTreeMap::new(),
             last_request_id: 0,
@@ -185,6 +189,12 @@ impl Harness {
         for (request_id, outcome) in effects.confirmations {
             assert!(self.outcomes.insert(request_id, outcome).is_none(), "{request_id:?} confirmed twice");
         }
+        if self.checks_counters {
+            self.check_counters();
+        }
+    }
+
+    fn check_counters(&self) {
         for subscription in self.machine.durable_subscriptions() {
             assert!(subscription.counts.are_conserved(), "{subscription:?}");
         }

@@ -1,8 +1,5 @@
-//! Truncates and corrupts recorded frames at every byte offset, and checks that decoding neither panics nor
-//! allocates too much memory.
-//!
-//! All checks run in a single test. Memory use is measured for the whole process, so concurrent tests would
-//! distort the measurements.
+//! Truncates and corrupts recorded frames, and checks that decoding neither panics nor allocates too much
+//! memory.
 
 #![allow(clippy::unwrap_used, reason = "a panic in a test helper fails the test")]
 
@@ -10,6 +7,7 @@
 mod files;
 
 use std::io::Write;
+use std::sync::{Mutex, PoisonError};
 
 use bytes::Bytes;
 use corriere_openwire::conversion::ConversionLimits;
@@ -21,6 +19,8 @@ use peak_alloc::PeakAlloc;
 
 #[global_allocator]
 static MEMORY: PeakAlloc = PeakAlloc;
+/// Each test holds this lock, because memory use is measured for the whole process.
+static MEASURING: Mutex<()> = Mutex::new(());
 
 /// The number of bytes that the decoder may allocate per input byte, in addition to the fixed allowance
 /// `BASE_BYTES`.
@@ -32,13 +32,32 @@ const LIMITS: ConversionLimits = ConversionLimits { memory: 64 * 1024 };
 
 #[test]
 fn decoding_corrupt_frames_neither_panics_nor_over_allocates() {
-    let mut tried = 0_u64;
+    let _alone = MEASURING.lock().unwrap_or_else(PoisonError::into_inner);
+    let tried = corrupt_recordings(5);
+    assert!(tried > 15_000, "only {tried} frames were tested");
+    check_declared_lengths();
+    check_expansion_limits();
+}
+
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+fn corruption_at_every_offset_neither_panics_nor_over_allocates() {
+    let _alone = MEASURING.lock().unwrap_or_else(PoisonError::into_inner);
+    let tried = corrupt_recordings(1);
+    assert!(tried > 100_000, "only {tried} frames were tested");
+}
+
+/// Corrupts the recorded frames at one in `stride` offsets. Returns the number of corrupt frames.
+fn corrupt_recordings(stride: usize) -> u64 {
+    let (mut tried, mut first) = (0, 0);
     for (file, format) in files::all() {
         for recording in files::frames(&file) {
             let origin = format!("{file}, {}", recording.label);
             // Large frames consist mostly of one long string, so sampling them is enough.
             let step = recording.frame.len() / 2_000 + 1;
-            for offset in (0..recording.frame.len()).step_by(step) {
+            // Frames share their layout, so each one starts at another offset.
+            first = (first + 1) % stride;
+            for offset in (first..recording.frame.len()).step_by(step * stride) {
                 let whole = &recording.frame;
                 check_frame(format, &whole.slice(..offset), &origin);
                 for mask in [0xff, 0x01, 0x80] {
@@ -50,9 +69,7 @@ fn decoding_corrupt_frames_neither_panics_nor_over_allocates() {
             }
         }
     }
-    assert!(tried > 100_000, "only {tried} frames were tested");
-    check_declared_lengths();
-    check_expansion_limits();
+    tried
 }
 
 fn check_frame(format: WireFormat, frame: &Bytes, origin: &str) {

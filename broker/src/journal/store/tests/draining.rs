@@ -1,8 +1,6 @@
 //! Randomised test: consumers can always drain a full store, regardless of workload, crashes and
 //! acknowledgement order.
 
-use std::time::Instant;
-
 use super::*;
 use crate::journal::tests::TestRng;
 
@@ -258,17 +256,11 @@ impl Simulation {
 fn store_on_a_full_disk_can_be_drained_and_refilled() {
     let first: u64 = std::env::var("CORRIERE_SEED").map_or(1, |seed| seed.parse().unwrap());
     // A case takes seconds, far longer than one of the other randomised tests.
-    let cases =
-        std::env::var("CORRIERE_CASES").map_or(12, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
-    let started = Instant::now();
+    let cases = std::env::var("CORRIERE_CASES").map_or(3, |cases| cases.parse::<u64>().unwrap().div_ceil(20));
     for seed in (0..cases).map(|case| first.wrapping_add(case)) {
         let mut simulation = Simulation::new(seed);
         eprintln!("seed {seed}: {:?}", simulation.case);
         simulation.run();
-        // Run fewer cases on a slow machine, unless a seed was specified.
-        if started.elapsed() > Duration::from_secs(15) && first == 1 {
-            break;
-        }
     }
 }
 
