@@ -3,6 +3,7 @@
 #![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
 
 use std::fs::{self, File};
+use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt, chown};
 use std::os::unix::process::CommandExt;
 use std::path::PathBuf;
@@ -65,7 +66,7 @@ impl Database {
     }
 
     fn initialize(mut self, create_user: &str) -> Self {
-        self.port = crate::free_port();
+        self.port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         self.start();
         self.execute(self.system_database(), create_user);
         self.create("corriere");

@@ -93,12 +93,16 @@ async fn send_from_a_timed_out_blocking_handler_does_not_join_the_next_transacti
         app.send("in", "late").await;
         app.idle().await;
         late_messages += 1;
+        assert!(late_messages < 100, "the handler never started");
     }
     log(&app).gate.add_permits(late_messages);
     wait_until("the late send returns", || log(&app).all().iter().any(|line| line != "started")).await;
-    while app.broker().counts(&queue("out")).is_none_or(|stats| stats.enqueued == 0) {
+    for _ in 0..100 {
         app.send("in", "next").await;
         app.idle().await;
+        if app.broker().counts(&queue("out")).is_some_and(|stats| stats.enqueued > 0) {
+            break;
+        }
     }
     assert_eq!(app.take_one::<String>("out").await, "next");
 }
@@ -238,7 +242,7 @@ async fn messages_with_the_same_preserved_id_are_all_handled_and_answered_with_t
     let broker = app.broker();
     broker.queue("in").unwrap().import(requests.into()).await.unwrap();
     app.settled(deduplicated::DEF).await.acked().times(2);
-    let mut replies = broker.browse(&crate::listeners::support::queue("out"));
+    let mut replies = broker.browse(&queue("out"));
     for _ in 0..2 {
         let reply = replies.next().await.unwrap().unwrap();
         assert_eq!(reply.headers().correlation_id.as_deref(), Some("ID:AMQP_ULONG:1"));

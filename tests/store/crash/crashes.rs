@@ -10,7 +10,7 @@ use crate::crash::runner::{Crash, Failure, crashes, random_crash_mode, run};
 use corriere_tests::random::{Random, env_u64};
 
 const DEFAULT_SEED: u64 = 1;
-/// The number of long histories when `CORRIERE_CASES` is not set. `cargo xtask soak` runs more.
+/// The number of long histories when `CORRIERE_CASES` is not set.
 const LONG_HISTORIES: u64 = 50;
 /// The number of actions in a history for the exhaustive crash test. The history is kept short because it is
 /// rerun for every disk operation that it performs.
@@ -103,9 +103,20 @@ fn crash_at_any_point_neither_loses_messages_nor_restores_acknowledged_messages(
 
 #[test]
 fn broker_recovers_from_repeated_crashes_during_a_long_workload() {
+    run_long_histories(env_u64("CORRIERE_CASES").unwrap_or(LONG_HISTORIES));
+}
+
+/// These histories have enough crashes for the coverage check to apply.
+#[test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+fn long_workloads_with_repeated_crashes_cover_every_event() {
+    run_long_histories(200);
+}
+
+fn run_long_histories(cases: u64) {
     let seed = env_u64("CORRIERE_SEED").unwrap_or(DEFAULT_SEED);
     let mut coverage = Coverage::default();
-    for case in 0..env_u64("CORRIERE_CASES").unwrap_or(LONG_HISTORIES) {
+    for case in 0..cases {
         let mut random = Random::with_stream(seed ^ 0x0001_0000, case);
         let seed = random.next();
         let length = usize::try_from(random.between(40, LONG_HISTORY_LEN as u64)).unwrap();

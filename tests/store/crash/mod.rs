@@ -5,8 +5,8 @@
 //! prefix of the submitted batches.
 //!
 //! `CORRIERE_SEED` sets the random seed, and `CORRIERE_CASES` sets the number of crashes. By default, the
-//! tests try every crash point in a few short sequences. They also spend 20 seconds trying random crash
-//! points in long sequences.
+//! tests try every crash point in a few short sequences. They also try random crash points in 50 long
+//! sequences.
 
 mod clients;
 mod coverage;

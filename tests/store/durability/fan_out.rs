@@ -63,7 +63,8 @@ async fn virtual_topic_consumer_queue_stays_deleted_after_a_restart() {
         broker.broker.create_destination(&queue(name)).await.unwrap();
     }
     broker.broker.delete_destination(&queue(BILLING)).await.unwrap();
-    let broker = env.restart(broker, Shutdown::PowerCut(1)).broker;
+    let restarted = env.restart(broker, Shutdown::PowerCut(1));
+    let broker = &restarted.broker;
     assert_eq!((broker.destinations(), broker.durable_subscriptions()), (vec![queue(SHIPPING)], vec![]));
 }
 
