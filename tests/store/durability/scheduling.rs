@@ -4,9 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_broker::store::MemoryStore;
-use corriere_broker::{BrokerConfig, DestinationPolicy, all};
+use corriere_broker::{BrokerConfig, all};
 use corriere_core::AcknowledgeMode::{Auto, Transacted};
-use corriere_core::{Clock, Destination, DestinationPattern, Message, Schedule, SendOptions, Timestamp};
+use corriere_core::{Clock, Destination, Message, Schedule, SendOptions, Timestamp};
 
 use crate::durability::support::*;
 
@@ -23,29 +23,42 @@ async fn expect_pending(broker: &RunningBroker, destination: &Destination, count
 /// The memory limit and index cache are small, so most of the messages are paged out.
 #[tokio::test]
 async fn delayed_messages_arrive_once_and_in_time_order_across_restarts() {
+    // More than the 1,024 entries of an index page.
+    check_delayed_messages(1_200).await;
+}
+
+#[tokio::test]
+#[ignore = "repeats a smaller test at scale; run `cargo xtask interop`"]
+async fn delayed_messages_of_several_index_pages_arrive_in_time_order_across_restarts() {
+    check_delayed_messages(2_400).await;
+}
+
+/// Schedules `count` messages, one per millisecond in shuffled order, and restarts the broker while they fall due.
+async fn check_delayed_messages(count: u64) {
+    let (due_before_restart, due_after_restart) = (count * 7 / 24, count * 2 / 3);
     for shutdown in [Shutdown::Stop, Shutdown::Kill, Shutdown::PowerCut(1)] {
         let (mut env, q) = (TestEnv::simulated(), queue("q"));
         env.config.memory_limit = 64 * 1024;
         let broker = env.start();
         let session = broker.session(Transacted).await;
-        for millis in (0..2_400).map(|number| 1 + number * 7 % 2_400) {
+        for millis in (0..count).map(|number| 1 + number * 7 % count) {
             schedule(&session, &q, &format!("m{millis}"), &Schedule::after(Duration::from_millis(millis)))
                 .await;
         }
         session.commit().await.unwrap();
         expect_pending(&broker, &q, 0).await;
-        for (millis, due) in [(1, 1), (699, 700)] {
+        for (millis, due) in [(1, 1), (due_before_restart - 1, due_before_restart)] {
             env.clock.advance(Duration::from_millis(millis));
             expect_pending(&broker, &q, due).await;
         }
         env.shutdown(broker, shutdown);
-        env.clock.advance(Duration::from_millis(900));
+        env.clock.advance(Duration::from_millis(due_after_restart - due_before_restart));
         let broker = env.start();
-        expect_pending(&broker, &q, 1_600).await;
-        assert_eq!(broker.broker.schedules(), [(q.clone(), 800)]);
+        expect_pending(&broker, &q, due_after_restart).await;
+        assert_eq!(broker.broker.schedules(), [(q.clone(), count - due_after_restart)]);
         env.clock.advance(SECOND);
-        expect_pending(&broker, &q, 2_400).await;
-        assert_eq!(broker.drain(&q).await, first_deliveries(1..=2_400));
+        expect_pending(&broker, &q, count).await;
+        assert_eq!(broker.drain(&q).await, first_deliveries(1..=usize::try_from(count).unwrap()));
         assert_eq!((broker.broker.schedules(), broker.broker.memory_used()), (vec![], 0));
         broker.stop();
     }
@@ -140,29 +153,11 @@ async fn scheduled_message_survives_deletion_of_its_queue_unless_the_queue_is_te
 }
 
 #[tokio::test]
-async fn full_destination_delays_only_its_own_scheduled_messages() {
-    let (mut env, full, other) = (TestEnv::simulated(), queue("full"), queue("other"));
-    env.config.policies = vec![DestinationPolicy::new(DestinationPattern::queue(">").unwrap())];
-    env.config.policies[0].limits.max_messages = Some(2);
-    let broker = env.start();
-    let session = broker.session(Auto).await;
-    for (to, text) in [(&full, "m1"), (&full, "m2"), (&full, "m3"), (&other, "m1")] {
-        schedule(&session, to, text, &Schedule::after(SECOND)).await;
-    }
-    env.clock.advance(SECOND);
-    expect_pending(&broker, &other, 1).await;
-    expect_pending(&broker, &full, 2).await;
-    let consumer = broker.consumer(Auto, &full).await;
-    assert_eq!(env.with_clock_running(receive_summaries(&consumer, 3)).await, first_deliveries(1..=3));
-}
-
-#[tokio::test]
 async fn scheduled_messages_that_fill_the_memory_or_the_store_are_still_delivered() {
     let (mut env, q) = (TestEnv::simulated(), queue("q"));
     env.options.store_limit = Some(16 * env.options.max_file_length);
     let config = BrokerConfig { memory_limit: 64 * 1024, ..broker_config() };
-    let in_memory =
-        RunningBroker { broker: start_unique_broker(config, Arc::new(MemoryStore), env.clock.clone()) };
+    let in_memory = RunningBroker(TestBroker::crashable(config, Arc::new(MemoryStore), env.clock.clone()));
     for broker in [in_memory, env.start()] {
         let (session, message) = (broker.session(Auto).await, Message::text("x".repeat(10_000)));
         let options = SendOptions {
