@@ -6,6 +6,7 @@
 
 mod argument;
 mod bean;
+mod config_table;
 mod listener;
 mod main_attribute;
 mod test_attribute;
@@ -40,7 +41,7 @@ use proc_macro::TokenStream;
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | Overrides for the keys of `[broker.redelivery]`. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
-/// | `auto_start`, `phase`, `poll`, `no_local`, `maximum_recovery_attempts` | See `[listeners.ID]` in the configuration reference. |
+/// | Any other key of `[listener_containers.NAME]`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///
@@ -217,4 +218,11 @@ pub fn main(arguments: TokenStream, item: TokenStream) -> TokenStream {
 #[proc_macro_attribute]
 pub fn test(arguments: TokenStream, item: TokenStream) -> TokenStream {
     test_attribute::expand(arguments.into(), &item.into()).into()
+}
+
+/// Declares the keys of a configuration table. It works only inside `corriere-config`, which documents it.
+#[doc(hidden)]
+#[proc_macro_derive(Table, attributes(table, key))]
+pub fn table(item: TokenStream) -> TokenStream {
+    config_table::expand(item.into()).into()
 }

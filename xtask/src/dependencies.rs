@@ -14,6 +14,7 @@ const MAX_CRATES: usize = 100;
 const CORE: &str = "corriere-core";
 const BROKER: &str = "corriere-broker";
 const TEMPLATES: &str = "corriere-templates";
+const CONFIG: &str = "corriere-config";
 const NET: &str = "corriere-net";
 const ADMIN: &str = "corriere-admin";
 const OPENWIRE: &str = "corriere-openwire";
@@ -50,12 +51,14 @@ fn layer_violations(package: &Package) -> Vec<String> {
     let (allowed, allowed_if_optional): (&[&str], &[&str]) = match name {
         CORE | MACROS | "xtask" | "corriere-ui-tests" => (&[], &[]),
         BROKER | TEMPLATES | NET => (&[CORE], &[]),
+        CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
         SQL => (&[CORE, BROKER, TEMPLATES], &[]),
         ADMIN => (&[CORE, BROKER, NET], &[]),
-        CONTAINER => {
-            (&[CORE, TEMPLATES], &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE])
-        }
-        FACADE => (&[CORE, TEMPLATES, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN, SQL]),
+        CONTAINER => (
+            &[CORE, TEMPLATES, CONFIG],
+            &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE],
+        ),
+        FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, OPENWIRE, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
         "corriere-examples" | "web_shop" | "corriere-benches" => (&[FACADE], &[]),
         "corriere-tests" => {

@@ -10,11 +10,11 @@ use corriere_core::{DestinationError, MessageError};
 use corriere_net::BindError;
 use corriere_templates::{ConversionError, TemplateError};
 
+#[cfg(all(feature = "embedded", feature = "openwire"))]
+use super::bind_error::describe_bind_error;
 use crate::beans::BeanError;
 #[cfg(feature = "embedded")]
 use crate::config::Location;
-#[cfg(all(feature = "embedded", feature = "openwire"))]
-use crate::config::describe_bind_error;
 use crate::config::{ConfigError, UnknownDestination};
 use crate::listener::{AckModeError, ConcurrencyError};
 use crate::listener_container::ContainerError;

@@ -4,6 +4,8 @@
 //! order. Beans can therefore use the broker in both their constructors and their close methods. The library
 //! never exits the process.
 
+#[cfg(all(feature = "embedded", feature = "openwire"))]
+mod bind_error;
 #[cfg_attr(not(feature = "embedded"), path = "embedded/no_broker.rs")]
 mod embedded;
 mod error;

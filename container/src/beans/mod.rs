@@ -40,7 +40,7 @@ pub(crate) use names::default_bean_name;
 pub use registry::{BeanName, Beans};
 pub use wiring_error::{BeanOwner, InjectionPoint, WiringError, WiringStep};
 
-pub use crate::config::BeanSettings;
+pub use settings::BeanSettings;
 
 /// A shared handle to a bean. Clones refer to the same instance.
 ///

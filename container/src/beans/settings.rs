@@ -5,21 +5,28 @@ use serde::de::DeserializeOwned;
 
 use super::BeanBuildError;
 use super::settings_reader::SettingsReader;
-use crate::config::{BeanSettings, Location};
+use crate::config::{Location, UserKeys};
+
+/// A bean's settings: every key in `[beans.NAME]` except `type`. The `Debug` output omits the values, because
+/// they may be secret.
+#[derive(Clone, Debug, Default)]
+pub struct BeanSettings(UserKeys);
+
+impl From<&UserKeys> for BeanSettings {
+    fn from(keys: &UserKeys) -> Self {
+        Self(keys.clone())
+    }
+}
 
 impl BeanSettings {
     /// Returns the location of the key or value that caused `error`, if known.
     pub(crate) fn location_of(&self, error: &BeanBuildError) -> Option<&Location> {
         match error {
             BeanBuildError::Settings { path, .. } | BeanBuildError::MissingSetting { path, .. } => {
-                self.locations.get(path).map(|locations| &locations.value)
+                self.0.value_location(path)
             }
-            BeanBuildError::UnknownSetting { path, .. } => {
-                self.locations.get(path).map(|locations| &locations.key)
-            }
-            BeanBuildError::NoSettings { key } => {
-                self.locations.get(std::slice::from_ref(key)).map(|locations| &locations.key)
-            }
+            BeanBuildError::UnknownSetting { path, .. } => self.0.key_location(path),
+            BeanBuildError::NoSettings { key } => self.0.key_location(std::slice::from_ref(key)),
             BeanBuildError::Constructor(_) | BeanBuildError::Panic(_) | BeanBuildError::Bean(_) => None,
         }
     }
@@ -33,13 +40,13 @@ impl BeanSettings {
     /// may be a secret. For values from the environment, the error also omits any message from a custom
     /// deserializer, because that message could quote the value.
     pub fn read<C: DeserializeOwned>(self) -> Result<C, BeanBuildError> {
-        let error = match C::deserialize(SettingsReader::new(self.value.clone())) {
+        let error = match C::deserialize(SettingsReader::new(self.0.to_value())) {
             Ok(parsed) => return Ok(parsed),
             Err(error) => BeanBuildError::from(error),
         };
         Err(match error {
             BeanBuildError::MissingSetting { path, field, reason } => {
-                let nearest = nearest(field, self.keys_in(&path));
+                let nearest = nearest(field, self.0.keys_in(&path));
                 let suggestion =
                     nearest.map(|nearest| format!(" (found similar key `{nearest}`)")).unwrap_or_default();
                 BeanBuildError::MissingSetting { path, field, reason: reason + &suggestion }
@@ -53,6 +60,6 @@ impl BeanSettings {
     /// # Errors
     /// Returns [`BeanBuildError::NoSettings`] if any setting is present.
     pub fn ensure_empty(self) -> Result<(), BeanBuildError> {
-        self.keys().next().map_or(Ok(()), |key| Err(BeanBuildError::NoSettings { key: key.clone() }))
+        self.0.keys().next().map_or(Ok(()), |key| Err(BeanBuildError::NoSettings { key: key.clone() }))
     }
 }

@@ -19,8 +19,8 @@ pub(super) struct Batcher {
 
 impl Batcher {
     pub(super) fn new(options: &ListenerOptions) -> Self {
-        let size = options.batch_size as usize;
-        Self { size, linger: options.batch_linger, limit: size }
+        let size = options.batch.size as usize;
+        Self { size, linger: options.batch.linger, limit: size }
     }
 
     /// Receives messages into `batch` until the batch is full or the linger time has elapsed. `batch` must

@@ -26,16 +26,16 @@ impl Chain {
     pub(super) fn new(settings: &ContainerSettings, beans: Arc<Beans>) -> Result<Self, BeanError> {
         let ContainerSettings { options, clock, destination, .. } = settings;
         let mut layers: Vec<Arc<dyn Middleware>> = Vec::new();
-        if let Some(interval) = options.rate_limit {
-            layers.push(Arc::new(RateLimit::new(interval, clock.clone())));
+        if let Some(limit) = options.rate_limit {
+            layers.push(Arc::new(RateLimit::new(limit.per / limit.messages.max(1), clock.clone())));
         }
         layers.extend(beans.all::<ApplicationMiddleware>().map(|bean| Arc::clone(&bean.0)));
-        for name in &options.middleware {
+        for name in options.middleware.iter().flat_map(|names| &names.value) {
             layers.push(beans.named::<dyn Middleware>(name)?.into_arc());
         }
         if let Some(idempotent) = &options.idempotent {
             let store = match &idempotent.store {
-                Some(name) => beans.named::<dyn KeyStore>(name)?.into_arc(),
+                Some(name) => beans.named::<dyn KeyStore>(&name.value)?.into_arc(),
                 None => Arc::new(MemoryKeyStore::new(idempotent.capacity as usize)),
             };
             layers.push(Arc::new(IdempotentConsumer::new(idempotent.key.clone(), store)));
@@ -46,11 +46,12 @@ impl Chain {
         if let Some(timeout) = options.timeout {
             layers.push(Arc::new(Timeout(timeout)));
         }
-        let error_handler =
-            match beans.named(options.error_handler.as_deref().unwrap_or(DEFAULT_ERROR_HANDLER)) {
-                Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
-                result => Some(result?),
-            };
+        let error_handler = match beans
+            .named(options.error_handler.as_ref().map_or(DEFAULT_ERROR_HANDLER, |name| &name.value))
+        {
+            Err(BeanError::NoSuchName { .. }) if options.error_handler.is_none() => None,
+            result => Some(result?),
+        };
         Ok(Self { beans, layers, error_handler })
     }
 

@@ -10,7 +10,7 @@ use corriere_templates::{DestinationResolver, DynamicDestinationResolver, Messag
 
 use super::DeliveryObserver;
 use crate::beans::Beans;
-use crate::config::ListenerOptions;
+use crate::config::{ListenerContainerConfig, ListenerOptions};
 use crate::listener::{AckMode, Concurrency, ListenerDef};
 
 /// The resolved settings of one listener container.
@@ -66,8 +66,6 @@ pub struct ContainerSettings {
 }
 
 impl ContainerSettings {
-    pub(crate) const DEFAULT_SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(20);
-
     /// Creates settings with default values and an empty bean registry.
     #[must_use]
     pub fn new(
@@ -75,24 +73,25 @@ impl ContainerSettings {
         destination: Destination,
         converter: Arc<dyn MessageConverter>,
     ) -> Self {
+        let defaults = ListenerContainerConfig::default();
         let prefetch = destination.consumer_prefetch();
         Self {
             factory,
             destination,
             selector: None,
             subscription: SubscriptionKind::Unnamed,
-            acknowledge: AckMode::Auto,
-            concurrency: Concurrency::ONE,
+            acknowledge: defaults.acknowledge,
+            concurrency: defaults.concurrency,
             prefetch,
             send_to: None,
             reply_options: SendOptions::default(),
             destination_resolver: Arc::new(DynamicDestinationResolver),
             converter,
-            shutdown_timeout: Self::DEFAULT_SHUTDOWN_TIMEOUT,
-            idle_timeout: Duration::from_secs(10),
-            recovery_interval: Duration::from_millis(500),
-            maximum_recovery_interval: Duration::from_secs(30),
-            options: ListenerOptions::default(),
+            shutdown_timeout: defaults.shutdown_timeout,
+            idle_timeout: defaults.idle_timeout,
+            recovery_interval: defaults.recovery_interval,
+            maximum_recovery_interval: defaults.maximum_recovery_interval,
+            options: defaults.options,
             beans: Arc::new(Beans::new()),
             clock: Clock::system(),
             observer: None,

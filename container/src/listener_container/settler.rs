@@ -90,7 +90,7 @@ impl Settler {
             return None;
         }
         // Such a worker waits for each message anyway. It must count as unavailable meanwhile, or the pool would not grow.
-        if shared.settings.options.poll || shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
+        if shared.settings.prefetch.is_some_and(|prefetch| prefetch <= 1) {
             return None;
         }
         Some(Self {

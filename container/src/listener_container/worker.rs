@@ -453,11 +453,11 @@ impl Worker {
     /// Returns the prefetch size, or `None` if it is adaptive.
     fn prefetch(&self) -> Option<u32> {
         let settings = &self.shared.settings;
-        if settings.options.poll {
+        if settings.prefetch == Some(0) {
             Some(0)
         } else if self.shared.listener.batch {
             // The prefetch window must hold a whole batch, because its messages are acknowledged together.
-            Some(settings.prefetch.unwrap_or_else(|| self.fixed_prefetch()).max(settings.options.batch_size))
+            Some(settings.prefetch.unwrap_or_else(|| self.fixed_prefetch()).max(settings.options.batch.size))
         } else {
             settings.prefetch.or((settings.acknowledge == AckMode::Manual).then(|| self.fixed_prefetch()))
         }

@@ -91,5 +91,5 @@ fn parse_address(listen: &Setting<String>) -> Result<SocketAddr, ConfigError> {
 }
 
 fn listen_error(listen: &Setting<String>, reason: &str) -> ConfigError {
-    ConfigError::ManagementEndpoint { location: listen.location.clone(), reason: reason.to_owned() }
+    ConfigError::Invalid { location: listen.location.clone(), reason: reason.to_owned() }
 }

@@ -48,8 +48,10 @@ impl Setup {
         let configuration = self.document.read(&ids).unwrap_or_else(|error| panic!("{error}"));
         let table = configuration.broker.unwrap_or_default();
         let config = broker_settings(&table);
-        let mut options = journal_options(&table.store, Path::new(DIRECTORY));
-        options.max_file_length = table.store.max_file_length.unwrap_or(MAX_FILE_LENGTH);
+        let mut options = journal_options(&table, Path::new(DIRECTORY));
+        if table.store.explicit.get("max_file_length").is_none() {
+            options.max_file_length = MAX_FILE_LENGTH;
+        }
         // Use a unique name, so that clients of an earlier instance cannot reach this broker.
         let name = format!("test-{}", NEXT_ID.fetch_add(1, Ordering::Relaxed));
         let store = JournalStore::open(Arc::new(files.clone()), options)

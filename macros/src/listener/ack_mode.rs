@@ -2,7 +2,7 @@
 
 use darling::{Error, FromMeta, Result};
 
-/// A copy of the container crate's `AckMode`, because the macro crate cannot depend on the container crate.
+/// A copy of `corriere_config::AckMode`, because that crate depends on this one.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum AckMode {
     Auto,

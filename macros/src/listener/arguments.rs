@@ -12,8 +12,8 @@ use super::concurrency::Concurrency;
 use crate::argument::has_name;
 
 /// The keys that `#[jms_listener]` accepts. A dot denotes nesting: `reply.priority` appears in the attribute
-/// as `reply(priority = 7)`.
-const KEYS: &[&str] = &[
+/// as `reply(priority = 7)`. A test compares this list with the keys of `[listeners.ID]`.
+pub(super) const KEYS: &[&str] = &[
     "queue",
     "topic",
     "selector",
@@ -32,10 +32,14 @@ const KEYS: &[&str] = &[
     "connection_factory",
     "id",
     "container",
+    "enabled",
     "auto_start",
     "phase",
-    "poll",
     "no_local",
+    "shutdown_timeout",
+    "idle_timeout",
+    "recovery_interval",
+    "maximum_recovery_interval",
     "maximum_recovery_attempts",
     "timeout",
     "stall_threshold",
@@ -65,13 +69,17 @@ const KEYS: &[&str] = &[
 
 /// Boolean keys, for which `key` is short for `key = true`.
 const FLAGS: &[&str] =
-    &["durable", "shared", "poll", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
+    &["durable", "shared", "no_local", "redelivery.non_blocking", "circuit_breaker.count_trials"];
 
 /// Nested settings that can be enabled by name alone. For example, `idempotent` is short for
 /// `idempotent(enabled = true)`.
 const FEATURES: &[&str] = &["circuit_breaker", "idempotent"];
 
 const DURATION_KEYS: &[&str] = &[
+    "shutdown_timeout",
+    "idle_timeout",
+    "recovery_interval",
+    "maximum_recovery_interval",
     "timeout",
     "stall_threshold",
     "batch.linger",
@@ -217,6 +225,8 @@ fn unknown_key(key: &str) -> Error {
     let remedy = match key {
         "destination" => "use `queue` or `topic`",
         "converter" => "use `message_converter`",
+        "transacted" => "use `ack = \"transacted\"`",
+        "poll" => "use `prefetch = 0`",
         "reply_to" => "use `send_to`",
         "batch_size" => "use `batch(size = …)`",
         "retries" | "maximum_redeliveries" => "use `redelivery(maximum_redeliveries = …)`",

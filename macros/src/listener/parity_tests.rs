@@ -3,10 +3,12 @@
 
 use std::fmt::{Debug, Display};
 
-use corriere_container::listener::{AckMode as ContainerAcknowledge, Concurrency as ContainerConcurrency};
+use corriere_config::schema::{self, Kind};
+use corriere_config::{AckMode as ContainerAcknowledge, Concurrency as ContainerConcurrency};
 use darling::FromMeta;
 
 use super::ack_mode::AckMode;
+use super::arguments::KEYS;
 use super::concurrency::Concurrency;
 
 /// Parses `text` with the attribute parser and the configuration parser, and formats both results.
@@ -71,4 +73,23 @@ fn ack_mode_is_parsed_identically_in_the_macro_attribute_and_the_configuration()
             other => format!("{other:?}").to_lowercase(),
         },
     );
+}
+
+#[test]
+fn attribute_accepts_the_same_keys_as_the_listeners_table() {
+    let mut configured = vec!["id".to_owned()];
+    for key in schema::table("listeners").unwrap().keys {
+        match key.kind {
+            Kind::Table(keys) => {
+                configured.extend(keys.iter().map(|inner| format!("{}.{}", key.name, inner.name)))
+            }
+            _ => configured.push(key.name.to_owned()),
+        }
+    }
+    // The attribute derives this key from the type of a `send_to` constant.
+    configured.retain(|key| key != "reply.topic");
+    configured.sort();
+    let mut accepted = KEYS.to_vec();
+    accepted.sort_unstable();
+    assert_eq!(accepted, configured, "update `KEYS` in macros/src/listener/arguments.rs");
 }

@@ -96,17 +96,14 @@ impl Options {
         if self.standby {
             document.set("broker.standby", true);
         }
-        let has_alias = document.contains(&["broker", "store", "directory"]);
-        let has_directory = has_alias || document.contains(&["broker", "data_directory"]);
+        let has_directory = document.contains(&["broker", "data_directory"]);
         if self.in_memory {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
             let has_database = document.contains(&["broker", "store", "url"]);
             ensure!(!has_database, "--in-memory conflicts with the configured `broker.store.url`");
         } else if self.data.is_some() || !has_directory {
             let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
-            // A configuration must not contain both keys, so override the key that is in use.
-            let key = if has_alias { "broker.store.directory" } else { "broker.data_directory" };
-            document.set(key, directory.to_str());
+            document.set("broker.data_directory", directory.to_str());
         }
         Ok(Application::from_document(document))
     }

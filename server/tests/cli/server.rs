@@ -36,13 +36,13 @@ fn config_precedence_is_command_line_then_file_then_defaults() {
     let check = |options: &str| finish(&mut corriere(directory.path(), &format!("check {options}")), "", 0);
     std::fs::write(directory.path().join("config.toml"), "[broker]\nlisten = ['tcp://127.0.0.1:7001']")
         .unwrap();
-    std::fs::write(directory.path().join("alias.toml"), "[broker.store]\ndirectory = 'old'").unwrap();
+    std::fs::write(directory.path().join("data.toml"), "[broker]\ndata_directory = 'old'").unwrap();
     for (options, expected) in [
         ("", "tcp://127.0.0.1:61616"),
         ("", "127.0.0.1:8161"),
         ("--config config.toml", ":7001"),
         ("--config config.toml --listen tcp://127.0.0.1:7002", ":7002"),
-        ("--config alias.toml --data /srv/messages", "/srv/messages"),
+        ("--config data.toml --data /srv/messages", "/srv/messages"),
     ] {
         assert!(check(options).contains(expected), "{}", check(options));
     }

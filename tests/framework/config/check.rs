@@ -27,7 +27,7 @@ const FILE: &str = r#"
 name = "checked"
 memory_limit = "${env:LIMIT}"
 preset = "activemq"
-store.use_nio = true
+store.ack_sync = true
 
 [connection_factories.main]
 url = "vm://checked?jms.clientID=shop&jms.password=geheim"

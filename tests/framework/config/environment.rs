@@ -4,6 +4,7 @@
 use std::path::Path;
 use std::time::Duration;
 
+use corriere::__private::BeanSettings;
 use corriere::config::{Configuration, Document, Origin, Preset};
 use corriere::core::Priority;
 use corriere::listener::Concurrency;
@@ -43,7 +44,7 @@ fn assert_rejected(variable: &str, expected: &str) {
     assert_eq!(first_lines(&error), [expected]);
 }
 
-fn receive_timeout(configuration: &Configuration, template: &str) -> Option<ReceiveTimeout> {
+fn receive_timeout(configuration: &Configuration, template: &str) -> ReceiveTimeout {
     configuration.templates.get(template).unwrap().receive_timeout
 }
 
@@ -63,17 +64,15 @@ fn message_store_can_be_configured_through_environment_variables() {
         ("CORRIERE__BROKER__SYNC_ON_WRITE", "false"),
         ("CORRIERE__BROKER__STORE__MAX_FILE_LENGTH", "1MiB"),
         ("CORRIERE__BROKER__STORE__CLEANUP_INTERVAL", "5000"),
-        ("CORRIERE__BROKER__STORE__USE_NIO", "false"),
     ]);
-    let store = configuration.broker.unwrap().store;
-    let data_directory = store.data_directory.unwrap();
+    let broker = configuration.broker.unwrap();
+    let data_directory = broker.data_directory.unwrap();
     assert_eq!(data_directory.value, Path::new("/var/lib/shop"));
     let variable = "CORRIERE__BROKER__DATA_DIRECTORY".to_owned();
     assert_eq!(*data_directory.location.origin(), Origin::Environment { variable });
-    assert_eq!(store.sync_on_write, Some(false));
-    assert_eq!(store.max_file_length, Some(1 << 20));
-    assert_eq!(store.cleanup_interval, Some(Duration::from_secs(5)));
-    assert_eq!(configuration.ignored_keys.len(), 1);
+    assert!(!broker.sync_on_write);
+    assert_eq!(broker.store.max_file_length, 1 << 20);
+    assert_eq!(broker.store.cleanup_interval, Duration::from_secs(5));
 }
 
 #[test]
@@ -119,7 +118,7 @@ fn env_var_matches_a_template_name_with_underscores_case_insensitively() {
         "Corriere__Templates__Order_Template__Receive_Timeout",
     ] {
         let configuration = read(&[(variable, "5s")]);
-        let changed = Some(ReceiveTimeout::After(Duration::from_secs(5)));
+        let changed = ReceiveTimeout::After(Duration::from_secs(5));
         assert_eq!(receive_timeout(&configuration, "order_template"), changed, "{variable}");
         assert_ne!(receive_timeout(&configuration, "order"), changed, "{variable}");
     }
@@ -133,10 +132,10 @@ fn numbers_and_booleans_are_parsed_from_strings() {
         ("CORRIERE__BROKER__DEAD_LETTER_NON_PERSISTENT", "true"),
         ("CORRIERE__BROKER__REDELIVERY__MAXIMUM_REDELIVERIES", "3"),
     ]);
-    assert_eq!(receive_timeout(&configuration, "order_template"), Some(ReceiveTimeout::NoWait));
+    assert_eq!(receive_timeout(&configuration, "order_template"), ReceiveTimeout::NoWait);
     let broker = configuration.broker.unwrap();
-    assert_eq!(broker.memory_limit, Some(1 << 20));
-    assert_eq!(broker.dead_letter_non_persistent, Some(true));
+    assert_eq!(broker.memory_limit, 1 << 20);
+    assert!(broker.dead_letter_non_persistent);
     assert_eq!(broker.redelivery.maximum_redeliveries, Some(3));
 }
 
@@ -144,7 +143,7 @@ fn numbers_and_booleans_are_parsed_from_strings() {
 fn env_var_can_configure_a_listener_that_is_absent_from_the_config_file() {
     let configuration = read(&[("CORRIERE__LISTENERS__ON_ORDER__CONCURRENCY", "4-16")]);
     let listener = configuration.listeners.get("on_order").unwrap();
-    assert_eq!(listener.concurrency.as_ref().unwrap().value, Concurrency::new(4, 16));
+    assert_eq!(listener.settings.concurrency, Concurrency::new(4, 16));
 }
 
 #[test]
@@ -164,7 +163,7 @@ fn env_vars_can_add_config_keys_but_cannot_override_values_set_in_code() {
     assert_eq!(template.time_to_live, Some(Duration::from_secs(2)));
     let quoted = configuration.templates.get("mail.out").unwrap();
     assert_eq!(quoted.priority, Some(Priority::new(6).unwrap()));
-    assert_eq!(quoted.receive_timeout, Some(ReceiveTimeout::After(Duration::from_millis(5))));
+    assert_eq!(quoted.receive_timeout, ReceiveTimeout::After(Duration::from_millis(5)));
     assert!(format!("{:?}", configuration.beans.get("new").unwrap().settings).contains("password"));
 }
 
@@ -185,7 +184,7 @@ fn bean_setting_from_an_env_var_keeps_its_leading_zeros() {
         password: String,
         port: u16,
     }
-    let settings = configuration.beans.get("mailer").unwrap().settings.clone();
+    let settings = BeanSettings::from(&configuration.beans.get("mailer").unwrap().settings);
     assert_eq!(settings.read::<Mailer>().unwrap(), Mailer { password: "007".to_owned(), port: 25 });
 }
 
@@ -200,7 +199,7 @@ fn bean_list_setting_accepts_an_array_or_a_comma_separated_string() {
         let text = "[beans.b]\ntype = \"x\"\nports = \"${env:PORTS}\"";
         let document = Document::from_text("config.toml", text).unwrap();
         let document = document.with_environment([("CORRIERE__BEANS__B__TOKENS", tokens), ("PORTS", ports)]);
-        let settings = document.read(&[]).unwrap().beans.get("b").unwrap().settings.clone();
+        let settings = BeanSettings::from(&document.read(&[]).unwrap().beans.get("b").unwrap().settings);
         let expected = Settings { tokens: vec!["a".to_owned(), "b".to_owned()], ports: vec![1, 2] };
         assert_eq!(settings.read::<Settings>().unwrap(), expected);
     }
@@ -274,10 +273,13 @@ fn destination_policy_can_be_configured_through_an_environment_variable() {
         document.with_environment([(variable, "7")])
     };
     let read = document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__PREFETCH").read(&[]).unwrap();
-    assert_eq!(read.broker.unwrap().policies[0].prefetch, Some(7));
+    assert_eq!(read.broker.unwrap().policies.get("fast_orders").unwrap().prefetch, Some(7));
     let inner =
         document("CORRIERE__BROKER__POLICIES__FAST_ORDERS__REDELIVERY__MAXIMUM_REDELIVERIES").read(&[]);
-    assert_eq!(inner.unwrap().broker.unwrap().policies[0].redelivery.maximum_redeliveries, Some(Some(7)));
+    assert_eq!(
+        inner.unwrap().broker.unwrap().policies.get("fast_orders").unwrap().redelivery.maximum_redeliveries,
+        Some(Some(7))
+    );
     for (variable, expected) in [
         (
             "CORRIERE__BROKER__POLICIES__FAST_ORDRES__PREFETCH",

@@ -5,7 +5,7 @@ use corriere::config::Document;
 use corriere::listener::AckMode;
 use corriere::prelude::*;
 
-use crate::{errors, first_lines};
+use crate::first_lines;
 
 #[jms_listener(queue = "orders", ack = "client")]
 async fn on_order(_order: String) {}
@@ -52,66 +52,27 @@ fn disabled_listener_is_skipped_and_may_refer_to_undefined_components() {
 }
 
 #[test]
-fn transacted_flag_overrides_the_configured_ack_mode() {
-    let mode = |text: &str| {
+fn ack_mode_precedence_is_listener_then_attribute_then_container() {
+    let modes = |text: &str| {
         let planned = application(text).check().unwrap_or_else(|error| panic!("{error}"));
-        planned.listeners[0].settings.acknowledge
+        [0, 1].map(|index| planned.listeners[index].settings.acknowledge)
     };
-    let container = "[listener_containers.default]\ntransacted = true\n";
-    assert_eq!(mode(""), AckMode::Client);
-    assert_eq!(mode(container), AckMode::Transacted);
-    assert_eq!(mode(&format!("{container}[listeners.on_order]\nack = \"manual\"")), AckMode::Transacted);
-    assert_eq!(mode(&format!("{container}[listeners.on_order]\ntransacted = false")), AckMode::Client);
-    assert_eq!(mode("[listeners.on_order]\ntransacted = true\nack = \"transacted\""), AckMode::Transacted);
+    let container = "[listener_containers.default]\nack = \"transacted\"\n";
+    assert_eq!(modes(""), [AckMode::Client, AckMode::Auto]);
+    assert_eq!(modes(container), [AckMode::Client, AckMode::Transacted]);
+    assert_eq!(modes(&format!("{container}[listeners.on_order]\nack = \"manual\""))[0], AckMode::Manual);
 }
 
 #[test]
-fn transacted_ack_mode_is_rejected_if_the_transacted_flag_is_false() {
-    let expected = |transacted: &str, ack: &str| {
-        vec![format!(
-            "{transacted} is in conflict with {ack}, which is \"transacted\"; expected `transacted = \
-             true` or a different ack mode"
-        )]
-    };
-    for table in ["listeners.on_order", "listener_containers.unused"] {
-        assert_eq!(
-            errors(&format!("[{table}]\nack = \"transacted\"\ntransacted = false")),
-            expected(
-                &format!("`{table}.transacted` (config.toml:3:14)"),
-                &format!("`{table}.ack` (config.toml:2:7)")
-            )
-        );
+fn prefetch_of_zero_is_accepted_at_every_level() {
+    for text in [
+        "[listeners.on_order]\nprefetch = 0",
+        "[listener_containers.default]\nprefetch = 0",
+        "[listeners.on_order]\nqueue = \"queue://orders?consumer.prefetchSize=0\"",
+    ] {
+        let planned = application(text).check().unwrap_or_else(|error| panic!("{error}"));
+        assert_eq!(planned.listeners[0].settings.prefetch, Some(0), "{text}");
     }
-    assert_eq!(
-        check_errors(
-            "[listener_containers.default]\ntransacted = false\n[listeners.on_order]\nack = \"transacted\"\n"
-        ),
-        expected(
-            "`listener_containers.default.transacted` (config.toml:4:14)",
-            "`listeners.on_order.ack` (config.toml:6:7)"
-        )
-    );
-}
-
-#[test]
-fn listener_prefetch_of_zero_is_a_configuration_error() {
-    for table in ["listeners.on_order", "listener_containers.default"] {
-        assert_eq!(
-            errors(&format!("[{table}]\nprefetch = 0")),
-            [format!("`{table}.prefetch` (config.toml:2:12) is `0`; expected a message count of at least 1")]
-        );
-    }
-    let destination = "[listeners.on_order]\nqueue = \"queue://orders?consumer.prefetchSize=0\"\n";
-    assert_eq!(
-        check_errors(destination),
-        ["`listeners.on_order.queue` (config.toml:4:9) is a destination with \
-             `consumer.prefetchSize=0`; expected a prefetch of at least 1 for a listener"]
-    );
-    assert_eq!(
-        enabled_ids(&format!("{destination}prefetch = 1")).len(),
-        2,
-        "listener prefetch should override the destination option"
-    );
 }
 
 #[jms_listener(topic = "prices", subscription = "audit", client_id = "auditor")]

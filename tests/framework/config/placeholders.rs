@@ -1,5 +1,6 @@
 //! Tests the expansion of placeholders in configuration values.
 
+use corriere::__private::BeanSettings;
 use corriere::config::Document;
 
 use crate::first_lines;
@@ -58,7 +59,8 @@ fn placeholders_inside_environment_values_are_not_expanded() {
             .unwrap_or_else(|error| panic!("{error}"));
         let bean = read.beans.get("m").unwrap();
         assert_eq!(bean.bean_type.value, value);
-        let settings = bean.settings.clone().read::<std::collections::HashMap<String, String>>().unwrap();
+        let settings =
+            BeanSettings::from(&bean.settings).read::<std::collections::HashMap<String, String>>().unwrap();
         assert_eq!(settings["url"], value);
     }
 }

@@ -1,5 +1,6 @@
 //! Tests that errors and `Debug` output do not reveal secrets that come from placeholders or bean settings.
 
+use corriere::__private::BeanSettings;
 use corriere::application::Application;
 use corriere::config::Document;
 use corriere::prelude::*;
@@ -235,7 +236,7 @@ fn debug_output_shows_configuration_keys_but_not_their_values() {
     {
         assert!(rendered.contains(name), "{name}: {rendered}");
     }
-    assert!(read.beans.get("b").unwrap().settings.clone().ensure_empty().is_err());
+    assert!(BeanSettings::from(&read.beans.get("b").unwrap().settings).ensure_empty().is_err());
 }
 
 #[tokio::test]
@@ -254,7 +255,7 @@ async fn strings_in_bean_settings_can_be_parsed_as_numbers_and_booleans() {
     let text = "[beans.b]\ntype = \"x\"\nport = \"${env:N}\"\nrate = \"1.5\"\nsecure = \"true\"\nlarge = \"${env:N}\"\n\
                 small = -3\nname = 5\nlist = [1, \"${env:N}\"]\ninner = { a = \"7\", b = 8 }";
     let read = document(text, &[("N", "25")]).read(&[]).unwrap();
-    let settings: Settings = read.beans.get("b").unwrap().settings.clone().read().unwrap();
+    let settings: Settings = BeanSettings::from(&read.beans.get("b").unwrap().settings).read().unwrap();
     let inner = [("a".to_owned(), Some(7)), ("b".to_owned(), Some(8))].into();
     let expected = Settings {
         port: 25,

@@ -82,14 +82,12 @@ fn every_supported_table_and_key_is_parsed() {
         prefetch = 5
         message_converter = "json"
         ack = "client"
-        transacted = false
 
         [listeners.on_order]
         enabled = false
         container = "default"
         queue = "orders"
         ack = "transacted"
-        transacted = true
         concurrency = 16
         prefetch = 1
         send_to = "queue://elsewhere"
@@ -109,11 +107,11 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(broker.name, "shop");
     assert_eq!(broker.listen.unwrap().value, ["tcp://127.0.0.1:61616", "tcp://127.0.0.1:0"]);
     assert_eq!(broker.preset, Some(Preset::ActiveMq));
-    assert_eq!(broker.memory_limit, Some(64 * 1024 * 1024));
-    assert_eq!(broker.send_timeout, Some(Duration::from_secs(30)));
-    assert_eq!(broker.prioritized_messages, Some(true));
-    assert_eq!(broker.dead_letter_strategy, Some(DeadLetterConfig::Shared));
-    assert_eq!(broker.dead_letter_non_persistent, Some(true));
+    assert_eq!(broker.memory_limit, 64 * 1024 * 1024);
+    assert_eq!(broker.send_timeout, Duration::from_secs(30));
+    assert!(broker.prioritized_messages);
+    assert_eq!(broker.dead_letter_strategy, DeadLetterConfig::Shared);
+    assert!(broker.dead_letter_non_persistent);
     assert_eq!(
         broker.redelivery,
         RedeliveryPolicy {
@@ -127,8 +125,8 @@ fn every_supported_table_and_key_is_parsed() {
         }
     );
 
-    let [orders, prices] = &broker.policies[..] else { panic!("{:?}", broker.policies) };
-    assert_eq!(orders.pattern, DestinationPattern::queue("shop.orders.>").unwrap());
+    let [orders, prices] = ["orders", "prices"].map(|name| broker.policies.get(name).unwrap());
+    assert_eq!(orders.pattern.value, DestinationPattern::queue("shop.orders.>").unwrap());
     assert_eq!((orders.prefetch, orders.dead_letter_strategy), (Some(5), Some(DeadLetterConfig::Discard)));
     assert_eq!(orders.dead_letter_non_persistent, Some(false));
     assert_eq!(
@@ -139,7 +137,7 @@ fn every_supported_table_and_key_is_parsed() {
             ..RedeliveryOverrides::default()
         }
     );
-    assert_eq!(prices.pattern, DestinationPattern::topic("shop.*.prices").unwrap());
+    assert_eq!(prices.pattern.value, DestinationPattern::topic("shop.*.prices").unwrap());
     assert_eq!((prices.prefetch, &prices.redelivery), (None, &RedeliveryOverrides::default()));
 
     let main = configuration.connection_factories.get("main").unwrap();
@@ -148,7 +146,7 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(main.client_id.as_ref().unwrap().value, "counter");
     assert_eq!(main.send_timeout, Some(Duration::from_secs(5)));
     assert_eq!(
-        (main.queue_prefetch, main.topic_prefetch, main.bounded_extension),
+        (main.prefetch.queue, main.prefetch.topic, main.prefetch.bounded_extension),
         (Some(7), Some(8), Some(false))
     );
     assert!(!format!("{main:?}").contains("geheim"));
@@ -158,11 +156,11 @@ fn every_supported_table_and_key_is_parsed() {
     assert_eq!(destinations.resolve("prices").unwrap(), Destination::topic("shop.prices").unwrap());
 
     let template = configuration.templates.get("order_template").unwrap();
-    assert_eq!(template.receive_timeout, Some(ReceiveTimeout::After(Duration::from_secs(60))));
+    assert_eq!(template.receive_timeout, ReceiveTimeout::After(Duration::from_secs(60)));
     assert_eq!(template.delivery_mode, Some(DeliveryMode::NonPersistent));
     assert_eq!(template.priority, Some(Priority::new(7).unwrap()));
     assert_eq!(template.time_to_live, Some(Duration::from_secs(3_600)));
-    assert_eq!((template.transacted, template.session_pool_size), (Some(true), Some(4)));
+    assert_eq!((template.transacted, template.session_pool_size), (true, 4));
     let factory = template.connection_factory.as_ref().unwrap();
     assert_eq!(factory.value, "main");
     assert_eq!(factory.location.key(), "templates.order_template.connection_factory");
@@ -172,19 +170,19 @@ fn every_supported_table_and_key_is_parsed() {
     );
 
     let container = configuration.listener_containers.get("default").unwrap();
-    assert_eq!(container.concurrency, Some(Concurrency::new(1, 4)));
-    assert_eq!(container.shutdown_timeout, Some(Duration::from_secs(20)));
+    assert_eq!(container.concurrency, Concurrency::new(1, 4));
+    assert_eq!(container.shutdown_timeout, Duration::from_secs(20));
     assert_eq!(container.prefetch, Some(5));
-    assert_eq!(container.idle_timeout, Some(Duration::from_secs(60)));
-    assert_eq!(container.recovery_interval, Some(Duration::from_secs(1)));
-    assert_eq!(container.maximum_recovery_interval, Some(Duration::from_secs(120)));
-    assert!(container.enabled.as_ref().unwrap().value && !container.transacted.as_ref().unwrap().value);
-    assert_eq!(container.acknowledge.as_ref().unwrap().value, AckMode::Client);
+    assert_eq!(container.idle_timeout, Duration::from_secs(60));
+    assert_eq!(container.recovery_interval, Duration::from_secs(1));
+    assert_eq!(container.maximum_recovery_interval, Duration::from_secs(120));
+    assert!(container.enabled.value);
+    assert_eq!(container.acknowledge, AckMode::Client);
 
-    let listener = configuration.listeners.get("on_order").unwrap();
-    assert_eq!(listener.acknowledge.as_ref().unwrap().value, AckMode::Transacted);
-    assert!(!listener.enabled.as_ref().unwrap().value && listener.transacted.as_ref().unwrap().value);
-    assert_eq!(listener.concurrency.as_ref().unwrap().value, Concurrency::new(1, 16));
+    let listener = &configuration.listeners.get("on_order").unwrap().settings;
+    assert_eq!(listener.acknowledge, AckMode::Transacted);
+    assert!(!listener.enabled.value);
+    assert_eq!(listener.concurrency, Concurrency::new(1, 16));
     assert_eq!(listener.prefetch, Some(1));
     assert_eq!(configuration.beans.get("mailer").unwrap().bean_type.value, "smtp_mailer");
     assert_eq!(configuration.application.required_listeners.unwrap().value, ["on_order"]);
@@ -192,10 +190,10 @@ fn every_supported_table_and_key_is_parsed() {
 
 #[test]
 fn message_store_settings_are_parsed() {
-    let store = |text: &str| read(text).unwrap().broker.unwrap().store;
-    assert_eq!(store("[broker]").data_directory, None);
+    let broker = |text: &str| read(text).unwrap().broker.unwrap();
+    assert_eq!(broker("[broker]").data_directory, None);
 
-    let parsed = store(
+    let broker = broker(
         r#"
         [broker]
         data_directory = "data"
@@ -211,23 +209,24 @@ fn message_store_settings_are_parsed() {
         directory_archive = "old"
         "#,
     );
-    let data_directory = parsed.data_directory.unwrap();
+    let data_directory = broker.data_directory.unwrap();
     assert_eq!(data_directory.value, Path::new("data"));
     assert_eq!(data_directory.location.to_string(), "`broker.data_directory` (config.toml:3:26)");
-    assert_eq!(parsed.sync_on_write, Some(false));
-    assert_eq!(parsed.max_file_length, Some(16 << 10));
+    assert!(!broker.sync_on_write);
+    let parsed = broker.store;
+    assert_eq!(parsed.max_file_length, 16 << 10);
     assert_eq!(parsed.store_limit, Some(2_144 << 10));
-    assert_eq!(parsed.ack_sync, Some(true));
-    assert_eq!(parsed.checkpoint_size, Some(1 << 20));
-    assert_eq!(parsed.cleanup_interval, Some(Duration::from_secs(5)));
-    assert_eq!(parsed.archive_data_logs, Some(true));
-    assert_eq!(parsed.directory_archive.as_deref(), Some(Path::new("old")));
+    assert!(parsed.ack_sync);
+    assert_eq!(parsed.checkpoint_size, 1 << 20);
+    assert_eq!(parsed.cleanup_interval, Duration::from_secs(5));
+    assert!(parsed.archive_data_logs);
+    assert_eq!(parsed.directory_archive, Path::new("old"));
 }
 
 /// Sets all twelve options of ActiveMQ's legacy AMQ message store to their documented defaults.
 #[test]
-fn options_of_the_legacy_activemq_message_store_are_accepted() {
-    let configuration = read(
+fn options_of_the_legacy_activemq_message_store_are_accepted_or_explained() {
+    let errors = crate::errors(
         r#"
         [broker.store]
         directory = "activemq-data"
@@ -243,21 +242,13 @@ fn options_of_the_legacy_activemq_message_store_are_accepted() {
         directory_archive = "archive"
         archive_data_logs = false
         "#,
-    )
-    .unwrap();
-    let store = configuration.broker.unwrap().store;
-    assert_eq!(store.data_directory.unwrap().value, Path::new("activemq-data"));
-    assert_eq!(store.sync_on_write, Some(false));
-    assert_eq!(store.max_file_length, Some(32 << 20));
-    assert_eq!(store.cleanup_interval, Some(Duration::from_secs(30)));
-
-    let ignored: Vec<_> = configuration.ignored_keys.iter().map(ToString::to_string).collect();
-    assert_eq!(ignored.len(), 6);
-    assert_eq!(
-        ignored[0],
-        "`broker.store.use_nio` (config.toml:4:9) has no effect: the store always uses positional I/O"
     );
-    assert!(ignored[5].starts_with("`broker.store.index_page_size` (config.toml:12:9) has no effect: "));
+    assert_eq!(errors.len(), 8, "{errors:?}");
+    assert!(errors.iter().all(|error| error.contains("this key is not supported; ")), "{errors:?}");
+    assert_eq!(
+        errors[0],
+        "`broker.store.directory` (config.toml:3:9): this key is not supported; use `broker.data_directory`"
+    );
 }
 
 #[test]
@@ -300,7 +291,7 @@ fn receive_timeout_accepts_duration_or_milliseconds() {
     ];
     for (input, expected) in cases {
         let read = read(&format!("[templates.t]\nreceive_timeout = {input}")).unwrap();
-        assert_eq!(read.templates.get("t").unwrap().receive_timeout, Some(expected), "{input}");
+        assert_eq!(read.templates.get("t").unwrap().receive_timeout, expected, "{input}");
     }
 }
 
@@ -308,7 +299,7 @@ fn receive_timeout_accepts_duration_or_milliseconds() {
 fn single_concurrency_value_is_the_maximum_number_of_workers() {
     for input in ["5", "\"5\"", "\"1-5\""] {
         let read = read(&format!("[listeners.on_order]\nconcurrency = {input}")).unwrap();
-        let concurrency = read.listeners.get("on_order").unwrap().concurrency.as_ref().unwrap().value;
+        let concurrency = read.listeners.get("on_order").unwrap().settings.concurrency;
         assert_eq!(concurrency, Concurrency::new(1, 5), "{input}");
         assert_eq!("5".parse(), Ok(concurrency));
     }

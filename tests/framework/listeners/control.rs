@@ -68,7 +68,7 @@ async fn lower_phase_listeners_keep_running_until_higher_phase_listeners_have_st
 
 #[corriere::test]
 async fn polling_listener_holds_only_the_message_that_it_is_processing(app: TestApp) {
-    let app = app.listeners([phased::UPSTREAM.set("poll", "true")]).bean(Log::default()).start().await;
+    let app = app.listeners([phased::UPSTREAM.set("prefetch", "0")]).bean(Log::default()).start().await;
     for _ in 0..3 {
         app.send("upstream", "text").await;
     }

@@ -12,7 +12,8 @@ use tokio_util::task::AbortOnDropHandle;
 use super::reload::Reloader;
 use super::{network, protocols};
 use crate::application::Error;
-use crate::config::{ConfigError, ConfigErrors, Document, EmbeddedBrokerConfig};
+use crate::application::bind_error::invalid_address;
+use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
 
 /// The broker's acceptors. Dropping them closes client connections abruptly.
 #[derive(Debug)]
@@ -37,10 +38,7 @@ impl Acceptors {
         let Some(listen) = &table.listen else { return };
         for address in &listen.value {
             for error in protocols::enabled().validate(address, &network) {
-                problems.push(ConfigError::Listen {
-                    location: listen.location.narrow_to(address),
-                    error: Box::new(error),
-                });
+                problems.push(invalid_address(listen.location.narrow_to(address), &error));
             }
         }
     }
@@ -57,7 +55,7 @@ impl Acceptors {
         }
         let network = network::build(config)?;
         let limit = network.max_connections();
-        if config.max_connections.is_some_and(|configured| configured as usize > limit) {
+        if config.max_connections.is_some_and(|configured| configured > limit) {
             tracing::warn!(
                 "reducing `broker.max_connections` to {limit} to stay within the open file limit (ulimit -n)"
             );

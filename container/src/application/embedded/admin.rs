@@ -12,6 +12,7 @@ use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication
 use corriere_broker::Broker;
 use corriere_net::Network;
 
+use crate::application::bind_error::invalid_address;
 use crate::config::{ConfigError, Setting};
 use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
 use crate::observability::Health;
@@ -67,10 +68,10 @@ impl Admin {
 fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
     let location = setting.location.clone();
     match error {
-        StartError::Bind(error) => ConfigError::Listen { location, error: Box::new(error) },
+        StartError::Bind(error) => invalid_address(location, &error),
         // The address is omitted, because it may come from a secret environment variable.
-        StartError::Address { reason, .. } => ConfigError::Admin { location, reason: reason.to_owned() },
-        other => ConfigError::Admin { location, reason: other.to_string() },
+        StartError::Address { reason, .. } => ConfigError::Invalid { location, reason: reason.to_owned() },
+        other => ConfigError::Invalid { location, reason: other.to_string() },
     }
 }
 

@@ -5,7 +5,7 @@ use corriere_core::ConnectionFactory;
 use futures_util::future::join_all;
 
 use crate::application::plan::factories::check_address;
-use crate::config::{BridgeConfig, ConfigError, ConfigErrors, EmbeddedBrokerConfig};
+use crate::config::{BridgeConfig, BridgeDirection, ConfigError, ConfigErrors, EmbeddedBrokerConfig};
 
 /// The running bridges, each paired with its component name in health reports. Dropping this value stops the
 /// bridges abruptly.
@@ -16,14 +16,14 @@ impl Bridges {
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         table
             .bridges
-            .iter()
+            .values()
             .filter_map(|bridge| peers(table, bridge).err())
             .for_each(|error| problems.push(error));
     }
 
     /// Makes the broker collect the static topics of its outbound bridges. This must precede the first publication.
     pub(super) async fn prepare(table: &EmbeddedBrokerConfig) -> Result<(), ConfigError> {
-        for config in table.bridges.iter().filter(|config| config.is_outbound) {
+        for config in table.bridges.values().filter(|config| config.direction != BridgeDirection::Inbound) {
             let (local, remote) = peers(table, config)?;
             // A broker with a full store must still start, so that its consumers can empty it.
             if let Err(error) = Bridge::prepare(local, remote, options(config)).await {
@@ -35,11 +35,11 @@ impl Bridges {
 
     pub(super) fn start(table: &EmbeddedBrokerConfig) -> Result<Self, ConfigError> {
         let mut bridges = Vec::new();
-        for config in &table.bridges {
+        for config in table.bridges.values() {
             let (local, remote) = peers(table, config)?;
             for (is_enabled, direction, source, target) in [
-                (config.is_outbound, "outbound", &local, &remote),
-                (config.is_inbound, "inbound", &remote, &local),
+                (config.direction != BridgeDirection::Inbound, "outbound", &local, &remote),
+                (config.direction != BridgeDirection::Outbound, "inbound", &remote, &local),
             ] {
                 if is_enabled {
                     let bridge = Bridge::start(source.clone(), target.clone(), options(config));
@@ -87,12 +87,11 @@ fn peers(table: &EmbeddedBrokerConfig, config: &BridgeConfig) -> Result<(Peer, P
 }
 
 fn options(config: &BridgeConfig) -> BridgeOptions {
-    let default = BridgeOptions::default();
     BridgeOptions {
-        destinations: config.destinations.clone().unwrap_or(default.destinations),
+        destinations: config.destinations.clone(),
         excluded_destinations: config.excluded_destinations.clone(),
         static_destinations: config.static_destinations.clone(),
-        max_hops: config.max_hops.unwrap_or(default.max_hops),
-        prefetch: config.prefetch.unwrap_or(default.prefetch),
+        max_hops: config.max_hops,
+        prefetch: config.prefetch,
     }
 }

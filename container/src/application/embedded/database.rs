@@ -16,7 +16,7 @@ pub(super) fn options(
 ) -> Result<SqlStoreOptions, SqlStoreError> {
     let mut options = SqlStoreOptions::new(DataSource::from_url(url)?);
     options.holder = format!("broker `{}` ({})", table.name, options.holder);
-    options.lease_duration = table.store.lease_duration();
+    options.lease_duration = table.store.lease_duration;
     options.has_standby = table.standby;
     options.journal = journal.filter(|_| table.store.journaled);
     if let Some(journal) = &mut options.journal {

@@ -6,6 +6,7 @@ mod acceptors;
 mod admin;
 #[cfg(feature = "bridge")]
 mod bridges;
+mod check;
 #[cfg(feature = "sql")]
 mod database;
 #[cfg(feature = "openwire")]
@@ -34,8 +35,8 @@ use self::acceptors::Acceptors;
 use super::Error;
 use super::standby::Standby;
 use crate::config::{
-    ConfigErrors, DeadLetterConfig, Document, EmbeddedBrokerConfig, FullPolicyConfig, PolicyConfig, Preset,
-    StoreConfig,
+    ConfigError, ConfigErrors, DeadLetterConfig, Document, EmbeddedBrokerConfig, FullPolicyConfig,
+    PolicyConfig,
 };
 
 /// Journal segment lengths are rounded down to a multiple of this size.
@@ -69,23 +70,16 @@ impl EmbeddedBroker {
 
     /// Reports the configuration errors that can be detected before startup.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
-        table.network.check_features(problems);
-        for unmet in &table.store.unmet_requirements {
-            let (location, reason) =
-                (unmet.location.clone(), format!("this setting requires {}", unmet.value));
-            problems.push(crate::config::ConfigError::Store { location, reason });
-        }
+        check::features(table, problems);
+        check::store(table, problems);
         #[cfg(feature = "sql")]
         if let Some(url) = &table.store.url
             && let Err(error) = database::options(table, &url.value, local_journal(table))
         {
-            problems.push(crate::config::ConfigError::Store {
-                location: url.location.clone(),
-                reason: error.to_string(),
-            });
+            problems.push(ConfigError::Invalid { location: url.location.clone(), reason: error.to_string() });
         }
-        if table.standby && table.store.data_directory.is_none() && table.store.url.is_none() {
-            problems.push(crate::config::ConfigError::Value {
+        if table.standby && table.data_directory.is_none() && table.store.url.is_none() {
+            problems.push(ConfigError::Value {
                 location: crate::config::Location::in_code("broker.standby"),
                 found: "true, but the broker keeps its messages in memory".to_owned(),
                 expected:
@@ -94,24 +88,21 @@ impl EmbeddedBroker {
             });
         }
         if let Err(error) = settings(table).validate() {
-            let names = table.policies.iter().map(|policy| &policy.dead_letter_queue);
-            let mut checked =
-                [&table.scheduler_time_zone, &table.dead_letter_queue].into_iter().chain(names).flatten();
+            let names = table.policies.values().map(|policy| &policy.dead_letter_queue);
+            let mut checked = [&table.scheduler_time_zone]
+                .into_iter()
+                .chain(&table.dead_letter_queue)
+                .chain(names.flatten());
             if let Some(setting) = checked.find(|setting| setting.value == error.value) {
                 let (location, reason) = (setting.location.clone(), error.reason);
-                problems.push(crate::config::ConfigError::BrokerSetting { location, reason });
+                problems.push(ConfigError::Invalid { location, reason });
             }
-        }
-        #[cfg(not(feature = "admin"))]
-        if let Some(setting) = &table.admin {
-            let reason = "requires the `admin` feature, which is not enabled in this build".to_owned();
-            problems.push(crate::config::ConfigError::Admin { location: setting.location.clone(), reason });
         }
         #[cfg(feature = "bridge")]
         bridges::Bridges::check(table, problems);
         #[cfg(not(feature = "bridge"))]
-        for bridge in &table.bridges {
-            problems.push(crate::config::ConfigError::Value {
+        for bridge in table.bridges.values() {
+            problems.push(ConfigError::Value {
                 location: bridge.location.clone(),
                 found: "set".to_owned(),
                 expected: "a build with the Cargo feature `bridge`".to_owned(),
@@ -210,8 +201,8 @@ async fn open_store(
             Err(source) => Err(Error::SqlStore { location: url.location.clone(), source: Box::new(source) }),
         };
     }
-    let (Some(data_directory), Some(options)) = (&table.store.data_directory, local_journal(table)) else {
-        if table.store.is_present {
+    let (Some(data_directory), Some(options)) = (&table.data_directory, local_journal(table)) else {
+        if !table.store.explicit.is_empty() {
             tracing::warn!("`broker.store` has no effect without `broker.data_directory`");
         }
         return Ok((Arc::new(MemoryStore), None));
@@ -248,75 +239,53 @@ async fn open_store(
 /// Returns the options for a journal in `<data directory>/<broker name>`, or `None` if no data directory is
 /// configured.
 fn local_journal(table: &EmbeddedBrokerConfig) -> Option<JournalOptions> {
-    let configured = &table.store.data_directory.as_ref()?.value;
+    let configured = &table.data_directory.as_ref()?.value;
     // Use an absolute path so that logs and errors show the actual directory.
     let directory = std::path::absolute(configured).unwrap_or_else(|_| configured.clone());
-    Some(journal_options(&table.store, &directory.join(&table.name)))
+    Some(journal_options(table, &directory.join(&table.name)))
 }
 
-/// Returns the journal options for `directory`, using the journal's defaults for unset keys.
-pub(crate) fn journal_options(table: &StoreConfig, directory: &Path) -> JournalOptions {
+/// Returns the options for a journal in `directory`.
+pub(crate) fn journal_options(table: &EmbeddedBrokerConfig, directory: &Path) -> JournalOptions {
+    let store = &table.store;
     let mut options = JournalOptions::new(directory);
-    options.max_file_length =
-        table.max_file_length.unwrap_or(options.max_file_length) / PAGE_BYTES * PAGE_BYTES;
-    options.sync_on_write = table.sync_on_write.unwrap_or(options.sync_on_write);
-    options.ack_sync = table.ack_sync.unwrap_or(options.ack_sync);
-    options.cleanup_interval = table.cleanup_interval.unwrap_or(options.cleanup_interval);
-    options.checkpoint_size = table.checkpoint_size.unwrap_or(options.checkpoint_size);
-    options.store_limit = table.store_limit.or(options.store_limit);
-    if table.archive_data_logs == Some(true) {
-        let archive = table.directory_archive.as_deref().unwrap_or(Path::new("archive"));
-        options.archive = Some(directory.join(archive));
+    options.max_file_length = store.max_file_length / PAGE_BYTES * PAGE_BYTES;
+    options.sync_on_write = table.sync_on_write;
+    options.ack_sync = store.ack_sync;
+    options.cleanup_interval = store.cleanup_interval;
+    options.checkpoint_size = store.checkpoint_size;
+    options.store_limit = store.store_limit.or(options.store_limit);
+    if store.archive_data_logs {
+        options.archive = Some(directory.join(&store.directory_archive));
     }
     options
 }
 
-/// Builds the broker configuration from the `[broker]` table. Explicitly set keys take precedence over the
-/// table's `preset`, and the preset takes precedence over the defaults.
+/// Builds the broker configuration from the `[broker]` table.
 pub(crate) fn settings(table: &EmbeddedBrokerConfig) -> BrokerConfig {
-    let default = BrokerConfig::default();
-    let memory_limit = table.memory_limit.or_else(|| table.preset.map(Preset::memory_limit));
     BrokerConfig {
-        memory_limit: memory_limit.unwrap_or(default.memory_limit),
-        index_cache_size: default.index_cache_size,
-        temp_directory: None,
-        temp_limit: table.temp_limit.unwrap_or(default.temp_limit),
-        send_timeout: table.send_timeout.unwrap_or(default.send_timeout),
-        idle_destination_timeout: table
-            .idle_destination_timeout
-            .or(default.idle_destination_timeout)
-            .filter(|it| !it.is_zero()),
+        memory_limit: table.memory_limit,
+        temp_limit: table.temp_limit,
+        send_timeout: table.send_timeout,
+        idle_destination_timeout: Some(table.idle_destination_timeout).filter(|it| !it.is_zero()),
         offline_subscription_timeout: table.offline_subscription_timeout.filter(|it| !it.is_zero()),
-        prioritized_messages: table
-            .prioritized_messages
-            .or_else(|| table.preset.map(Preset::prioritized_messages))
-            .unwrap_or(default.prioritized_messages),
+        prioritized_messages: table.prioritized_messages,
         redelivery: table.redelivery.clone(),
-        dead_letter_strategy: table
-            .dead_letter_strategy
-            .or_else(|| table.preset.map(Preset::dead_letter_strategy))
-            .map_or(default.dead_letter_strategy, dead_letters),
-        dead_letter_non_persistent: table
-            .dead_letter_non_persistent
-            .unwrap_or(default.dead_letter_non_persistent),
+        dead_letter_strategy: dead_letters(table.dead_letter_strategy),
+        dead_letter_non_persistent: table.dead_letter_non_persistent,
         dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
-        dead_letter_expiration: table.dead_letter_expiration.unwrap_or(default.dead_letter_expiration),
-        duplicate_id_cache_size: table
-            .duplicate_id_cache_size
-            .map_or(default.duplicate_id_cache_size, |size| size as usize),
-        duplicate_id_window: table.duplicate_id_window.unwrap_or(default.duplicate_id_window),
-        scheduler_time_zone: table
-            .scheduler_time_zone
-            .clone()
-            .map_or(default.scheduler_time_zone, |zone| zone.value),
-        schedule_guard: None,
-        policies: table.policies.iter().map(policy).collect(),
+        dead_letter_expiration: table.dead_letter_expiration,
+        duplicate_id_cache_size: table.duplicate_id_cache_size,
+        duplicate_id_window: table.duplicate_id_window,
+        scheduler_time_zone: table.scheduler_time_zone.value.clone(),
+        policies: table.policies.values().map(policy).collect(),
+        ..BrokerConfig::default()
     }
 }
 
 fn policy(table: &PolicyConfig) -> DestinationPolicy {
     DestinationPolicy {
-        pattern: table.pattern.clone(),
+        pattern: table.pattern.value.clone(),
         redelivery: table.redelivery.clone(),
         prefetch: table.prefetch,
         dead_letter_strategy: table.dead_letter_strategy.map(dead_letters),
@@ -324,18 +293,18 @@ fn policy(table: &PolicyConfig) -> DestinationPolicy {
         dead_letter_queue: table.dead_letter_queue.clone().map(|name| name.value),
         dead_letter_expiration: table.dead_letter_expiration,
         last_value_key: table.last_value_key.clone(),
-        share_duplicate_ids: table.share_duplicate_ids.unwrap_or_default(),
+        share_duplicate_ids: table.share_duplicate_ids,
         limits: DestinationLimits {
             memory_limit: table.memory_limit,
             max_messages: table.max_messages.map(u64::from),
             full_policy: match table.full_policy {
-                None | Some(FullPolicyConfig::Block) => FullPolicy::Block,
-                Some(FullPolicyConfig::Fail) => FullPolicy::Fail,
-                Some(FullPolicyConfig::DropOldest) => FullPolicy::DropOldest,
+                FullPolicyConfig::Block => FullPolicy::Block,
+                FullPolicyConfig::Fail => FullPolicy::Fail,
+                FullPolicyConfig::DropOldest => FullPolicy::DropOldest,
             },
-            retained_messages: table.retained_messages.unwrap_or(0),
+            retained_messages: table.retained_messages,
             pending_limit: table.pending_limit.map(u64::from),
-            disconnect_slow_subscribers: table.disconnect_slow_subscribers.unwrap_or(false),
+            disconnect_slow_subscribers: table.disconnect_slow_subscribers,
         },
     }
 }

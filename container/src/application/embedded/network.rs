@@ -17,7 +17,7 @@ use crate::config::{ConfigError, NetworkConfig};
 pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
     let default = NetworkOptions::default();
     Ok(Network::new(NetworkOptions {
-        max_connections: config.max_connections.map_or(default.max_connections, |maximum| maximum as usize),
+        max_connections: config.max_connections.unwrap_or(default.max_connections),
         allow_anonymous: config.allow_anonymous,
         quotas: config.quotas.as_ref().map(|quotas| quotas.value.clone()).unwrap_or_default(),
         #[cfg(feature = "security")]
@@ -30,25 +30,25 @@ pub(super) fn build(config: &NetworkConfig) -> Result<Network, ConfigError> {
 
 #[cfg(any(feature = "security", feature = "tls"))]
 fn invalid(location: &crate::config::Location, reason: impl std::fmt::Display) -> ConfigError {
-    ConfigError::Security { location: location.clone(), reason: reason.to_string() }
+    ConfigError::Invalid { location: location.clone(), reason: reason.to_string() }
 }
 
 #[cfg(feature = "security")]
 fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
     let file = config.users_file.as_ref();
     let external = external_login(config)?;
-    let local = file.map(|file| &file.location).or(config.users.first().map(|user| &user.location));
+    let local = config.users_location();
     let Some(location) = local.or(config.certificate_login_location()).or(config.login.provider_location())
     else {
         let reason = "permissions require users; set `broker.users_file` or add `[broker.users.NAME]`";
         return config.restriction_location().map_or(Ok(None), |location| Err(invalid(location, reason)));
     };
     let mut users = Users::default();
-    for table in &config.users {
+    for (name, table) in config.users.iter() {
         let password =
-            table.value.password.as_ref().ok_or_else(|| invalid(&table.location, "`password` is missing"))?;
-        User::new(&password.value, table.value.groups.clone())
-            .and_then(|user| users.insert(&table.value.name, user))
+            table.password.as_ref().ok_or_else(|| invalid(&table.location, "`password` is missing"))?;
+        User::new(&password.value, table.groups.clone())
+            .and_then(|user| users.insert(name, user))
             .map_err(|error| invalid(&table.location, error))?;
     }
     let options = SecurityOptions {
@@ -64,12 +64,12 @@ fn security(config: &NetworkConfig) -> Result<Option<Security>, ConfigError> {
 
 #[cfg(feature = "security")]
 pub(super) fn rules(config: &NetworkConfig) -> Vec<Rule> {
-    let rules = config.permissions.iter().cloned().map(|rule| Rule {
-        name: rule.name,
-        pattern: rule.pattern.value,
-        read: rule.read,
-        write: rule.write,
-        admin: rule.admin,
+    let rules = config.permissions.iter().map(|(name, rule)| Rule {
+        name: name.to_owned(),
+        pattern: rule.pattern.value.clone(),
+        read: rule.read.clone(),
+        write: rule.write.clone(),
+        admin: rule.admin.clone(),
     });
     rules.collect()
 }

@@ -3,7 +3,7 @@
 use corriere_broker::{Broker, ScheduleGuard};
 
 use crate::application::Error;
-use crate::config::{ConfigError, ConfigErrors, Document, EmbeddedBrokerConfig};
+use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
 
 #[derive(Debug, Default)]
 pub(super) struct Acceptors;
@@ -13,7 +13,7 @@ impl Acceptors {
     /// connections.
     pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
         if let Some(listen) = table.listen.as_ref().filter(|listen| !listen.value.is_empty()) {
-            problems.push(ConfigError::NoOpenWire { location: listen.location.clone() });
+            problems.push(super::check::missing_feature(&listen.location, "openwire"));
         }
     }
 

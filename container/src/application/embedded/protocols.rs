@@ -16,7 +16,7 @@ pub(super) fn listen_url(configured: &str, table: &EmbeddedBrokerConfig) -> Stri
     if !offers_openwire || !table.standby || table.store.url.is_none() {
         return url;
     }
-    let (lease, default) = (table.store.lease_duration(), WireFormatOptions::default());
+    let (lease, default) = (table.store.lease_duration, WireFormatOptions::default());
     for (option, value) in [
         ("wireFormat.maxInactivityDuration=", default.maximum_inactivity.unwrap_or(lease).min(lease / 2)),
         ("wireFormat.maxInactivityDurationInitalDelay=", default.initial_delay.min(lease)),

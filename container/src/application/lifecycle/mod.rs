@@ -20,10 +20,8 @@ pub use run::ShutdownSignal;
 use super::embedded::EmbeddedBroker;
 use super::{Error, PlannedListener, ValidationReport};
 use crate::beans::Beans;
-use crate::config::{DEFAULT_TEMPLATE, Destinations, Document};
-use crate::listener_container::{
-    ContainerSet, ContainerSettings, ListenerContainer, ListenerRegistry, StopReport,
-};
+use crate::config::{DEFAULT_TEMPLATE, Destinations, Document, ListenerContainerConfig};
+use crate::listener_container::{ContainerSet, ListenerContainer, ListenerRegistry, StopReport};
 use crate::observability::{Health, Monitor};
 
 /// A running application: its listeners, its beans and an optional embedded broker.
@@ -297,7 +295,7 @@ impl Application {
 /// shutdown steps, such as closing beans and templates.
 fn longest_shutdown_timeout(listeners: &[PlannedListener]) -> Duration {
     let longest = listeners.iter().map(|planned| planned.settings.shutdown_timeout).max();
-    longest.unwrap_or(ContainerSettings::DEFAULT_SHUTDOWN_TIMEOUT)
+    longest.unwrap_or_else(|| ListenerContainerConfig::default().shutdown_timeout)
 }
 
 #[cfg(all(test, feature = "embedded"))]

@@ -199,7 +199,7 @@ impl BeanPlan {
     /// Adds a bean defined by `[beans.NAME]`.
     pub(crate) fn add_bean(&mut self, name: &str, table: &BeanConfig, problems: &mut ConfigErrors) {
         let found = bean_type(&table.bean_type, "bean type", BeanType::all().collect(), problems);
-        self.add_of_type(name, &table.location, found, &table.settings, problems);
+        self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
     }
 
     /// Adds a converter from a `[message_converters.NAME]` table. The converter is implemented by a
@@ -212,7 +212,7 @@ impl BeanPlan {
     ) {
         let found = BeanType::all().find(|found| found.name == table.converter_type.value);
         let found = found.ok_or_else(|| vec![BeanRequest::of::<dyn MessageConverter>()]);
-        self.add_of_type(name, &table.location, found, &table.settings, problems);
+        self.add_of_type(name, &table.location, found, &BeanSettings::from(&table.settings), problems);
     }
 
     /// Adds a converter that is referenced by its type name and has no configuration table.
@@ -222,7 +222,7 @@ impl BeanPlan {
         location: &Location,
         problems: &mut ConfigErrors,
     ) {
-        self.add_of_type(found.name, location, Ok(found), &BeanSettings::empty(), problems);
+        self.add_of_type(found.name, location, Ok(found), &BeanSettings::default(), problems);
     }
 
     /// Returns whether the bean `name` is a message converter. Also returns `true` if the bean's type is

@@ -32,7 +32,7 @@ pub struct ValidationReport {
     pub connection_factories: Vec<PlannedFactory>,
     /// All beans, in creation order.
     pub beans: Vec<PlannedBean>,
-    /// Notices about disabled listeners and ignored settings.
+    /// Notices, such as those about disabled listeners.
     pub notices: Vec<ConfigNotice>,
 }
 

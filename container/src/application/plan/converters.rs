@@ -7,6 +7,7 @@ use corriere_core::Properties;
 use corriere_templates::{MessageConverter, TypeIdConverter, TypeIds};
 use serde::Deserialize;
 
+use crate::beans::BeanSettings;
 use crate::config::{ConfigError, MessageConverterConfig, Setting};
 
 /// The type name of the composite converter, which delegates to the converters listed in its `converters`
@@ -34,14 +35,13 @@ pub(super) struct ConverterSettings {
 
 impl ConverterSettings {
     pub(super) fn read(table: &MessageConverterConfig) -> Result<Self, ConfigError> {
-        let keys: Keys = table.settings.clone().read().map_err(|source| {
-            let location = table.settings.location_of(&source).unwrap_or(&table.location).clone();
+        let settings = BeanSettings::from(&table.settings);
+        let keys: Keys = settings.clone().read().map_err(|source| {
+            let location = settings.location_of(&source).unwrap_or(&table.location).clone();
             ConfigError::Bean { location, source: source.into() }
         })?;
-        let location = |key: &str| {
-            let locations = table.settings.locations.get([key.to_owned()].as_slice());
-            locations.map_or(&table.location, |locations| &locations.value).clone()
-        };
+        let location =
+            |key: &str| table.settings.value_location(&[key.to_owned()]).unwrap_or(&table.location).clone();
         let invalid = |key: &str, found: &str, expected: &str| {
             Err(ConfigError::Value {
                 location: location(key),

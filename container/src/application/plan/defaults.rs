@@ -21,8 +21,9 @@ pub(in crate::application) fn add_broker(configuration: &mut Configuration, inpu
         && inputs.url.is_none();
     if is_needed {
         // A unique name lets several applications run in one process, as they do in parallel tests.
-        let name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
-        configuration.broker = Some(EmbeddedBrokerConfig { name, ..EmbeddedBrokerConfig::default() });
+        let mut broker = EmbeddedBrokerConfig::default();
+        broker.name = format!("memory-{}", NEXT_NUMBER.fetch_add(1, Ordering::Relaxed));
+        configuration.broker = Some(broker);
     }
     is_needed
 }

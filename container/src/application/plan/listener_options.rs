@@ -1,34 +1,34 @@
-//! Resolves a listener's lifecycle, batching and failure handling options.
+//! Checks a listener's lifecycle, batching and failure handling options.
 
 use super::Planner;
 use crate::beans::{BeanRequest, Dependency, InjectionPoint};
-use crate::config::{ConfigError, ListenerContainerConfig, Location, Setting};
+use crate::config::{ConfigError, ListenerConfig, Location, Setting};
 use crate::listener::ListenerDef;
 use crate::listener_container::ContainerSettings;
 use crate::middleware::{ErrorHandler, KeyStore, Middleware};
 
 impl Planner<'_> {
-    /// Stores the listener's effective options in `settings`. Returns a dependency for each bean that the
+    /// Reports the options that do not suit the listener. Returns a dependency for each bean that the
     /// options refer to, such as an error handler or an idempotency key store.
-    pub(super) fn apply_options(
+    pub(super) fn check_options(
         &mut self,
         listener: &ListenerDef,
-        container: &ListenerContainerConfig,
-        settings: &mut ContainerSettings,
+        table: &ListenerConfig,
+        settings: &ContainerSettings,
     ) -> Vec<Dependency> {
-        let table = self.configuration.listeners.get(listener.id).map(|table| table.options.clone());
-        let own = table.unwrap_or_default();
+        let options = &settings.options;
         // A container can serve several kinds of listener, so these two checks skip inherited options.
-        if let Some(location) = own.batch.as_ref().filter(|_| !listener.batch) {
+        if !listener.batch
+            && let Some(location) = table.explicit.get("batch")
+        {
             self.reject_option(location, "set", "a handler with a `Batch<T>` argument");
         }
-        if let Some(Setting { value: true, location }) = &own.no_local
+        if options.no_local
             && !settings.destination.is_topic()
+            && let Some(location) = table.explicit.get("no_local")
         {
             self.reject_option(location, "set on a queue listener", "a topic listener");
         }
-        let config = own.or(container.options.clone());
-        settings.options = config.clone().resolve();
         let conflict = settings.conflict(listener);
         #[cfg(feature = "sql")]
         let conflict = conflict.or_else(|| self.inbox_conflict(listener, settings));
@@ -39,11 +39,12 @@ impl Planner<'_> {
         }
 
         let mut dependencies = Vec::new();
-        dependencies
-            .extend(config.error_handler.map(|name| dependency::<dyn ErrorHandler>("error_handler", name)));
-        let key_store = config.key_store.filter(|_| settings.options.idempotent.is_some());
+        dependencies.extend(
+            options.error_handler.clone().map(|name| dependency::<dyn ErrorHandler>("error_handler", name)),
+        );
+        let key_store = options.idempotent.as_ref().and_then(|idempotent| idempotent.store.clone());
         dependencies.extend(key_store.map(|name| dependency::<dyn KeyStore>("idempotent.store", name)));
-        if let Some(Setting { value: names, location }) = config.middleware {
+        if let Some(Setting { value: names, location }) = options.middleware.clone() {
             let names =
                 names.into_iter().map(|value| Setting { location: location.narrow_to(&value), value });
             dependencies.extend(names.map(|name| dependency::<dyn Middleware>("middleware", name)));

@@ -17,13 +17,9 @@ use super::factories::NamedFactory;
 use super::subscriptions::NamedSubscription;
 use super::{ConfigNotice, Planner, in_definition};
 use crate::beans::{BeanOwner, Dependency, Dependent};
-use crate::config::{
-    ConfigError, ListenerConfig, ListenerContainerConfig, Location, Setting, known_names, transacted_conflict,
-};
-use crate::listener::{AckMode, Concurrency, ListenerDef};
+use crate::config::{ConfigError, DEFAULT_CONTAINER, ListenerConfig, Setting, known_names};
+use crate::listener::{Concurrency, ListenerDef};
 use crate::listener_container::ContainerSettings;
-
-const DEFAULT_CONTAINER: &str = "default";
 
 /// A listener with its effective settings.
 ///
@@ -154,30 +150,27 @@ impl Planner<'_> {
     }
 
     fn listener(&mut self, listener: &ListenerDef) -> ListenerPlan {
-        let overrides = self.configuration.listeners.get(listener.id);
-        let configured = overrides.and_then(|overrides| overrides.enabled.as_ref());
-        if let Some(configured) = configured.filter(|enabled| !enabled.value) {
-            return self.disabled(listener.id, configured);
+        let table = match self.configuration.listeners.get(listener.id) {
+            Some(table) => table,
+            // The table is invalid, which has been reported.
+            None => &ListenerConfig::default(),
+        };
+        if let Setting { value: false, location } = &table.settings.enabled {
+            self.notices
+                .push(ConfigNotice::ListenerDisabled { listener: listener.id, location: location.clone() });
+            return ListenerPlan::Disabled;
         }
-        let container = self.container(overrides);
-        let container_enabled = container.as_ref().and_then(|(_, table)| table.enabled.as_ref());
-        if let Some(container_enabled) =
-            container_enabled.filter(|enabled| configured.is_none() && !enabled.value)
-        {
-            return self.disabled(listener.id, container_enabled);
-        }
-        let table = container.as_ref().map(|(_, table)| table.clone()).unwrap_or_default();
-        let converter = overrides.and_then(|overrides| overrides.message_converter.as_ref());
-        let converter = self.converter(converter.or(table.message_converter.as_ref()));
+        let container = self.container(table);
+        let converter = self.converter(table.settings.message_converter.as_ref());
 
         let mut dependencies = Dependency::from_arguments(listener.beans);
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
-        let mut planned = self.enabled_listener(listener, overrides, container, &table, converter);
-        if let Some(planned) = &mut planned {
+        let planned = self.enabled_listener(listener, table, container, converter);
+        if let Some(planned) = &planned {
             self.check_provider(planned);
-            dependencies.extend(self.apply_options(&planned.listener, &table, &mut planned.settings));
+            dependencies.extend(self.check_options(&planned.listener, table, &planned.settings));
         }
         let dependent = Dependent { owner: BeanOwner::Listener { id: listener.id.to_owned() }, dependencies };
         ListenerPlan::Enabled { dependent, planned: planned.map(Box::new) }
@@ -188,37 +181,29 @@ impl Planner<'_> {
     fn enabled_listener(
         &mut self,
         listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-        container: Option<(String, ListenerContainerConfig)>,
-        table: &ListenerContainerConfig,
+        table: &ListenerConfig,
+        container: Option<String>,
         converter: Option<PlannedConverter>,
     ) -> Option<PlannedListener> {
+        let config = &table.settings;
         // Skip the factory check if the container is unknown, to avoid a misleading second error.
-        let factory = container.as_ref().and_then(|(container, table)| {
+        let factory = container.as_ref().and_then(|container| {
             self.factory(
-                overrides
-                    .and_then(|overrides| overrides.connection_factory.as_ref())
-                    .or(table.connection_factory.as_ref()),
+                config.connection_factory.as_ref(),
                 &format!("listener `{}`", listener.id),
                 &format!("listener_containers.{container}.connection_factory"),
             )
         });
-        let source = self.source(listener, overrides);
-        let selector = self.selector(overrides);
-        let send_to = self.send_to(listener, overrides);
-        let acknowledge = self.acknowledge(listener, overrides, table);
-        let concurrency =
-            source.as_ref().and_then(|(destination, _)| self.concurrency(overrides, table, destination));
-        let prefetch = source
-            .as_ref()
-            .and_then(|(destination, location)| self.prefetch(overrides, table, destination, location));
-        let subscription = source.as_ref().zip(factory.as_ref());
-        let subscription = subscription.and_then(|((destination, _), factory)| {
-            self.subscription(listener, overrides, destination, factory)
-        });
+        let destination = self.source(listener, table);
+        let selector = self.selector(table);
+        let send_to = self.send_to(listener, table);
+        let destination = destination?;
+        let concurrency = self.concurrency(table, &destination);
+        let factory = factory?;
+        let subscription = self.subscription(listener, table, &destination, &factory);
 
-        let (container, _) = container?;
-        let NamedFactory { name: connection_factory, factory, .. } = factory?;
+        let container = container?;
+        let NamedFactory { name: connection_factory, factory, .. } = factory;
         let (subscription, factory) = match subscription? {
             Some(NamedSubscription { kind, client_id: Some(id) }) => (kind, factory.with_client_id(&id)),
             Some(NamedSubscription { kind, client_id: None }) => (kind, factory),
@@ -230,23 +215,24 @@ impl Planner<'_> {
                 (Some(name.clone()), Arc::new(ConverterStub { name }))
             }
         };
-        let (destination, _) = source?;
         let mut settings = ContainerSettings::new(factory, destination, converter);
         settings.selector = selector?;
         settings.subscription = subscription;
         settings.concurrency = concurrency?;
         settings.send_to = send_to?;
-        settings.reply_options =
-            overrides.map(|overrides| overrides.reply_options.clone()).unwrap_or_default();
+        settings.reply_options = config.reply.send_options();
         settings.destination_resolver = Arc::new(self.configuration.destinations.clone());
         settings.clock = self.inputs.clock.clone();
-        settings.acknowledge = acknowledge.unwrap_or(settings.acknowledge);
-        settings.prefetch = prefetch?;
-        settings.shutdown_timeout = table.shutdown_timeout.unwrap_or(settings.shutdown_timeout);
-        settings.idle_timeout = table.idle_timeout.unwrap_or(settings.idle_timeout);
-        settings.recovery_interval = table.recovery_interval.unwrap_or(settings.recovery_interval);
-        settings.maximum_recovery_interval =
-            table.maximum_recovery_interval.unwrap_or(settings.maximum_recovery_interval);
+        settings.acknowledge = config.acknowledge;
+        // The destination's `consumer.prefetchSize` option overrides the container, but not the listener.
+        if settings.prefetch.is_none() || table.explicit.get("prefetch").is_some() {
+            settings.prefetch = config.prefetch;
+        }
+        settings.shutdown_timeout = config.shutdown_timeout;
+        settings.idle_timeout = config.idle_timeout;
+        settings.recovery_interval = config.recovery_interval;
+        settings.maximum_recovery_interval = config.maximum_recovery_interval;
+        settings.options = config.options.clone();
         Some(PlannedListener {
             listener: listener.clone(),
             container,
@@ -258,26 +244,20 @@ impl Planner<'_> {
 
     /// Parses the listener's message selector. Returns `Some(None)` if there is no selector. If the selector
     /// is invalid, reports the error and returns `None`.
-    fn selector(&mut self, overrides: Option<&ListenerConfig>) -> Option<Option<Selector>> {
-        let source = overrides.and_then(|overrides| overrides.selector.clone());
-        let Some(source) = source else { return Some(None) };
+    fn selector(&mut self, table: &ListenerConfig) -> Option<Option<Selector>> {
+        let Some(source) = &table.selector else { return Some(None) };
         Selector::parse_optional(&source.value)
-            .inspect_err(|error| self.reject(&source, &format!("a message selector ({error})")))
+            .inspect_err(|error| self.reject(source, &format!("a message selector ({error})")))
             .ok()
     }
 
     /// Resolves the listener's reply destination. Returns `Some(None)` if `send_to` is not set. If the
     /// setting is invalid, reports the error and returns `None`.
-    fn send_to(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-    ) -> Option<Option<Destination>> {
-        let send_to = overrides.and_then(|overrides| overrides.send_to.clone());
-        let Some(send_to) = send_to else { return Some(None) };
+    fn send_to(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> Option<Option<Destination>> {
+        let Some(send_to) = &table.send_to else { return Some(None) };
         if listener.replies {
             let (destinations, name) = (&self.configuration.destinations, &send_to.value);
-            let is_topic = overrides.is_some_and(|overrides| overrides.replies_to_topic);
+            let is_topic = table.settings.reply.topic == Some(true);
             let found = if is_topic { destinations.topic(name) } else { destinations.resolve(name) };
             return self.check_destination(&send_to.location, found).map(Some);
         }
@@ -301,97 +281,23 @@ impl Planner<'_> {
         ));
     }
 
-    /// Resolves the listener's prefetch size. Returns `Some(None)` if no size is configured. If the size is
-    /// invalid, reports the error and returns `None`.
-    fn prefetch(
-        &mut self,
-        overrides: Option<&ListenerConfig>,
-        table: &ListenerContainerConfig,
-        destination: &Destination,
-        location: &Location,
-    ) -> Option<Option<u32>> {
-        match (overrides.and_then(|overrides| overrides.prefetch), destination.consumer_prefetch()) {
-            (Some(prefetch), _) => Some(Some(prefetch)),
-            (None, Some(0)) => {
-                self.problems.push(ConfigError::Value {
-                    location: location.clone(),
-                    found: "a destination with `consumer.prefetchSize=0`".to_owned(),
-                    expected: "a prefetch of at least 1 for a listener".to_owned(),
-                });
-                None
-            }
-            (None, Some(destination_prefetch)) => Some(Some(destination_prefetch)),
-            (None, None) => Some(table.prefetch),
-        }
-    }
-
-    /// Resolves the listener's container. The `default` container exists even if it is not configured.
-    fn container(&mut self, overrides: Option<&ListenerConfig>) -> Option<(String, ListenerContainerConfig)> {
-        let named = overrides.and_then(|overrides| overrides.container.clone());
+    /// Returns the name of the listener's container. The `default` container exists even if it is not configured.
+    fn container(&mut self, table: &ListenerConfig) -> Option<String> {
+        let Some(named) = &table.container else { return Some(DEFAULT_CONTAINER.to_owned()) };
         let tables = &self.configuration.listener_containers;
-        let name = named.as_ref().map_or(DEFAULT_CONTAINER, |named| &named.value);
-        match (tables.get(name), &named) {
-            (Some(table), _) => Some((name.to_owned(), table.clone())),
-            (None, Some(named)) if name != DEFAULT_CONTAINER => {
-                self.report_unknown("listener container", named, tables.names().map(str::to_owned).collect());
-                None
-            }
-            (None, _) => Some((name.to_owned(), ListenerContainerConfig::default())),
+        if named.value != DEFAULT_CONTAINER && tables.get(&named.value).is_none() {
+            self.report_unknown("listener container", named, tables.names().map(str::to_owned).collect());
+            return None;
         }
+        Some(named.value.clone())
     }
 
-    /// Records a configuration notice stating that the listener is disabled.
-    fn disabled(&mut self, listener: &'static str, configured: &Setting<bool>) -> ListenerPlan {
-        self.notices.push(ConfigNotice::ListenerDisabled { listener, location: configured.location.clone() });
-        ListenerPlan::Disabled
-    }
-
-    /// Resolves the listener's acknowledgement mode. `transacted = true` always overrides `ack`, even if
-    /// `ack` comes from a source with higher precedence.
-    fn acknowledge(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-        table: &ListenerContainerConfig,
-    ) -> Option<AckMode> {
-        let transacted =
-            overrides.and_then(|overrides| overrides.transacted.as_ref()).or(table.transacted.as_ref());
-        let configured = overrides
-            .and_then(|overrides| overrides.acknowledge.clone())
-            .or_else(|| table.acknowledge.clone());
-        let (transacted, configured) = match (transacted, configured) {
-            (None, configured) => return configured.map(|configured| configured.value),
-            (Some(transacted), None) => return transacted.value.then_some(AckMode::Transacted),
-            (Some(transacted), Some(configured)) => (transacted, configured),
-        };
-        if let Some(error) = transacted_conflict(transacted, &configured) {
-            self.problems.push(error);
-        }
-        if !transacted.value {
-            return Some(configured.value);
-        }
-        if configured.value != AckMode::Transacted {
-            self.notices.push(ConfigNotice::AckModeIgnored {
-                listener: listener.id,
-                transacted: transacted.location.clone(),
-                acknowledge: configured.location,
-            });
-        }
-        Some(AckMode::Transacted)
-    }
-
-    /// Returns the destination that the listener consumes from, and the location where it is configured.
-    fn source(
-        &mut self,
-        listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
-    ) -> Option<(Destination, Location)> {
+    /// Returns the destination that the listener consumes from.
+    fn source(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> Option<Destination> {
         let destinations = &self.configuration.destinations;
-        let queue = overrides.and_then(|overrides| overrides.queue.as_ref());
-        let topic = overrides.and_then(|overrides| overrides.topic.as_ref());
-        let (location, found) = match (queue, topic) {
-            (Some(queue), _) => (queue.location.clone(), destinations.queue(&queue.value)),
-            (None, Some(topic)) => (topic.location.clone(), destinations.topic(&topic.value)),
+        let (location, found) = match (&table.queue, &table.topic) {
+            (Some(queue), _) => (&queue.location, destinations.queue(&queue.value)),
+            (None, Some(topic)) => (&topic.location, destinations.topic(&topic.value)),
             // The definition has a destination that is invalid, and that error has been reported.
             (None, None) if listener.setting("queue").or(listener.setting("topic")).is_some() => return None,
             (None, None) => {
@@ -402,41 +308,28 @@ impl Planner<'_> {
                 return None;
             }
         };
-        Some((self.check_destination(&location, found)?, location))
+        self.check_destination(location, found)
     }
 
     /// Resolves the listener's concurrency.
     ///
     /// An unshared topic listener can have only one worker. Setting a higher value on the listener is an
     /// error. A higher value inherited from the container is capped at one.
-    fn concurrency(
-        &mut self,
-        overrides: Option<&ListenerConfig>,
-        table: &ListenerContainerConfig,
-        destination: &Destination,
-    ) -> Option<Concurrency> {
-        let configured = overrides.and_then(|overrides| overrides.concurrency.clone());
-        let is_shared = overrides.and_then(|it| it.shared.as_ref()).is_some_and(|shared| shared.value);
-        let is_unshared_topic = destination.is_topic() && !is_shared;
-        match configured {
-            Some(configured) if is_unshared_topic && configured.value.upper() > 1 => {
-                let topic = destination.name();
-                self.problems.push(ConfigError::Value {
-                    found: configured
-                        .location
-                        .redaction()
-                        .map_or_else(|| format!("\"{}\"", configured.value), str::to_owned),
-                    location: configured.location,
-                    expected: format!(
-                        "\"1\" or a `shared` subscription, because every worker on topic `{topic}` would \
-                         receive every message"
-                    ),
-                });
-                None
-            }
-            Some(configured) => Some(configured.value),
-            None if is_unshared_topic => Some(Concurrency::ONE),
-            None => Some(table.concurrency.unwrap_or_default()),
+    fn concurrency(&mut self, table: &ListenerConfig, destination: &Destination) -> Option<Concurrency> {
+        let concurrency = table.settings.concurrency;
+        let is_shared = table.shared.as_ref().is_some_and(|shared| shared.value);
+        if !destination.is_topic() || is_shared || concurrency.upper() == 1 {
+            return Some(concurrency);
         }
+        let Some(location) = table.explicit.get("concurrency") else { return Some(Concurrency::ONE) };
+        self.problems.push(ConfigError::Value {
+            location: location.clone(),
+            found: location.redaction().map_or_else(|| format!("\"{concurrency}\""), str::to_owned),
+            expected: format!(
+                "\"1\" or a `shared` subscription, because every worker on topic `{}` would receive every message",
+                destination.name()
+            ),
+        });
+        None
     }
 }

@@ -76,9 +76,8 @@ impl Plan {
         planner.default_template();
         let (dependents, listeners) = planner.listeners();
         planner.check_client_ids(&listeners);
-        let Planner { factories, beans, problems, mut notices, .. } = planner;
+        let Planner { factories, beans, problems, notices, .. } = planner;
         let beans = beans.wire(&dependents, problems).unwrap_or_default();
-        notices.extend(configuration.ignored_keys.iter().cloned().map(ConfigNotice::IgnoredKey));
         Self { factories, beans, listeners, notices }
     }
 }
@@ -210,24 +209,15 @@ impl Planner<'_> {
         if let Some(destination) = destination {
             builder = builder.default_destination(destination?);
         }
-        if let Some(timeout) = table.receive_timeout {
-            builder = builder.receive_timeout(timeout);
-        }
         if let Some(queue) = reply_queue {
             builder = builder.reply_destination(queue?);
         }
-        if let Some(timeout) = table.reply_timeout {
-            builder = builder.reply_timeout(timeout);
-        }
-        if let Some(no_local) = table.no_local {
-            builder = builder.no_local(no_local);
-        }
-        if let Some(transacted) = table.transacted {
-            builder = builder.transacted(transacted);
-        }
-        if let Some(sessions) = table.session_pool_size {
-            builder = builder.session_pool_size(sessions);
-        }
+        let builder = builder
+            .receive_timeout(table.receive_timeout)
+            .reply_timeout(table.reply_timeout)
+            .no_local(table.no_local)
+            .transacted(table.transacted)
+            .session_pool_size(table.session_pool_size);
         Some(PlannedTemplate { builder, converter: converter? })
     }
 
@@ -319,7 +309,7 @@ impl Planner<'_> {
                 known_names("available", known)
             ),
             UnknownDestination::KindMismatch { wanted, .. } => format!("the name of a {wanted}"),
-            UnknownDestination::Name(_) => "the name of a destination".to_owned(),
+            _ => "the name of a destination".to_owned(),
         };
         result
             .map_err(|source| {

@@ -21,13 +21,11 @@ impl Planner<'_> {
     pub(super) fn subscription(
         &mut self,
         listener: &ListenerDef,
-        overrides: Option<&ListenerConfig>,
+        table: &ListenerConfig,
         destination: &Destination,
         factory: &NamedFactory,
     ) -> Option<Option<NamedSubscription>> {
-        let Some(ListenerConfig { durable, shared, subscription, client_id, .. }) = overrides else {
-            return Some(None);
-        };
+        let ListenerConfig { durable, shared, subscription, client_id, .. } = table;
         let client_id = client_id.clone();
         let shared = shared.as_ref().filter(|shared| shared.value);
         // The listener id is not a safe default, because unrelated applications can have the same listener ids.

@@ -3,9 +3,13 @@
 use std::path::Path;
 use std::time::Duration;
 
+use corriere_broker::BrokerConfig;
+use corriere_broker::journal::JournalOptions;
+use corriere_config::schema::{KeySchema, Kind, Shape, TABLES, TableSchema};
+
 use super::*;
 use crate::application::embedded::{journal_options, settings as broker_settings};
-use crate::config::{Document, KeySchema, Kind, Shape, TABLES, TableSchema, samples};
+use crate::config::{Document, EmbeddedBrokerConfig};
 
 fn on_order() -> ListenerDef {
     ListenerDef::new("on_order", async || {}).queue("orders")
@@ -27,15 +31,14 @@ fn plan_of(text: &str, listener: ListenerDef) -> Result<(Configuration, Plan), S
 fn effective_settings(text: &str) -> String {
     let (configuration, plan) = plan_of(text, on_order()).unwrap_or_else(|error| panic!("{text}{error}"));
     let mut effective_settings = Vec::new();
-    let broker = configuration.broker.expect("broker is configured");
-    let mut store = broker.store.clone();
+    let mut broker = configuration.broker.expect("broker is configured");
     // The archive directory is ignored unless archiving is enabled.
-    let archives = store.archive_data_logs.replace(true);
+    let archives = std::mem::replace(&mut broker.store.archive_data_logs, true);
     effective_settings.push(format!(
         "{} {:?} {}",
         broker.name,
         broker.listen.as_ref().map(|listen| &listen.value[..]).unwrap_or_default(),
-        archives == Some(true)
+        archives
     ));
     effective_settings.push(broker.network.allow_anonymous.to_string());
     let network = broker.network.clone();
@@ -48,8 +51,8 @@ fn effective_settings(text: &str) -> String {
     effective_settings.push(format!("{} {:?}", broker.standby, broker.lock_acquire_interval));
     effective_settings.push(format!("{:?}", configuration.management.health_timeout));
     effective_settings.push(format!("{:?}", broker_settings(&broker)));
-    effective_settings.push(format!("{:?}", journal_options(&store, Path::new("data"))));
-    effective_settings.push(format!("{} {:?}", store.journaled, store.lease_duration()));
+    effective_settings.push(format!("{:?}", journal_options(&broker, Path::new("data"))));
+    effective_settings.push(format!("{} {:?}", broker.store.journaled, broker.store.lease_duration));
     for (_, table) in configuration.data_sources.iter() {
         let times =
             [table.acquire_timeout, table.outbox_poll_interval, table.outbox_lease, table.inbox_retention];
@@ -87,7 +90,7 @@ fn effective_settings(text: &str) -> String {
 struct Key {
     table: &'static TableSchema,
     inner: Option<&'static str>,
-    schema: &'static KeySchema,
+    schema: KeySchema,
 }
 
 /// Returns all keys of every configuration table in which at least one key has a default.
@@ -95,9 +98,13 @@ fn keys() -> Vec<Key> {
     let mut keys = Vec::new();
     for table in TABLES {
         for schema in table.keys {
-            keys.push(Key { table, inner: None, schema });
-            if let Kind::Table(inner) = schema.kind {
-                keys.extend(inner.iter().map(|key| Key { table, inner: Some(schema.name), schema: key }));
+            keys.push(Key { table, inner: None, schema: *schema });
+            if let Kind::Table(_) = schema.kind {
+                keys.extend(schema.nested_keys().into_iter().map(|key| Key {
+                    table,
+                    inner: Some(schema.name),
+                    schema: key,
+                }));
             }
         }
     }
@@ -126,7 +133,7 @@ fn config_text(value_for: impl Fn(Key) -> Option<String>) -> String {
             header = key_header;
             text.push_str(&format!("[{header}]\n"));
         }
-        let required = key.schema.is_required.then(|| "\"vm://local\"".to_owned());
+        let required = key.schema.is_required().then(|| "\"vm://local\"".to_owned());
         if let Some(value) = value_for(key).or(required) {
             text.push_str(&format!("{} = {value}\n", key.schema.name));
         }
@@ -138,6 +145,31 @@ fn same_key(key: Key, other: Key) -> bool {
     (key.table.name, key.inner, key.schema.name) == (other.table.name, other.inner, other.schema.name)
 }
 
+/// Returns valid values for a key of this kind, of which at least one is not the key's default.
+fn valid_values(kind: Kind) -> Vec<String> {
+    match kind {
+        Kind::Boolean => vec!["true".to_owned(), "false".to_owned()],
+        Kind::Integer { min, max } => vec![min.to_string(), max.to_string()],
+        Kind::Size { min, .. } => vec![min.to_string()],
+        Kind::Factor | Kind::Concurrency => vec!["5".to_owned()],
+        Kind::Duration { .. } | Kind::DurationOrMilliseconds { .. } => vec!["\"7s\"".to_owned()],
+        Kind::OneOf(words) => words.iter().map(|word| format!("\"{word}\"")).collect(),
+        Kind::Text(_) | Kind::Name(_) => vec!["\"text\"".to_owned()],
+        Kind::List(_) => vec!["[\"a\"]".to_owned()],
+        Kind::Table(_) | Kind::Tables(_) => Vec::new(),
+    }
+}
+
+#[test]
+fn broker_has_the_same_defaults_with_and_without_a_configuration() {
+    let (table, directory) = (EmbeddedBrokerConfig::default(), Path::new("data"));
+    assert_eq!(broker_settings(&table), BrokerConfig::default());
+    assert_eq!(
+        format!("{:?}", journal_options(&table, directory)),
+        format!("{:?}", JournalOptions::new(directory))
+    );
+}
+
 #[test]
 fn documented_defaults_match_actual_defaults() {
     let documented = |key: Key| key.schema.default.map(str::to_owned);
@@ -145,11 +177,8 @@ fn documented_defaults_match_actual_defaults() {
     assert_eq!(effective_settings(&config_text(documented)), defaults);
     // Change each key in turn, to check that the comparison above would detect a wrong default for that key.
     for key in keys().into_iter().filter(|key| key.schema.default.is_some()) {
-        let other = match key.schema.kind {
-            Kind::Name(_) => vec!["\"text\"".to_owned()],
-            kind => samples(kind).valid,
-        };
-        let other = other.into_iter().find(|other| Some(other.as_str()) != key.schema.default);
+        let other =
+            valid_values(key.schema.kind).into_iter().find(|it| Some(it.as_str()) != key.schema.default);
         let changed = config_text(|this| if same_key(this, key) { other.clone() } else { None });
         assert_ne!(
             effective_settings(&changed),
@@ -198,28 +227,18 @@ fn notice_names_the_config_key_that_disabled_a_listener() {
     assert_eq!(notices(&format!("{container}[listeners.on_order]\nenabled = true")), [""; 0]);
 }
 
-#[test]
-fn ignored_configuration_key_produces_a_notice() {
-    let (_, plan) =
-        plan_of("[broker]\nstore.use_nio = true\n", on_order()).unwrap_or_else(|error| panic!("{error}"));
-    assert!(
-        matches!(&*plan.notices, [ConfigNotice::IgnoredKey(key)] if key.location.key() == "broker.store.use_nio")
-    );
-}
-
 fn plan_error(text: &str, listener: ListenerDef) -> String {
     plan_of(text, listener).err().unwrap_or_else(|| panic!("configuration should be rejected: {text}"))
 }
 
 #[test]
 fn all_configuration_errors_of_a_listener_are_reported_at_once() {
-    let listener = on_order().set("ack", "transacted");
     let text = format!(
-        "{FACTORY}[destinations]\nknown = {{ queue = \"q\" }}\n[listeners.on_order]\nqueue = \"unknown\"\ntransacted = false\n\
+        "{FACTORY}[destinations]\nknown = {{ queue = \"q\" }}\n[listeners.on_order]\nqueue = \"unknown\"\nack = \"never\"\n\
          container = \"none\"\nmessage_converter = \"nothing\"\nsend_to = \"emails\"\n"
     );
-    let message = plan_error(&text, listener);
-    for key in ["queue", "transacted", "container", "message_converter", "send_to"] {
+    let message = plan_error(&text, on_order());
+    for key in ["queue", "ack", "container", "message_converter", "send_to"] {
         assert!(message.contains(&format!("`listeners.on_order.{key}` (config.toml:")), "{key}: {message}");
     }
 }
@@ -241,21 +260,4 @@ fn factory_registered_in_code_cannot_reuse_the_name_of_a_configured_factory() {
         ),
         "{message}"
     );
-}
-
-#[test]
-fn notice_names_both_config_keys_when_transacted_mode_overrides_the_ack_mode() {
-    let container = "[listener_containers.default]\ntransacted = true\n";
-    assert_eq!(
-        notices(&format!("{container}[listeners.on_order]\nack = \"client\"")),
-        ["listener `on_order` is transacted because of `listener_containers.default.transacted` \
-             (config.toml:4:14); `listeners.on_order.ack` (config.toml:6:7) has no effect"]
-    );
-    for text in [
-        "",
-        "[listeners.on_order]\nack = \"transacted\"",
-        "[listeners.on_order]\ntransacted = false\nack = \"client\"",
-    ] {
-        assert_eq!(notices(&format!("{container}{text}")), [""; 0], "{text}");
-    }
 }

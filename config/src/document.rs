@@ -1,0 +1,302 @@
+//! The raw configuration: parsed files plus overrides from the environment and from code.
+
+use std::collections::HashMap;
+use std::fmt;
+use std::io::ErrorKind;
+use std::path::{Path, PathBuf};
+
+use config::{Map, Value, ValueKind};
+
+use super::diagnostics::{ConfigError, ConfigErrors, origin, secret};
+use super::reader::ConfigReader;
+use super::source::file::{self, ConfigFile};
+use super::source::{environment, placeholder};
+use super::{Configuration, EffectiveConfig, ListenerDefaults, key_path};
+
+/// A raw configuration that has not been validated yet.
+///
+/// Values come from these sources, in order of increasing precedence: the main file, the profile files,
+/// `CORRIERE__TABLE__KEY` environment variables, and calls to [`Document::set`]. The `Debug` output omits the
+/// values, because they may be secret.
+#[derive(Clone, Default)]
+pub struct Document {
+    /// The main file, followed by the profile files.
+    files: Vec<ConfigFile>,
+    /// Base directory for `${file:PATH}` placeholders.
+    directory: PathBuf,
+    /// The main file, if the document was loaded from one. Only such a document can have profile files.
+    path: Option<PathBuf>,
+    environment: HashMap<String, String>,
+    overrides: Vec<(String, Value)>,
+    listeners: Vec<ListenerDefaults>,
+}
+
+impl Document {
+    /// Creates an empty configuration with no environment variables.
+    #[must_use]
+    pub fn new() -> Self {
+        Self::default()
+    }
+
+    /// Loads a TOML file, the process environment and the profiles listed in `CORRIERE_PROFILE`. A relative
+    /// path is resolved against the current directory.
+    ///
+    /// For example, with `CORRIERE_PROFILE=prod,eu`, loading `config.toml` also loads `config.prod.toml` and
+    /// `config.eu.toml`.
+    ///
+    /// # Errors
+    /// - [`ConfigError::Unreadable`], [`ConfigError::NotUtf8`] or [`ConfigError::Syntax`] if a file cannot be
+    ///   read or parsed.
+    /// - [`ConfigError::MissingProfile`] or [`ConfigError::ProfileName`] if a profile has no file or an
+    ///   invalid name.
+    /// - [`ConfigError::Multiple`] if there are several errors.
+    pub fn from_file(path: impl AsRef<Path>) -> Result<Self, ConfigError> {
+        Self::from_file_in(path, process_environment())
+    }
+
+    /// Loads the process environment and the configuration file, if there is one. The file is named by
+    /// `CORRIERE_CONFIG`, and defaults to `config.toml` in the current directory.
+    ///
+    /// # Errors
+    /// See [`Document::from_file`]. A missing file is an error only if `CORRIERE_CONFIG` names it.
+    pub fn from_env() -> Result<Self, ConfigError> {
+        const DEFAULT_FILE: &str = "config.toml";
+        match std::env::var_os(environment::CONFIG).filter(|path| !path.is_empty()) {
+            Some(path) => Self::from_file(path),
+            // Treat a broken link or a denied access as an error, not as the absence of a configuration.
+            None if std::fs::symlink_metadata(DEFAULT_FILE)
+                .is_err_and(|error| error.kind() == ErrorKind::NotFound) =>
+            {
+                Ok(Self::new().with_environment(process_environment()))
+            }
+            None => Self::from_file(DEFAULT_FILE),
+        }
+    }
+
+    /// Like [`Document::from_file`], but uses the given variables instead of the process environment.
+    ///
+    /// # Errors
+    /// See [`Document::from_file`].
+    pub fn from_file_in<I, K, V>(path: impl AsRef<Path>, environment: I) -> Result<Self, ConfigError>
+    where
+        I: IntoIterator<Item = (K, V)>,
+        K: Into<String>,
+        V: Into<String>,
+    {
+        let path = path.as_ref();
+        let environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        let files = file::read_all(path, &environment)?;
+        let directory = path.parent().unwrap_or(Path::new("")).to_owned();
+        let path = Some(std::path::absolute(path).unwrap_or_else(|_| path.to_owned()));
+        Ok(Self { files, directory, path, environment, ..Self::default() })
+    }
+
+    /// Returns the document with the current contents of its files, or `None` if they have not changed.
+    #[doc(hidden)]
+    pub fn reread(&self) -> Result<Option<Self>, ConfigError> {
+        let Some(path) = &self.path else { return Ok(None) };
+        let files = file::read_all(path, &self.environment)?;
+        if files.iter().map(|it| &it.named.source).eq(self.files.iter().map(|it| &it.named.source)) {
+            return Ok(None);
+        }
+        Ok(Some(Self { files, ..self.clone() }))
+    }
+
+    /// Parses a TOML string. Environment variables and profiles are not applied. `file` is the file name to
+    /// show in error messages.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError::Syntax`] if `text` is not valid TOML.
+    pub fn from_text(file: &str, text: &str) -> Result<Self, ConfigError> {
+        Ok(Self { files: vec![ConfigFile::from_text(0, file, text)?], ..Self::default() })
+    }
+
+    /// Sets the environment variables that the configuration reads, replacing any that were set before.
+    #[must_use]
+    pub fn with_environment<I, K, V>(mut self, environment: I) -> Self
+    where
+        I: IntoIterator<Item = (K, V)>,
+        K: Into<String>,
+        V: Into<String>,
+    {
+        self.environment = environment.into_iter().map(|(name, value)| (name.into(), value.into())).collect();
+        self
+    }
+
+    /// Sets a key such as `templates.order_template.receive_timeout`, overriding the files and the
+    /// environment. Quote segments that contain special characters:
+    /// `templates."order.template".receive_timeout`. The key is validated by [`Document::read`].
+    pub fn set(&mut self, key: impl Into<String>, value: impl Into<ValueKind>) {
+        self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
+    }
+
+    /// Returns whether the key at `path`, such as `["broker", "listen"]`, is set explicitly by a file, an
+    /// environment variable or [`Document::set`].
+    #[must_use]
+    pub fn contains(&self, path: &[&str]) -> bool {
+        let (_, tree, _) = self.read_with(&[], |reader, _| Value::from(reader.tree().clone()));
+        path.iter().try_fold(tree, |value, name| value.into_table().ok()?.swap_remove(*name)).is_some()
+    }
+
+    /// Returns the path of `key` in each table named `[table.NAME]`, in the syntax of [`Document::set`].
+    #[doc(hidden)]
+    pub fn key_in_each(&self, table: &str, key: &str) -> Vec<String> {
+        let (_, tables, _) = self.read_with(&[], |reader, _| reader.tree().get(table).cloned());
+        let Some(Ok(tables)) = tables.map(Value::into_table) else { return Vec::new() };
+        tables.keys().map(|name| key_path::format(&[table, name, key])).collect()
+    }
+
+    /// Returns a copy of the document that also contains the settings of the given listener definitions.
+    #[doc(hidden)]
+    pub fn with_listeners(&self, listeners: impl IntoIterator<Item: Into<ListenerDefaults>>) -> Self {
+        Self { listeners: listeners.into_iter().map(Into::into).collect(), ..self.clone() }
+    }
+
+    /// Validates the document and returns the typed configuration. `listeners` holds the ids that are valid
+    /// in `[listeners.ID]`.
+    ///
+    /// # Errors
+    /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
+    pub fn read(&self, listeners: &[&str]) -> Result<Configuration, ConfigError> {
+        let (configuration, problems) = self.read_partial(listeners);
+        problems.into_result(configuration)
+    }
+
+    /// Like [`Document::read`], but returns the valid parts together with the errors.
+    #[doc(hidden)]
+    pub fn read_partial(&self, listeners: &[&str]) -> (Configuration, ConfigErrors) {
+        let (configuration, (), problems) = self.read_with(listeners, |_, _| ());
+        (configuration, problems)
+    }
+
+    /// Validates the document and returns the effective configuration for display. `listeners` holds the ids
+    /// that are valid in `[listeners.ID]`.
+    ///
+    /// # Errors
+    /// See [`Document::read`].
+    pub fn list(&self, listeners: &[&str]) -> Result<EffectiveConfig, ConfigError> {
+        let list = |reader: &ConfigReader<'_>, configuration: &Configuration| {
+            let preset = configuration.broker.as_ref().and_then(|broker| broker.preset);
+            let files = self.files.iter().map(|file| file.named.name.clone()).collect();
+            EffectiveConfig::new(files, reader, preset)
+        };
+        let (_, listing, problems) = self.read_with(listeners, list);
+        problems.into_result(listing)
+    }
+
+    /// Returns whether `CORRIERE_CHECK` requests validation instead of startup.
+    ///
+    /// # Errors
+    /// Returns [`ConfigError::Value`] if the variable is not a boolean.
+    #[doc(hidden)]
+    pub fn is_check_requested(&self) -> Result<bool, ConfigError> {
+        environment::is_check_requested(&self.environment)
+    }
+
+    fn read_with<T>(
+        &self,
+        listeners: &[&str],
+        then: impl FnOnce(&ConfigReader<'_>, &Configuration) -> T,
+    ) -> (Configuration, T, ConfigErrors) {
+        let mut problems = ConfigErrors::default();
+        let mut tree = Map::new();
+        for file in &self.files {
+            merge(&mut tree, &file.tree);
+        }
+        if environment::profiles(&self.environment).is_some() && self.path.is_none() {
+            problems.push(ConfigError::ProfileWithoutFile);
+        }
+        let mut overrides = Vec::new();
+        for (key, value) in &self.overrides {
+            match key_path::parse(key) {
+                Some(path) => overrides.push((path, value)),
+                None => problems.push(ConfigError::KeyPath { key: key.clone() }),
+            }
+        }
+        // An environment variable may refer to a table that is defined only in code, so look up names in a
+        // copy of the tree that already includes the values set in code.
+        let mut named = tree.clone();
+        put_all(&mut named, &overrides);
+        environment::overlay(&mut tree, &named, &self.environment, listeners, &mut problems);
+        put_all(&mut tree, &overrides);
+        for listener in &self.listeners {
+            listener.apply_to(&mut tree);
+        }
+        // Continue past unresolved placeholders, so that one pass reports all errors.
+        let unresolved = placeholder::expand(&mut tree, &self.environment, &self.directory);
+        let keys = unresolved.iter().map(|(path, _)| path.clone()).collect();
+        let reader = ConfigReader::new(&tree, &self.files, &self.environment, keys, problems);
+        for (path, error) in unresolved {
+            let location = |path: &[String]| {
+                let path: Vec<&str> = path.iter().map(String::as_str).collect();
+                reader.location(&path)
+            };
+            reader.report(ConfigError::Placeholder {
+                location: location(&path).narrow_to(&error.placeholder),
+                definition: error.undefined.as_deref().map(location),
+                placeholder: secret::mask_default(&path, error.placeholder),
+                reason: error.reason,
+            });
+        }
+        reader.check_keys();
+        let configuration = Configuration::read(&reader.root());
+        let output = then(&reader, &configuration);
+        (configuration, output, reader.into_problems())
+    }
+}
+
+impl fmt::Debug for Document {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let mut keys = Vec::new();
+        for file in &self.files {
+            collect_keys(&file.tree, &mut Vec::new(), &mut keys);
+        }
+        keys.dedup();
+        let mut variables: Vec<_> = self.environment.keys().collect();
+        variables.sort_unstable();
+        let set: Vec<_> = self.overrides.iter().map(|(key, _)| key).collect();
+        f.debug_struct("Document")
+            .field("files", &self.files.iter().map(|file| &file.named.name).collect::<Vec<_>>())
+            .field("keys", &keys)
+            .field("environment", &variables)
+            .field("set", &set)
+            .finish()
+    }
+}
+
+/// Returns the process's environment variables. Skips variables that are not valid Unicode, because they
+/// cannot be configuration settings.
+fn process_environment() -> impl Iterator<Item = (String, String)> {
+    std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+}
+
+fn collect_keys<'a>(table: &'a Map<String, Value>, path: &mut Vec<&'a str>, keys: &mut Vec<String>) {
+    for (name, value) in table {
+        path.push(name);
+        match &value.kind {
+            ValueKind::Table(inner) => collect_keys(inner, path, keys),
+            _ => keys.push(key_path::format(path)),
+        }
+        path.pop();
+    }
+}
+
+/// Merges `later` into `tree` recursively, overriding existing values.
+fn merge(tree: &mut Map<String, Value>, later: &Map<String, Value>) {
+    for (name, value) in later {
+        match (tree.get_mut(name).map(|value| &mut value.kind), &value.kind) {
+            (Some(ValueKind::Table(existing)), ValueKind::Table(later)) => merge(existing, later),
+            _ => {
+                tree.insert(name.clone(), value.clone());
+            }
+        }
+    }
+}
+
+fn put_all(tree: &mut Map<String, Value>, overrides: &[(Vec<String>, &Value)]) {
+    for (path, value) in overrides {
+        let path: Vec<&str> = path.iter().map(String::as_str).collect();
+        key_path::put(tree, &path, (*value).clone());
+    }
+}

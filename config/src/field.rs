@@ -1,0 +1,152 @@
+//! The types that the fields of a table can have.
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use config::Value;
+use corriere_core::provider::Password;
+use corriere_core::{DeliveryMode, Destination, DestinationKind, Priority};
+use corriere_templates::ReceiveTimeout;
+
+use crate::reader::TableReader;
+use crate::schema::{KeySchema, Kind};
+use crate::table::Table;
+use crate::{AckMode, Concurrency, Named, Setting, value};
+
+/// The type of a key: a single value, a nested [`Table`], or [`Named`] tables. `Option` makes a key optional,
+/// and [`Setting`] adds its location.
+pub(crate) trait Field: Sized {
+    const KIND: Kind;
+    const IS_OPTIONAL: bool = false;
+
+    /// Reads `key` and reports its errors. Returns `None` if there is neither a valid value nor a default.
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self>;
+}
+
+impl<T: Field> Field for Option<T> {
+    const KIND: Kind = T::KIND;
+    const IS_OPTIONAL: bool = true;
+
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
+        Some(T::read(table, key))
+    }
+}
+
+impl<T: Field> Field for Setting<T> {
+    const KIND: Kind = T::KIND;
+
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
+        Some(Self { value: T::read(table, key)?, location: table.location(key.name) })
+    }
+}
+
+impl<T: Table> Field for T {
+    const KIND: Kind = Kind::Table(T::KEYS);
+
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
+        match table.table(key.name) {
+            Some(nested) => <T as Table>::read(&nested),
+            None if key.is_optional => None,
+            None => <T as Table>::read(&table.empty_table(key.name)),
+        }
+    }
+}
+
+impl<T: Table> Field for Named<T> {
+    const KIND: Kind = Kind::Tables(T::KEYS);
+
+    fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self> {
+        Some(table.named(key.name))
+    }
+}
+
+/// Implements [`Field`] for a single value, given its kind and a function that parses it.
+macro_rules! scalar {
+    ($type:ty, $kind:expr, $parse:expr) => {
+        impl $crate::field::Field for $type {
+            const KIND: $crate::schema::Kind = $kind;
+
+            fn read(
+                table: &$crate::reader::TableReader<'_>,
+                key: &$crate::schema::KeySchema,
+            ) -> Option<Self> {
+                table.value(key, $parse)
+            }
+        }
+    };
+}
+
+/// Implements [`Field`] for an enum, given the word for each variant.
+macro_rules! choice {
+    ($type:ty { $($word:literal => $variant:ident),+ $(,)? }) => {
+        $crate::field::scalar!($type, $crate::schema::Kind::OneOf(&[$($word),+]), |found| {
+            match $crate::value::string(found)?.as_str() {
+                $($word => Some(Self::$variant),)+
+                _ => None,
+            }
+        });
+    };
+}
+
+pub(crate) use {choice, scalar};
+
+scalar!(bool, Kind::Boolean, value::boolean);
+scalar!(u8, Kind::Integer { min: 0, max: u8::MAX as i64 }, integer);
+scalar!(u32, Kind::Integer { min: 0, max: u32::MAX as i64 }, integer);
+scalar!(usize, Kind::Integer { min: 0, max: u32::MAX as i64 }, integer);
+scalar!(i32, Kind::Integer { min: i32::MIN as i64, max: i32::MAX as i64 }, integer);
+scalar!(i64, Kind::Integer { min: i64::MIN, max: i64::MAX }, value::integer);
+// Every `u64` is a size in bytes.
+scalar!(u64, Kind::Size { min: 0, max: None }, value::size);
+scalar!(f64, Kind::Factor, value::number);
+scalar!(Duration, Kind::Duration { may_be_zero: true }, value::duration_or_milliseconds);
+scalar!(String, Kind::Text("a string"), value::string);
+scalar!(Vec<String>, Kind::List("strings"), value::strings);
+scalar!(PathBuf, Kind::Text("a file path"), path);
+scalar!(Password, Kind::Text("a password"), |found| Some(Self(value::string(found)?.into())));
+scalar!(Priority, Kind::Integer { min: 0, max: 9 }, |found| Self::new(integer(found)?).ok());
+scalar!(Concurrency, Kind::Concurrency, concurrency);
+scalar!(ReceiveTimeout, Kind::DurationOrMilliseconds { min: -1 }, receive_timeout);
+scalar!(
+    Vec<Destination>,
+    Kind::List("queues and topics such as [\"orders.>\", \"topic://prices.*\"]"),
+    destinations
+);
+choice!(DeliveryMode { "persistent" => Persistent, "non_persistent" => NonPersistent });
+choice!(AckMode {
+    "auto" => Auto,
+    "client" => Client,
+    "dups_ok" => DupsOk,
+    "individual" => Individual,
+    "transacted" => Transacted,
+    "manual" => Manual,
+});
+
+fn integer<T: TryFrom<i64>>(found: &Value) -> Option<T> {
+    value::integer(found)?.try_into().ok()
+}
+
+fn path(found: &Value) -> Option<PathBuf> {
+    value::string(found).filter(|path| !path.is_empty()).map(PathBuf::from)
+}
+
+fn concurrency(found: &Value) -> Option<Concurrency> {
+    match value::string(found) {
+        Some(text) => text.parse().ok(),
+        None => value::integer(found)?.to_string().parse().ok(),
+    }
+}
+
+/// Parses a receive timeout. As in Spring, 0 (or `"0s"`) waits forever and -1 does not wait.
+fn receive_timeout(found: &Value) -> Option<ReceiveTimeout> {
+    if value::integer(found) == Some(-1) {
+        return Some(ReceiveTimeout::NoWait);
+    }
+    let timeout = value::duration_or_milliseconds(found)?;
+    Some(if timeout.is_zero() { ReceiveTimeout::Indefinite } else { ReceiveTimeout::After(timeout) })
+}
+
+fn destinations(found: &Value) -> Option<Vec<Destination>> {
+    let parse = |name: &String| Destination::parse(name, DestinationKind::Queue).ok();
+    value::strings(found)?.iter().map(|name| parse(name).filter(|it| !it.is_temporary())).collect()
+}

@@ -1,0 +1,66 @@
+//! Supplies the settings of a `#[jms_listener]` attribute or a `ListenerDef` as defaults for the
+//! `[listeners.ID]` table.
+//!
+//! These settings are merged into the configuration tree, so they use the same parsers, placeholders and
+//! error messages as settings from a file.
+
+use std::borrow::Cow;
+
+use config::{Map, Value, ValueKind};
+
+use super::environment;
+use crate::diagnostics::origin;
+use crate::key_path;
+use crate::schema::{self, Kind};
+
+/// The settings of one listener that are specified in source code. Every other configuration source overrides
+/// them.
+#[derive(Clone, Debug)]
+pub struct ListenerDefaults {
+    /// The listener id.
+    pub id: &'static str,
+    /// The position of the listener's definition, as `file:line:column`.
+    pub location: &'static str,
+    /// The dotted keys and their values, with unexpanded placeholders.
+    pub settings: Cow<'static, [(&'static str, Cow<'static, str>)]>,
+}
+
+impl ListenerDefaults {
+    /// Merges these defaults into the configuration `tree` without overwriting existing values.
+    pub(crate) fn apply_to(&self, tree: &mut Map<String, Value>) {
+        const DESTINATION_KEYS: [&str; 2] = ["queue", "topic"];
+        let origin = origin::definition(self.location);
+        // Even a listener without settings needs a table, through which it inherits those of its container.
+        if !is_set(tree, &["listeners", self.id]) {
+            key_path::put(
+                tree,
+                &["listeners", self.id],
+                Value::new(Some(&origin), Map::<String, Value>::new()),
+            );
+        }
+        // A configured queue also replaces the definition's topic, and vice versa.
+        let has_destination = DESTINATION_KEYS.iter().any(|key| is_set(tree, &["listeners", self.id, key]));
+        for (key, text) in &*self.settings {
+            let path: Vec<&str> = ["listeners", self.id].into_iter().chain(key.split('.')).collect();
+            if is_set(tree, &path) || (has_destination && DESTINATION_KEYS.contains(key)) {
+                continue;
+            }
+            let kind = if is_list(key) { environment::list(&origin, text) } else { text.as_ref().into() };
+            key_path::put(tree, &path, Value::new(Some(&origin), kind));
+        }
+    }
+}
+
+/// Returns whether inserting a value at `path` would overwrite an existing value in `table`.
+fn is_set(table: &Map<String, Value>, path: &[&str]) -> bool {
+    let Some((first, rest)) = path.split_first() else { return true };
+    table.get(*first).is_some_and(|value| match &value.kind {
+        ValueKind::Table(inner) => is_set(inner, rest),
+        _ => true,
+    })
+}
+
+fn is_list(key: &str) -> bool {
+    let mut keys = schema::table("listeners").into_iter().flat_map(|table| table.keys);
+    keys.any(|known| known.name == key && matches!(known.kind, Kind::List(_)))
+}

@@ -1,0 +1,15 @@
+//! `[application]`
+
+use crate::Setting;
+use crate::table::Table;
+
+/// Application-wide settings.
+#[derive(Clone, Debug, Table)]
+#[table(name = "application", default)]
+#[non_exhaustive]
+pub struct ApplicationConfig {
+    /// Ids of listeners that must be present, or startup fails. Use this to detect listeners in a crate that the
+    /// linker omitted because nothing references it. Disabled listeners count as present.
+    #[key(expects = "a list of listener ids")]
+    pub required_listeners: Option<Setting<Vec<String>>>,
+}

@@ -1,0 +1,181 @@
+//! `[broker]`
+
+use std::path::PathBuf;
+use std::time::Duration;
+
+use corriere_core::RedeliveryPolicy;
+
+use super::queue_or_topic::remove_duplicate_patterns;
+use super::{BridgeConfig, NetworkConfig, PolicyConfig, StoreConfig};
+use crate::field::choice;
+use crate::reader::TableReader;
+use crate::table::Table;
+use crate::{ExplicitKeys, Named, Setting};
+
+/// The embedded broker. It is started if this table is present, or if no connection factory is defined.
+#[derive(Clone, Debug, PartialEq, Table)]
+#[table(name = "broker", default, finish)]
+#[non_exhaustive]
+pub struct EmbeddedBrokerConfig {
+    /// The keys that the table sets.
+    #[key(computed = ExplicitKeys::of)]
+    pub explicit: ExplicitKeys,
+    /// The broker name, used in `vm://NAME` URLs and as the subdirectory of `data_directory`.
+    #[key(default = "local", check = is_valid_name, equivalent = "`brokerName`")]
+    #[key(expects = "a name of letters, digits, `.`, `_` and `-` (not only dots)")]
+    pub name: String,
+    /// Addresses on which the broker accepts clients. The scheme selects the protocol: `tcp` (OpenWire), `stomp`,
+    /// `ws`, `amqp`, `http` or `auto`.
+    #[key(default = [], equivalent = "`transportConnector`")]
+    #[key(expects = "a list of addresses such as [\"tcp://127.0.0.1:61616\"]")]
+    pub listen: Option<Setting<Vec<String>>>,
+    /// Address of the web console, the admin API and their health and metrics endpoints. An `https://` address
+    /// uses the certificate of `broker.tls`. Requires the `admin` feature.
+    #[key(default = "off", equivalent = "`jetty.xml`")]
+    #[key(expects = "an address such as \"127.0.0.1:8161\", or \"off\"")]
+    pub admin: Option<Setting<String>>,
+    /// The connection limit, users, permissions and certificates.
+    #[key(flatten)]
+    pub network: NetworkConfig,
+    /// Uses another broker's defaults. Explicit settings override the preset.
+    #[key(expects = "a preset name (\"activemq\")")]
+    pub preset: Option<Preset>,
+    /// Maximum memory used for messages. With a `data_directory`, messages move to disk before the limit is
+    /// reached. Otherwise sends to the destinations that use the most memory block.
+    #[key(default = "64MiB", activemq = "1GiB", positive, equivalent = "`memoryUsage`")]
+    pub memory_limit: u64,
+    /// Maximum disk space in `tmp-storage` for non-persistent messages that do not fit in memory. 0 disables
+    /// spilling. Ignored without a `data_directory`.
+    #[key(default = "1GiB", equivalent = "`tempUsage`")]
+    pub temp_limit: u64,
+    /// How long a send blocks waiting for memory or disk space before it fails.
+    #[key(default = "30s", equivalent = "`sendFailIfNoSpaceAfterTimeout`")]
+    pub send_timeout: Duration,
+    /// How long a queue or topic may be empty and unused before it is removed with its statistics. It is
+    /// recreated on its next use. 0 disables removal.
+    #[key(default = "10m", equivalent = "`gcInactiveDestinations`, `inactiveTimeoutBeforeGC`")]
+    pub idle_destination_timeout: Duration,
+    /// How long a durable subscription may have no consumer before it is deleted with its messages. If unset or
+    /// 0, subscriptions are kept.
+    #[key(equivalent = "`offlineDurableSubscriberTimeout`")]
+    pub offline_subscription_timeout: Option<Duration>,
+    /// Whether queues deliver higher-priority messages first. If `false`, messages are delivered in arrival order.
+    #[key(default = true, activemq = false, equivalent = "`prioritizedMessages` of a `policyEntry`")]
+    pub prioritized_messages: bool,
+    /// Where undeliverable messages go. `"individual"` uses `DLQ.<queue>` and `DLQ.topic.<topic>`, `"shared"`
+    /// uses `ActiveMQ.DLQ`, and `"discard"` drops them.
+    #[key(default = "individual", activemq = "shared", equivalent = "`deadLetterStrategy`")]
+    pub dead_letter_strategy: DeadLetterConfig,
+    /// Whether undeliverable non-persistent messages are dead-lettered. If `false`, they are dropped and counted.
+    #[key(default = false, equivalent = "`processNonPersistent`")]
+    pub dead_letter_non_persistent: bool,
+    /// The name of the dead-letter queue, instead of the name that `dead_letter_strategy` chooses. `{name}`
+    /// stands for the source queue, or for `topic.<topic>`.
+    #[key(expects = DEAD_LETTER_QUEUE, equivalent = "`deadLetterQueue`, `queuePrefix`, `queueSuffix`")]
+    pub dead_letter_queue: Option<Setting<String>>,
+    /// How long a message stays in its dead-letter queue before it expires. 0 keeps dead letters indefinitely.
+    #[key(default = "0s", equivalent = "`expiration` of a `deadLetterStrategy`")]
+    pub dead_letter_expiration: Duration,
+    /// Number of duplicate ids (`_AMQ_DUPL_ID`) that the broker remembers for each destination and user.
+    #[key(default = 20_000, positive)]
+    pub duplicate_id_cache_size: usize,
+    /// How long the broker retains an `_AMQ_DUPL_ID` value to detect duplicates.
+    #[key(default = "24h", positive)]
+    pub duplicate_id_window: Duration,
+    /// The time zone in which the broker evaluates cron expressions. ActiveMQ uses the system's zone.
+    #[key(default = "UTC", expects = "\"UTC\", \"system\" or a time zone such as \"Europe/Rome\"")]
+    pub scheduler_time_zone: Setting<String>,
+    /// The default redelivery policy for failed messages. Options in a connection factory's URL override it.
+    #[key(equivalent = "`redeliveryPolicy`")]
+    pub redelivery: RedeliveryPolicy,
+    /// Named policies that override broker settings for matching queues or topics. Only the most specific match
+    /// applies.
+    #[key(equivalent = "`destinationPolicy`, `policyEntry`")]
+    pub policies: Named<PolicyConfig>,
+    /// Bridges that forward messages to or from other brokers. Each table has the name of the other broker.
+    /// Requires the `bridge` feature.
+    #[key(equivalent = "`networkConnectors`")]
+    pub bridges: Named<BridgeConfig>,
+    /// Directory for persistent messages. The broker uses a subdirectory with its own name. A relative path is
+    /// resolved against the current directory. If unset, messages are held only in memory.
+    #[key(expects = "a directory path", equivalent = "`dataDirectory`, `persistent`")]
+    pub data_directory: Option<Setting<PathBuf>>,
+    /// Whether the broker waits and takes over later if another broker has locked the store. If `false`, a locked
+    /// store fails startup.
+    #[key(default = false, equivalent = "the opposite of a locker's `failIfLocked`")]
+    pub standby: bool,
+    /// How often a standby broker tries to lock the store.
+    #[key(default = "1s", positive, equivalent = "`lockAcquireSleepInterval`")]
+    pub lock_acquire_interval: Duration,
+    /// Whether persistent sends, commits and prepares are fsynced before they are confirmed. If `false`, they are
+    /// confirmed once written, and a power failure can lose the last 100 ms of them.
+    #[key(default = true, equivalent = "`enableJournalDiskSyncs`, `syncOnWrite`")]
+    pub sync_on_write: bool,
+    /// Message store settings. Ignored without a `data_directory` or a database `url`.
+    #[key(equivalent = "`persistenceAdapter`")]
+    pub store: StoreConfig,
+}
+
+pub(super) const DEAD_LETTER_QUEUE: &str = "a queue name such as \"errors\" or \"failed.{name}\"";
+
+impl EmbeddedBrokerConfig {
+    fn finish(mut self, table: &TableReader<'_>) -> Option<Self> {
+        self.admin.take_if(|address| address.value == "off");
+        remove_duplicate_patterns(table, "policies", &mut self.policies, |policy| &policy.pattern);
+        Some(self)
+    }
+}
+
+/// Returns whether a broker name is safe to use in a URL and as a directory name. Names that consist only of
+/// dots are invalid, because `..` would escape the data directory.
+fn is_valid_name(name: &str) -> bool {
+    let is_allowed = |character: char| character.is_ascii_alphanumeric() || "._-".contains(character);
+    name.chars().all(is_allowed) && name.chars().any(|character| character != '.')
+}
+
+/// The configured strategy for undeliverable messages.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum DeadLetterConfig {
+    /// One dead-letter queue per destination.
+    Individual,
+    /// One dead-letter queue for all destinations.
+    Shared,
+    /// Undeliverable messages are dropped instead of being sent to a dead-letter queue.
+    Discard,
+}
+
+choice!(DeadLetterConfig { "individual" => Individual, "shared" => Shared, "discard" => Discard });
+
+/// An alternative set of defaults for the embedded broker and its connection factories. Explicitly configured
+/// values take precedence over the preset.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+#[non_exhaustive]
+pub enum Preset {
+    /// Uses ActiveMQ's default settings.
+    ActiveMq,
+}
+
+choice!(Preset { "activemq" => ActiveMq });
+
+impl Preset {
+    /// Returns the value of `broker.preset` that selects this preset.
+    #[must_use]
+    pub const fn name(self) -> &'static str {
+        match self {
+            Self::ActiveMq => "activemq",
+        }
+    }
+
+    /// Returns the preset's prefetch settings as URL options. They apply to connection factories that connect
+    /// to the embedded broker.
+    #[must_use]
+    pub const fn prefetch(self) -> [(&'static str, &'static str); 3] {
+        match self {
+            Self::ActiveMq => [
+                ("jms.prefetchPolicy.queuePrefetch", "1000"),
+                ("jms.prefetchPolicy.topicPrefetch", "32766"),
+                ("jms.prefetchPolicy.boundedExtension", "false"),
+            ],
+        }
+    }
+}

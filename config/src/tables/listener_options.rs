@@ -1,0 +1,136 @@
+//! The listener keys that reach the running container unchanged, as `ContainerSettings::options`.
+
+use std::time::Duration;
+
+use corriere_core::RedeliveryOverrides;
+
+use crate::Setting;
+use crate::reader::TableReader;
+use crate::table::Table;
+
+/// The lifecycle, batching and failure handling settings of a listener.
+#[derive(Clone, Debug, Table)]
+#[table(default, finish)]
+#[non_exhaustive]
+pub struct ListenerOptions {
+    /// Whether the listener starts with the application. If `false`, start it later by its id.
+    #[key(default = true, equivalent = "`autoStartup`")]
+    pub auto_start: bool,
+    /// At shutdown, a listener keeps running until all listeners with a higher phase have stopped.
+    #[key(default = 0, equivalent = "`phase`")]
+    pub phase: i32,
+    /// Whether a topic listener skips messages that were published on its own connection.
+    #[key(default = false, equivalent = "`pubSubNoLocal`")]
+    pub no_local: bool,
+    /// Number of consecutive failed reconnect attempts after which the listener stops. By default, it retries
+    /// indefinitely.
+    #[key(positive, equivalent = "`FixedBackOff.maxAttempts`")]
+    pub maximum_recovery_attempts: Option<u32>,
+    /// Time after which a handler is cancelled and its delivery fails. `"0s"` means no limit.
+    #[key(default = "0s")]
+    pub timeout: Option<Duration>,
+    /// Time after which a running handler causes a warning and degrades the listener's health.
+    #[key(default = "60s", positive)]
+    pub stall_threshold: Duration,
+    /// The bean that decides what happens to failed messages. By default, the bean named `error_handler` is used
+    /// if it exists.
+    #[key(refers_to = "an error handler bean", equivalent = "`errorHandler`, `exceptionListener`")]
+    pub error_handler: Option<Setting<String>>,
+    /// The middleware beans around the handler, outermost first. Replaces an inherited list.
+    #[key(expects = "a list of middleware bean names")]
+    pub middleware: Option<Setting<Vec<String>>>,
+    /// Overrides the redelivery policy of the connection URL, the destination and the broker.
+    #[key(inherited)]
+    pub redelivery: RedeliveryOverrides,
+    /// Limits the message rate of a listener, across all of its workers.
+    pub rate_limit: Option<RateLimitSettings>,
+    /// Pauses a listener after consecutive failures.
+    pub circuit_breaker: Option<CircuitBreakerSettings>,
+    /// Skips messages whose key the listener has already processed.
+    pub idempotent: Option<IdempotentSettings>,
+    /// Controls the batches of a listener that has a `Batch<T>` argument.
+    pub batch: BatchSettings,
+}
+
+impl ListenerOptions {
+    fn finish(mut self, _: &TableReader<'_>) -> Option<Self> {
+        self.timeout.take_if(|timeout| timeout.is_zero());
+        Some(self)
+    }
+}
+
+/// The `rate_limit` table of a listener.
+#[derive(Clone, Copy, Debug, Table)]
+#[table(default)]
+pub struct RateLimitSettings {
+    /// Number of messages per period.
+    #[key(default = 1, positive)]
+    pub messages: u32,
+    /// Length of the period.
+    #[key(default = "1s", positive)]
+    pub per: Duration,
+    #[key(flatten)]
+    _switch: Switch,
+}
+
+/// The `circuit_breaker` table of a listener.
+#[derive(Clone, Copy, Debug, Table)]
+#[table(default)]
+pub struct CircuitBreakerSettings {
+    /// Number of consecutive failures that open the circuit.
+    #[key(default = 5, positive)]
+    pub failures: u32,
+    /// Pause before the next trial message.
+    #[key(default = "30s", positive)]
+    pub open_for: Duration,
+    /// Whether a failed trial counts as a delivery attempt. The default is `false` on a queue and `true` on a
+    /// topic.
+    pub count_trials: Option<bool>,
+    #[key(flatten)]
+    _switch: Switch,
+}
+
+/// The `idempotent` table of a listener.
+#[derive(Clone, Debug, Table)]
+#[table(default)]
+pub struct IdempotentSettings {
+    /// The source of the key: `JMSMessageID`, `JMSCorrelationID` or a property name.
+    #[key(default = "JMSMessageID", expects = "a header or property name")]
+    pub key: String,
+    /// The bean that stores processed keys. By default, the keys are stored in memory.
+    #[key(refers_to = "a key store bean")]
+    pub store: Option<Setting<String>>,
+    /// Number of keys in the default store.
+    #[key(default = 100_000, positive)]
+    pub capacity: u32,
+    #[key(flatten)]
+    _switch: Switch,
+}
+
+/// The `batch` table of a listener.
+#[derive(Clone, Copy, Debug, Table)]
+#[non_exhaustive]
+pub struct BatchSettings {
+    /// Maximum number of messages in a batch.
+    #[key(default = 100, positive)]
+    pub size: u32,
+    /// How long to wait for more messages after the first one.
+    #[key(default = "50ms")]
+    pub linger: Duration,
+}
+
+/// The `enabled` key of an optional feature. A table that is switched off reads as `None`.
+#[derive(Clone, Copy, Debug, Table)]
+#[table(finish)]
+struct Switch {
+    /// Setting any key of this table enables the feature. Set `false` to disable an inherited setting.
+    enabled: Option<bool>,
+}
+
+impl Switch {
+    fn finish(self, table: &TableReader<'_>) -> Option<Self> {
+        // A listener that has the table itself does not inherit `enabled = false` from its container.
+        let is_off = self.enabled == Some(false) && table.get("enabled").is_some();
+        if is_off { None } else { Some(self) }
+    }
+}
