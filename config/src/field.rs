@@ -13,7 +13,7 @@ use crate::schema::{KeySchema, Kind};
 use crate::table::Table;
 use crate::{AckMode, Concurrency, Named, Setting, value};
 
-/// The type of a key: a single value, a nested [`Table`], or [`Named`] tables. `Option` makes a key optional,
+/// The type of a key: a single value, a nested [`trait@Table`], or [`Named`] tables. `Option` makes a key optional,
 /// and [`Setting`] adds its location.
 pub(crate) trait Field: Sized {
     const KIND: Kind;

@@ -172,8 +172,7 @@ pub(crate) fn passwords(text: &str) -> Vec<Range<usize>> {
         let until =
             authorities.get(number + 1).map_or(text.len(), |next| text[..*next].rfind(',').unwrap_or(*next));
         let address = &text[*start..until.max(*start)];
-        let address = address.split(['"', '\'']).next().unwrap_or_default();
-        // A password may contain `@` or `?`, so search for the last `@`.
+        // A password may contain `@`, `?` or a quote, so search for the last `@`.
         if let Some(end) = address.rfind('@')
             && let Some(colon) = address[..end].find(':')
         {
@@ -328,6 +327,7 @@ mod tests {
             ("tcp://h:1?jms.userName=u&jms.password=p?&x=1", "tcp://h:1?jms.userName=u&jms.password=***&x=1"),
             ("smtp://u:p@h:25/x", "smtp://u:***@h:25/x"),
             ("smtp://u:p@q@h?a=1", "smtp://u:***@h?a=1"),
+            ("postgres://u:it's@h/db", "postgres://u:***@h/db"),
             ("smtp://u@h", "smtp://u@h"),
             ("mailto:u:p@h", "mailto:u:***@h"),
             ("no url", "no url"),

@@ -1,4 +1,4 @@
-//! The configuration tables. Each is one struct, whose fields declare its keys. See [`Table`] for the attributes.
+//! The configuration tables. Each is one struct, whose fields declare its keys. See [`trait@Table`] for the attributes.
 
 mod application;
 mod beans;

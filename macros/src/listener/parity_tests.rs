@@ -81,7 +81,7 @@ fn attribute_accepts_the_same_keys_as_the_listeners_table() {
     for key in schema::table("listeners").unwrap().keys {
         match key.kind {
             Kind::Table(keys) => {
-                configured.extend(keys.iter().map(|inner| format!("{}.{}", key.name, inner.name)))
+                configured.extend(keys.iter().map(|inner| format!("{}.{}", key.name, inner.name)));
             }
             _ => configured.push(key.name.to_owned()),
         }
