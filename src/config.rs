@@ -13,6 +13,6 @@
 //! ```
 
 pub use corriere_container::config::{
-    ConfigError, Destinations, Document, EffectiveConfig, IgnoredKey, Location, Origin, UnknownDestination,
+    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
     json_schema,
 };
