@@ -13,6 +13,6 @@
 //! ```
 
 pub use corriere_container::config::{
-    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, UnknownDestination,
+    ConfigError, Destinations, Document, EffectiveConfig, Location, Origin, Setting, UnknownDestination,
     json_schema,
 };

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context, Result};
 use xshell::{Shell, cmd};
 
-use crate::interop::{install_from_conda_forge, succeeds};
+use crate::programs::{install_from_conda_forge, succeeds};
 use crate::workspace::Workspace;
 
 /// The files and directories that the book can link to.

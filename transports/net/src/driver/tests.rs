@@ -7,7 +7,8 @@ use futures_util::FutureExt;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex, split};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::budget::{Direction, ledger_with_limit};
+use super::budget::ledger_with_limit;
+use super::pool::Direction;
 use super::*;
 
 const KIB: usize = 1024;
