@@ -1,6 +1,8 @@
 //! Resolves the destination names used in code and configuration.
 
+use std::collections::BTreeMap;
 use std::error::Error;
+use std::sync::Arc;
 
 use corriere_core::nearest::{did_you_mean_inline, nearest};
 use corriere_core::{Destination, DestinationError, DestinationKind};
@@ -13,14 +15,17 @@ use corriere_templates::DestinationResolver;
 /// physical name.
 #[derive(Clone, Debug, Default)]
 pub struct Destinations {
-    table: Option<Vec<(String, Destination)>>,
+    // Shared, because every listener and template has a clone of the resolver.
+    table: Option<Arc<[(String, Destination)]>>,
+    by_name: Arc<BTreeMap<String, Destination>>,
 }
 
 impl Destinations {
     /// Creates a resolver from the entries of `[destinations]`.
     #[must_use]
     pub fn from_table(table: Vec<(String, Destination)>) -> Self {
-        Self { table: Some(table) }
+        let by_name = Arc::new(table.iter().cloned().collect());
+        Self { table: Some(table.into()), by_name }
     }
 
     /// Returns the entries of `[destinations]`, or `None` if it is not configured.
@@ -83,8 +88,8 @@ impl Destinations {
             return Ok(Some(Destination::topic(name)?));
         }
         let Some(table) = &self.table else { return Ok(None) };
-        match table.iter().find(|(key, _)| key == name) {
-            Some((_, destination)) => Ok(Some(destination.clone())),
+        match self.by_name.get(name) {
+            Some(destination) => Ok(Some(destination.clone())),
             None => Err(UnknownDestination::NotListed {
                 name: name.to_owned(),
                 known: table.iter().map(|(key, _)| key.clone()).collect(),

@@ -125,7 +125,7 @@ impl Document {
 
     /// Sets a key such as `templates.order_template.receive_timeout`, overriding the files and the
     /// environment. Quote segments that contain special characters:
-    /// `templates."order.template".receive_timeout`. The key is validated by [`Document::read`].
+    /// `templates."order.template".receive_timeout`. The key is validated when the application starts.
     pub fn set(&mut self, key: impl Into<String>, value: impl Into<ValueKind>) {
         self.overrides.push((key.into(), Value::new(Some(&origin::code()), value)));
     }
@@ -174,7 +174,7 @@ impl Document {
     /// that are valid in `[listeners.ID]`.
     ///
     /// # Errors
-    /// See [`Document::read`].
+    /// Returns all errors, combined into [`ConfigError::Multiple`] if there are several.
     pub fn list(&self, listeners: &[&str]) -> Result<EffectiveConfig, ConfigError> {
         let list = |reader: &ConfigReader<'_>, configuration: &Configuration| {
             let preset = configuration.broker.as_ref().and_then(|broker| broker.preset);

@@ -19,11 +19,18 @@ const GUTTER_COLUMN: usize = 6;
 pub(crate) struct Source {
     text: String,
     has_lines: bool,
+    /// The offset of each newline. Every setting has a location, so finding a line must not scan the text.
+    newlines: Vec<usize>,
     /// The byte range of each secret in the text, sorted by start offset.
     masked: Vec<Range<usize>>,
 }
 
 impl Source {
+    fn new(text: String, has_lines: bool, masked: Vec<Range<usize>>) -> Self {
+        let newlines = text.match_indices('\n').map(|(at, _)| at).collect();
+        Self { text, has_lines, newlines, masked }
+    }
+
     /// Creates a `Source` from the text of a valid TOML file and records which ranges to mask as secrets.
     pub(crate) fn file(text: &str, positions: &Positions) -> Self {
         let mut masked = Vec::new();
@@ -42,7 +49,7 @@ impl Source {
         }
         // Sort the ranges so that the range of a whole list comes before the ranges of its items.
         masked.sort_unstable_by_key(|range| (range.start, Reverse(range.end)));
-        Self { text: text.to_owned(), has_lines: true, masked }
+        Self::new(text.to_owned(), true, masked)
     }
 
     /// Creates a `Source` from text that is not valid TOML. Secrets cannot be identified reliably, so all
@@ -74,7 +81,7 @@ impl Source {
             start += line.len();
         }
         masked.sort_unstable_by_key(|range| (range.start, Reverse(range.end)));
-        Self { text: text.to_owned(), has_lines: true, masked }
+        Self::new(text.to_owned(), true, masked)
     }
 
     /// Creates a `Source` that shows an environment variable as `NAME=value`. Also returns the byte range of
@@ -83,14 +90,15 @@ impl Source {
         let rendered = if is_secret { MASK.to_owned() } else { secret::mask_passwords(value).into_owned() };
         let text = format!("{name}={}", printable(&rendered));
         let range = name.len() + 1..text.len();
-        (Self { text, has_lines: false, masked: Vec::new() }, range)
+        (Self::new(text, false, Vec::new()), range)
     }
 
     /// Converts a byte offset to a 1-based line and character column.
     pub(crate) fn line_and_column(&self, at: usize) -> (usize, usize) {
         let before = self.text.get(..at).unwrap_or(&self.text);
         let line_start = before.rfind('\n').map_or(0, |newline| newline + 1);
-        (before.matches('\n').count() + 1, before[line_start..].chars().count() + 1)
+        let line = self.newlines.partition_point(|newline| *newline < before.len()) + 1;
+        (line, before[line_start..].chars().count() + 1)
     }
 
     /// Renders the source line on which `range` starts, and underlines the range.

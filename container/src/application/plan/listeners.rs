@@ -2,7 +2,7 @@
 //!
 //! A disabled listener is skipped, so the destinations and beans it references need not exist.
 
-use std::collections::HashSet;
+use std::collections::{HashMap, HashSet};
 use std::fmt;
 use std::sync::Arc;
 
@@ -93,7 +93,7 @@ impl Planner<'_> {
             }
         }
         if let Some(required) = &self.configuration.application.required_listeners {
-            for id in required.value.iter().filter(|id| !known.contains(id)) {
+            for id in required.value.iter().filter(|id| !seen.contains(*id)) {
                 let expected =
                     || format!("the ids of listeners in this program; {}", known_names("available", &known));
                 let location = required.location.narrow_to(id);
@@ -122,8 +122,12 @@ impl Planner<'_> {
     /// listeners, and the listeners that passed validation.
     pub(super) fn listeners(&mut self) -> (Vec<Dependent>, Vec<PlannedListener>) {
         let (mut dependents, mut listeners) = (Vec::new(), Vec::new());
+        let tables: HashMap<&str, &ListenerConfig> = self.configuration.listeners.iter().collect();
+        // Stands in for an invalid table, which has been reported.
+        let default = ListenerConfig::default();
         for listener in self.inputs.listeners {
-            if let ListenerPlan::Enabled { dependent, planned } = self.listener(listener) {
+            let table = tables.get(listener.id).copied().unwrap_or(&default);
+            if let ListenerPlan::Enabled { dependent, planned } = self.listener(listener, table) {
                 dependents.push(dependent);
                 listeners.extend(planned.map(|planned| *planned));
             }
@@ -149,12 +153,7 @@ impl Planner<'_> {
         }
     }
 
-    fn listener(&mut self, listener: &ListenerDef) -> ListenerPlan {
-        let table = match self.configuration.listeners.get(listener.id) {
-            Some(table) => table,
-            // The table is invalid, which has been reported.
-            None => &ListenerConfig::default(),
-        };
+    fn listener(&mut self, listener: &ListenerDef, table: &ListenerConfig) -> ListenerPlan {
         if let Setting { value: false, location } = &table.settings.enabled {
             self.notices
                 .push(ConfigNotice::ListenerDisabled { listener: listener.id, location: location.clone() });

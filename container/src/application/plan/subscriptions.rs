@@ -1,5 +1,7 @@
 //! Resolves each listener's durable or shared subscription, including its client id.
 
+use std::collections::HashMap;
+
 use corriere_core::Destination;
 use corriere_core::client::validate_name;
 use corriere_core::provider::SubscriptionKind;
@@ -99,34 +101,28 @@ impl Planner<'_> {
     /// Checks that listeners with the same client id can share one connection, and that their subscriptions
     /// have different names.
     pub(super) fn check_client_ids(&mut self, listeners: &[PlannedListener]) {
-        for (index, PlannedListener { listener, settings, .. }) in listeners.iter().enumerate() {
-            let Some(client_id) = settings.factory.client_id() else { continue };
-            for earlier in &listeners[..index] {
-                let (factory, other) = (&earlier.settings.factory, earlier.listener.id);
-                let (key, expected) = if factory.url() != settings.factory.url()
-                    || factory.client_id() != Some(client_id)
-                {
-                    continue;
-                } else if !factory.is_same(&settings.factory) {
-                    (
-                        "connection_factory",
-                        "the same connection factory for both listeners, or another `client_id`",
-                    )
-                } else if settings.subscription.durable_name().is_some()
-                    && settings.subscription == earlier.settings.subscription
-                {
-                    ("subscription", "a unique `subscription`, because a subscription has only one consumer")
-                } else {
-                    continue;
-                };
-                self.problems.push(ConfigError::Value {
-                    location: in_definition(listener, key),
-                    found: format!(
-                        "in conflict with listener `{other}`, which also has client id `{client_id}`"
-                    ),
-                    expected: expected.to_owned(),
-                });
-            }
+        let (mut first_of_client, mut subscribers) = (HashMap::new(), HashMap::new());
+        for PlannedListener { listener, settings, .. } in listeners {
+            let (factory, subscription) = (&settings.factory, &settings.subscription);
+            let Some(client_id) = factory.client_id() else { continue };
+            let client = (factory.url(), client_id);
+            let (first, first_factory) = *first_of_client.entry(client).or_insert((listener.id, factory));
+            let (other, key, expected) = if !first_factory.is_same(factory) {
+                let expected = "the same connection factory for both listeners, or another `client_id`";
+                (first, "connection_factory", expected)
+            } else if let Some(name) = subscription.durable_name()
+                && let Some(other) = subscribers.insert((client, name), listener.id)
+            {
+                let expected = "a unique `subscription`, because a subscription has only one consumer";
+                (other, "subscription", expected)
+            } else {
+                continue;
+            };
+            self.problems.push(ConfigError::Value {
+                location: in_definition(listener, key),
+                found: format!("in conflict with listener `{other}`, which also has client id `{client_id}`"),
+                expected: expected.to_owned(),
+            });
         }
     }
 }
