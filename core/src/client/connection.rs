@@ -1,6 +1,7 @@
 //! Client connections to a broker.
 
 use std::collections::BTreeMap;
+use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
@@ -9,12 +10,11 @@ use parking_lot::Mutex;
 use tokio::runtime::Handle;
 
 use super::buffer::Sink;
-use super::session::SessionInner;
-use super::{AcknowledgeMode, ConnectionFactory, Session, SlowConsumer, XaSession};
+use super::{ConnectionFactory, SlowConsumer};
 use crate::error::Error;
-use crate::id::{ConnectionId, SessionId, TransactionId};
+use crate::id::{ConnectionId, SessionId, TransactionId, Xid};
 use crate::provider::{
-    Capabilities, Capability, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
+    Capabilities, Capability, Cause, Command, ConnectOptions, Provider, ProviderConnection, Receipt,
 };
 use crate::time::Clock;
 
@@ -43,12 +43,34 @@ pub(super) struct ConnectionInner {
     provider: Arc<dyn ProviderConnection>,
     sink: Arc<Sink>,
     clock: Clock,
-    sessions: Mutex<BTreeMap<SessionId, Weak<SessionInner>>>,
+    sessions: Mutex<BTreeMap<SessionId, Weak<dyn ConnectionSession>>>,
     /// Whether the connection has started closing. No sessions can be created once this is set.
     closing: AtomicBool,
     closed: AtomicBool,
     next_number: AtomicU64,
     warned_unstarted: AtomicBool,
+}
+
+/// A session as its connection sees it. Only operations that span all sessions of a connection use this trait.
+pub(super) trait ConnectionSession: Send + Sync {
+    /// Sends the batched acks without waiting for their confirmation.
+    fn flush_acks(&self);
+
+    /// Returns `true` if called from one of the session's handlers.
+    fn is_current_handler(&self) -> bool;
+
+    /// Stops message delivery to the application.
+    fn begin_close(&self);
+
+    /// Waits for running handlers, then closes the session.
+    fn close(&self) -> Pin<Box<dyn Future<Output = Result<(), Error>> + Send + '_>>;
+
+    /// Returns `true` if the session is working on `transaction`.
+    fn is_associated_with(&self, transaction: &TransactionId) -> bool;
+
+    /// Settles the messages that the session received in a completed XA branch. `rollback_cause` is `None` if the
+    /// branch was committed.
+    fn finish_branch(&self, xid: &Xid, rollback_cause: Option<&Cause>);
 }
 
 impl Connection {
@@ -81,7 +103,7 @@ impl Connection {
         Self { inner: Arc::clone(inner) }
     }
 
-    pub(super) fn inner(&self) -> &ConnectionInner {
+    pub(super) fn inner(&self) -> &Arc<ConnectionInner> {
         &self.inner
     }
 
@@ -166,46 +188,6 @@ impl Connection {
         Ok(())
     }
 
-    /// Creates a session with the given acknowledgement mode. Dropping the future closes the new session.
-    ///
-    /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed, or [`Error::Unsupported`] if the provider
-    /// does not support `mode`.
-    pub async fn create_session(&self, mode: AcknowledgeMode) -> Result<Session, Error> {
-        self.inner.check_open("create_session")?;
-        let needed = match mode {
-            AcknowledgeMode::Individual => Some(Capability::IndividualAcknowledge),
-            AcknowledgeMode::DupsOk => Some(Capability::DupsOkAcknowledge),
-            AcknowledgeMode::Auto | AcknowledgeMode::Client | AcknowledgeMode::Transacted => None,
-        };
-        if let Some(capability) = needed.filter(|capability| !self.capabilities().has(*capability)) {
-            return Err(Error::Unsupported(capability));
-        }
-        let id = SessionId(self.inner.next_number());
-        let session = Session::open(&self.inner, id, mode);
-        {
-            let mut sessions = self.inner.sessions.lock();
-            if self.inner.closing.load(Ordering::Acquire) {
-                return Err(Error::closed("create_session", "connection"));
-            }
-            sessions.insert(id, session.downgrade());
-        }
-        self.inner.submit(Command::OpenSession { session: id, mode }).await?;
-        Ok(session)
-    }
-
-    /// Creates a session for distributed (XA) transactions. Dropping the future closes the new session.
-    ///
-    /// # Errors
-    /// Returns [`Error::IllegalState`] if the connection is closed, or [`Error::Unsupported`] if the provider
-    /// does not support XA transactions.
-    pub async fn create_xa_session(&self) -> Result<XaSession, Error> {
-        if !self.inner.supports(Capability::DistributedTransactions) {
-            return Err(Error::Unsupported(Capability::DistributedTransactions));
-        }
-        self.create_session(AcknowledgeMode::Transacted).await.map(XaSession::new)
-    }
-
     /// Waits for running listeners and asynchronous sends, then closes the connection and its sessions. Does
     /// nothing if the connection is already closed.
     ///
@@ -217,7 +199,7 @@ impl Connection {
     /// Fails if the broker does not confirm the close.
     pub async fn close(&self) -> Result<(), Error> {
         let sessions = self.inner.begin_close();
-        if sessions.iter().any(SessionInner::is_current_handler) {
+        if sessions.iter().any(|session| session.is_current_handler()) {
             // Awaiting here would deadlock, because the close waits for the calling handler.
             let inner = Arc::clone(&self.inner);
             tokio::spawn(async move { inner.close(sessions).await });
@@ -230,8 +212,8 @@ impl Connection {
 impl ConnectionInner {
     /// Marks the connection as closing, which stops message delivery and prevents new sessions. Returns the
     /// existing sessions for the caller to close.
-    fn begin_close(&self) -> Vec<Arc<SessionInner>> {
-        let sessions: Vec<Arc<SessionInner>> = {
+    fn begin_close(&self) -> Vec<Arc<dyn ConnectionSession>> {
+        let sessions: Vec<Arc<dyn ConnectionSession>> = {
             let sessions = self.sessions.lock();
             self.closing.store(true, Ordering::Release);
             sessions.values().filter_map(Weak::upgrade).collect()
@@ -242,7 +224,7 @@ impl ConnectionInner {
         sessions
     }
 
-    async fn close(&self, sessions: Vec<Arc<SessionInner>>) -> Result<(), Error> {
+    async fn close(&self, sessions: Vec<Arc<dyn ConnectionSession>>) -> Result<(), Error> {
         for session in sessions {
             // Close the remaining sessions even if one fails.
             if let Err(error) = session.close().await {
@@ -262,8 +244,22 @@ impl ConnectionInner {
         self.provider.capabilities().has(capability)
     }
 
-    pub(super) fn sessions(&self) -> Vec<Arc<SessionInner>> {
+    pub(super) fn sessions(&self) -> Vec<Arc<dyn ConnectionSession>> {
         self.sessions.lock().values().filter_map(Weak::upgrade).collect()
+    }
+
+    /// Registers a new session, unless the connection has started closing.
+    pub(super) fn add_session(
+        &self,
+        id: SessionId,
+        session: Weak<dyn ConnectionSession>,
+    ) -> Result<(), Error> {
+        let mut sessions = self.sessions.lock();
+        if self.closing.load(Ordering::Acquire) {
+            return Err(Error::closed("create_session", "connection"));
+        }
+        sessions.insert(id, session);
+        Ok(())
     }
 
     pub(super) fn remove_session(&self, session: SessionId) {

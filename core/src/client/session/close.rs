@@ -9,7 +9,7 @@ use crate::provider::{Command, Receipt};
 
 impl SessionInner {
     /// Begins closing the session by stopping message delivery to the application.
-    pub(in crate::client) fn begin_close(&self) {
+    pub(super) fn begin_close(&self) {
         // No effect if the session is already closing or closed.
         let _ = self.phase.compare_exchange(OPEN, CLOSING, Ordering::AcqRel, Ordering::Acquire);
         for tracker in self.state.lock().subscriptions.values() {
@@ -17,7 +17,7 @@ impl SessionInner {
         }
     }
 
-    pub(in crate::client) async fn close(&self) -> Result<(), Error> {
+    pub(super) async fn close(&self) -> Result<(), Error> {
         self.begin_close();
         self.handlers.wait_until_idle().await;
         self.drain_pipeline().await;

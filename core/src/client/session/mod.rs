@@ -5,6 +5,7 @@ mod ack_policy;
 mod adaptive_prefetch;
 mod capture;
 mod close;
+mod connection;
 mod flush_timer;
 mod pipeline;
 mod send;
@@ -103,7 +104,7 @@ struct SessionState {
 }
 
 impl Session {
-    pub(super) fn open(connection: &Arc<ConnectionInner>, id: SessionId, mode: AcknowledgeMode) -> Self {
+    fn open(connection: &Arc<ConnectionInner>, id: SessionId, mode: AcknowledgeMode) -> Self {
         Self {
             inner: Arc::new(SessionInner {
                 connection: Arc::clone(connection),
@@ -357,10 +358,6 @@ impl SessionInner {
 
     pub(super) fn listener_lock(&self) -> Arc<ListenerLock> {
         Arc::clone(&self.listener_lock)
-    }
-
-    pub(super) fn is_current_handler(session: &Arc<Self>) -> bool {
-        session.handlers.is_current()
     }
 
     pub(super) fn is_open(&self) -> bool {

@@ -5,6 +5,7 @@ use std::ops::Deref;
 use std::sync::Arc;
 
 use super::Session;
+use crate::client::connection::ConnectionSession;
 use crate::error::Error;
 use crate::id::{TransactionId, Xid};
 use crate::provider::{AckKind, BranchRequest, Cause, Command, Confirmation, ProviderError};
@@ -47,7 +48,7 @@ impl Deref for XaSession {
 }
 
 impl XaSession {
-    pub(in crate::client) fn new(session: Session) -> Self {
+    pub(super) fn new(session: Session) -> Self {
         session.inner.state.lock().xa_branches = Some(BTreeMap::new());
         Self(session)
     }
@@ -174,10 +175,13 @@ impl XaSession {
         self.inner.check_usable(operation)?;
         let (connection, xid) = (Arc::clone(&self.inner.connection), xid.clone());
         let transaction = TransactionId::Xa(xid.clone());
-        let mut sessions = connection.sessions();
         // A rollback is allowed while other sessions work on the branch, because their work then fails.
-        sessions.retain(|it| request != BranchRequest::Rollback || Arc::ptr_eq(it, &self.inner));
-        if sessions.into_iter().any(|it| it.state.lock().transaction.as_ref() == Some(&transaction)) {
+        let is_associated = if request == BranchRequest::Rollback {
+            self.inner.is_associated_with(&transaction)
+        } else {
+            connection.sessions().iter().any(|session| session.is_associated_with(&transaction))
+        };
+        if is_associated {
             let reason = format!("a session is still associated with {xid}; call `end` first");
             return Err(Error::IllegalState { operation, reason });
         }
@@ -188,8 +192,7 @@ impl XaSession {
             if let Some(is_committed) = request.is_committed(&result) {
                 let cause = (!is_committed).then(|| Cause::failure("the XA transaction was rolled back"));
                 for session in connection.sessions() {
-                    let ranges = session.state.lock().xa_branches.as_mut().and_then(|it| it.remove(&xid));
-                    session.finish_ranges(ranges.unwrap_or_default(), cause.as_ref());
+                    session.finish_branch(&xid, cause.as_ref());
                 }
             }
             result
