@@ -36,7 +36,7 @@ use proc_macro::TokenStream;
 /// | `redelivery(maximum_redeliveries, initial_delay, …)` | Overrides for the keys of `[broker.redelivery]`. |
 /// | `rate_limit(messages, per)`, `circuit_breaker(failures, open_for)`, `idempotent(key, store)` | The built-in middleware. |
 /// | `error_handler`, `middleware` | The name of an error handler bean, and a list of middleware bean names. |
-/// | Any other key of `[listener_containers.NAME]`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
+/// | Any other key of `[listener_containers.NAME]` except `reply.topic`, such as `auto_start` or `shutdown_timeout` | See the configuration reference. |
 /// | `id` | The listener's name in the configuration and logs. Default: the function name. |
 /// | `container` | The `[listener_containers.NAME]` table to use. Default: `"default"`. |
 ///

@@ -1,4 +1,5 @@
-//! `[listener_containers.NAME]`. Each of its keys is also accepted in `#[jms_listener]` and `[listeners.ID]`.
+//! `[listener_containers.NAME]`. Each of its keys is also accepted in `[listeners.ID]` and, except for
+//! `reply.topic`, in `#[jms_listener]`.
 
 use std::time::Duration;
 
