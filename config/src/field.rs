@@ -23,6 +23,11 @@ pub(crate) trait Field: Sized {
     fn read(table: &TableReader<'_>, key: &KeySchema) -> Option<Self>;
 }
 
+/// Returns the schema of a key of type `T`, before the options in `#[key(…)]` are applied.
+pub(crate) const fn key<T: Field>(name: &'static str, description: &'static str) -> KeySchema {
+    KeySchema::new(name, description, T::KIND, T::IS_OPTIONAL)
+}
+
 impl<T: Field> Field for Option<T> {
     const KIND: Kind = T::KIND;
     const IS_OPTIONAL: bool = true;

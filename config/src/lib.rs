@@ -24,6 +24,7 @@ mod document;
 mod effective;
 mod field;
 mod key_path;
+mod preset;
 mod reader;
 #[doc(hidden)]
 pub mod schema;
@@ -39,6 +40,7 @@ pub use diagnostics::secret::{MASK, external_redaction, mask_passwords};
 pub use diagnostics::{ConfigError, ConfigErrors, Location, Origin, Setting, known_names, unknown_name};
 pub use document::Document;
 pub use effective::EffectiveConfig;
+pub use preset::Preset;
 pub use schema::json_schema;
 pub use source::definition::ListenerDefaults;
 pub use source::environment::parse_list;
@@ -48,7 +50,7 @@ pub use tables::{
     ClientTlsConfig, Configuration, ConnectionFactoryConfig, DataSourceConfig, DeadLetterConfig,
     EmbeddedBrokerConfig, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
     ListenerContainerConfig, ListenerOptions, LoginConfig, ManagementConfig, MessageConverterConfig,
-    NetworkConfig, OidcConfig, PatternConfig, PermissionConfig, PolicyConfig, PrefetchConfig, Preset,
+    NetworkConfig, OidcConfig, PatternConfig, PermissionConfig, PolicyConfig, PrefetchConfig,
     RateLimitSettings, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig, UserKeys,
 };
 pub use value::boolean;

@@ -8,19 +8,13 @@ use config::{Map, Value, ValueKind};
 use corriere_core::nearest::nearest;
 
 use super::diagnostics::origin::{self, Base, Substitution};
-use super::diagnostics::{ConfigError, ConfigErrors, Location, Origin, Source, SourceSpan, secret};
+use super::diagnostics::{
+    ConfigError, ConfigErrors, Location, Origin, Source, SourceSpan, printable, secret,
+};
 use super::schema::{self, KeySchema, Kind, Shape};
 use super::source::file::ConfigFile;
-use super::table::Table;
 use super::tables::unsupported;
-use super::{Named, Preset, key_path, value};
-
-/// Returns a table in which every key has its default.
-pub(crate) fn defaults<T: Table>() -> T {
-    let (tree, environment) = (Map::new(), HashMap::new());
-    let reader = ConfigReader::new(&tree, &[], &environment, Vec::new(), ConfigErrors::default());
-    T::read(&reader.root()).expect("the table has no required key")
-}
+use super::{Preset, key_path, value};
 
 /// Reads values from the merged configuration tree and collects the errors that it finds.
 pub(super) struct ConfigReader<'a> {
@@ -152,7 +146,7 @@ impl<'a> ConfigReader<'a> {
         }
         self.report(ConfigError::Value {
             location: self.location(path),
-            found: value::describe(path, value),
+            found: describe(path, value),
             expected: match path {
                 ["destinations", _] => "a table, { queue = \"…\" } or { topic = \"…\" }".to_owned(),
                 _ => "a table".to_owned(),
@@ -296,7 +290,7 @@ impl<'a> TableReader<'a> {
         {
             expected.push_str(&format!("; did you mean \"{nearest}\"?"));
         }
-        let found = value::describe(&self.path_to(key.name), value);
+        let found = describe(&self.path_to(key.name), value);
         self.report(ConfigError::Value { location: self.location(key.name), found, expected });
     }
 
@@ -339,11 +333,6 @@ impl<'a> TableReader<'a> {
         outer.entries().filter_map(|(name, _)| outer.table(name)).collect()
     }
 
-    /// Reads the named tables under `key`, leaving out those that cannot be used.
-    pub(super) fn named<T: Table>(&self, key: &'a str) -> Named<T> {
-        self.tables(key).iter().filter_map(|table| Some((table.name(), T::read(table)?))).collect()
-    }
-
     pub(super) fn report(&self, error: ConfigError) {
         self.reader.report(error);
     }
@@ -365,5 +354,24 @@ impl<'a> TableReader<'a> {
 
     pub(super) fn table_location(&self) -> Location {
         self.reader.location(&self.path)
+    }
+}
+
+/// Describes the value at `path` for an error message of the form "KEY is …". Secrets are masked.
+fn describe(path: &[&str], value: &Value) -> String {
+    let is_empty = matches!(&value.kind, ValueKind::String(text) if text.is_empty());
+    if let Some(hidden) = secret::redaction(path, value).filter(|_| !is_empty) {
+        return hidden;
+    }
+    match &value.kind {
+        ValueKind::Nil => "empty".to_owned(),
+        ValueKind::String(text) => format!("\"{}\"", printable(&secret::mask_passwords(text))),
+        ValueKind::Table(_) => "a table".to_owned(),
+        ValueKind::Array(items) if items.len() <= 3 => {
+            let items: Vec<_> = items.iter().map(|item| describe(path, item).replace('`', "")).collect();
+            format!("`[{}]`", items.join(", "))
+        }
+        ValueKind::Array(_) => "a list".to_owned(),
+        _ => format!("`{value}`"),
     }
 }

@@ -1,9 +1,12 @@
 //! The trait behind `#[derive(Table)]`, and the types that any table can use.
 
+use std::collections::HashMap;
+
+use config::Map;
 pub(crate) use corriere_macros::Table;
 
-use crate::Location;
-use crate::reader::TableReader;
+use crate::diagnostics::{ConfigErrors, Location};
+use crate::reader::{ConfigReader, TableReader};
 use crate::schema::KeySchema;
 
 /// A struct that declares the keys of a configuration table.
@@ -38,6 +41,20 @@ pub(crate) trait Table: Sized {
 
     fn key(name: &str) -> &'static KeySchema {
         Self::KEYS.iter().find(|key| key.name == name).expect("the table declares the key")
+    }
+}
+
+/// Returns a table in which every key has its default.
+pub(crate) fn defaults<T: Table>() -> T {
+    let (tree, environment) = (Map::new(), HashMap::new());
+    let reader = ConfigReader::new(&tree, &[], &environment, Vec::new(), ConfigErrors::default());
+    T::read(&reader.root()).expect("the table has no required key")
+}
+
+impl<'a> TableReader<'a> {
+    /// Reads the named tables under `key`, leaving out those that cannot be used.
+    pub(crate) fn named<T: Table>(&self, key: &'a str) -> Named<T> {
+        self.tables(key).iter().filter_map(|table| Some((table.name(), T::read(table)?))).collect()
     }
 }
 

@@ -4,27 +4,6 @@ use std::time::Duration;
 
 use config::{Value, ValueKind};
 
-use super::diagnostics::{printable, secret};
-
-/// Describes the value at `path` for an error message of the form "KEY is …". Secrets are masked.
-pub(super) fn describe(path: &[&str], value: &Value) -> String {
-    let is_empty = matches!(&value.kind, ValueKind::String(text) if text.is_empty());
-    if let Some(hidden) = secret::redaction(path, value).filter(|_| !is_empty) {
-        return hidden;
-    }
-    match &value.kind {
-        ValueKind::Nil => "empty".to_owned(),
-        ValueKind::String(text) => format!("\"{}\"", printable(&secret::mask_passwords(text))),
-        ValueKind::Table(_) => "a table".to_owned(),
-        ValueKind::Array(items) if items.len() <= 3 => {
-            let items: Vec<_> = items.iter().map(|item| describe(path, item).replace('`', "")).collect();
-            format!("`[{}]`", items.join(", "))
-        }
-        ValueKind::Array(_) => "a list".to_owned(),
-        _ => format!("`{value}`"),
-    }
-}
-
 pub(crate) fn string(value: &Value) -> Option<String> {
     match &value.kind {
         ValueKind::String(text) => Some(text.clone()),

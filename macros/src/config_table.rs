@@ -38,7 +38,7 @@ fn table(item: &ItemStruct) -> Result<TokenStream> {
         output.extend(quote! {
             impl Default for #ty {
                 fn default() -> Self {
-                    crate::reader::defaults()
+                    crate::table::defaults()
                 }
             }
         });
@@ -93,7 +93,7 @@ fn field(field: &Field) -> Result<FieldCode> {
         None => ident.to_string().into_token_stream(),
     };
     let description = description(&field.attrs, ident)?;
-    let mut key = quote!(crate::schema::KeySchema::new::<#ty>(#name, #description));
+    let mut key = quote!(crate::field::key::<#ty>(#name, #description));
     for option in options.0 {
         key.extend(match option {
             Meta::Path(method) => quote!(.#method()),

@@ -2,7 +2,7 @@
 
 use std::fmt::Write;
 
-use super::kind::size;
+use super::key::size;
 use super::{KeySchema, Kind, table, table_names};
 
 const BEGIN: &str = "<!-- keys: ";

@@ -10,7 +10,7 @@ use super::{BridgeConfig, NetworkConfig, PolicyConfig, StoreConfig};
 use crate::field::choice;
 use crate::reader::TableReader;
 use crate::table::Table;
-use crate::{ExplicitKeys, Named, Setting};
+use crate::{ExplicitKeys, Named, Preset, Setting};
 
 /// The embedded broker. It is started if this table is present, or if no connection factory is defined.
 #[derive(Clone, Debug, PartialEq, Table)]
@@ -146,36 +146,4 @@ pub enum DeadLetterConfig {
 
 choice!(DeadLetterConfig { "individual" => Individual, "shared" => Shared, "discard" => Discard });
 
-/// An alternative set of defaults for the embedded broker and its connection factories. Explicitly configured
-/// values take precedence over the preset.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-#[non_exhaustive]
-pub enum Preset {
-    /// Uses ActiveMQ's default settings.
-    ActiveMq,
-}
-
 choice!(Preset { "activemq" => ActiveMq });
-
-impl Preset {
-    /// Returns the value of `broker.preset` that selects this preset.
-    #[must_use]
-    pub const fn name(self) -> &'static str {
-        match self {
-            Self::ActiveMq => "activemq",
-        }
-    }
-
-    /// Returns the preset's prefetch settings as URL options. They apply to connection factories that connect
-    /// to the embedded broker.
-    #[must_use]
-    pub const fn prefetch(self) -> [(&'static str, &'static str); 3] {
-        match self {
-            Self::ActiveMq => [
-                ("jms.prefetchPolicy.queuePrefetch", "1000"),
-                ("jms.prefetchPolicy.topicPrefetch", "32766"),
-                ("jms.prefetchPolicy.boundedExtension", "false"),
-            ],
-        }
-    }
-}

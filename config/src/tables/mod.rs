@@ -24,7 +24,7 @@ pub(crate) mod unsupported;
 pub use application::ApplicationConfig;
 pub use beans::{BeanConfig, MessageConverterConfig, UserKeys};
 pub use bridges::{BridgeConfig, BridgeDirection};
-pub use broker::{DeadLetterConfig, EmbeddedBrokerConfig, Preset};
+pub use broker::{DeadLetterConfig, EmbeddedBrokerConfig};
 pub use connection_factories::{ClientTlsConfig, ConnectionFactoryConfig, PrefetchConfig};
 pub use data_sources::DataSourceConfig;
 pub use listener_containers::{ListenerContainerConfig, ReplyConfig};
