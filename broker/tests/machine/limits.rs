@@ -7,7 +7,7 @@ use corriere_broker::machine::{Input, RequestId};
 use corriere_broker::store::{StoreError, StoreOperation};
 use corriere_broker::{BrokerConfig, DestinationLimits, DestinationPolicy, FullPolicy};
 use corriere_core::provider::{
-    AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, SendMessage,
+    AcceptorCommand, AckKind, Command, Confirmation, Event, MAX_PREFETCH_BYTES, ProviderError, SendMessage,
 };
 use corriere_core::{Destination, DestinationPattern, Message, ProducerId};
 
@@ -344,6 +344,22 @@ fn in_flight_message_is_not_quarantined_if_a_browser_fails_to_load_it() {
     assert_eq!((harness.quarantined.len(), harness.stats(&orders).in_flight), (0, 1));
     harness.ack(consumer, 1, 1, AckKind::Standard);
     assert_eq!(harness.stats(&orders).pending, 0);
+}
+
+#[test]
+fn poison_ack_fails_if_its_paged_out_message_cannot_be_read() {
+    let mut harness = Harness::with_paging(BrokerConfig { memory_limit: 4_000, ..BrokerConfig::default() });
+    let (connection, orders) = (harness.connect(), queue("orders"));
+    let consumer = harness.consumer(connection, &orders, window(1));
+    harness.send(connection, with_size(message(&orders, 1), 3_000));
+    let written = AcceptorCommand::MarkWritten { subscription: consumer.subscription, number: 1 };
+    harness.call_ok(connection, Command::Acceptor(written));
+    let ack = harness.submit(connection, acknowledge(consumer, 1, 1, poison(), None));
+    assert_eq!(harness.outcome(ack), None);
+    let stored = harness.loads.remove(0);
+    harness.step(Input::Loaded { messages: vec![(stored, Err(read_error()))] });
+    assert!(matches!(harness.outcome(ack), Some(Err(ProviderError::Store { .. }))));
+    assert_eq!((harness.quarantined.len(), harness.stats(&orders).pending), (1, 1));
 }
 
 #[test]

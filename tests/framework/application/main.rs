@@ -1,6 +1,5 @@
 //! Application lifecycle tests with the embedded broker.
 
-#![allow(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 #![expect(clippy::unwrap_used, reason = "a panic in a helper fails the test")]
 
 mod acceptors;

@@ -5,7 +5,7 @@
 
 use std::sync::Arc;
 
-use corriere_core::provider::{Cause, Confirmation};
+use corriere_core::provider::{Cause, Confirmation, ProviderError};
 use corriere_core::{DiscardReason, RedeliveryPolicy};
 
 use crate::machine::budget::{COPY_COST, TIMER_COST};
@@ -211,15 +211,25 @@ impl Machine {
         }
     }
 
-    /// Stops holding the poison acks whose messages have been moved, removed or quarantined.
+    /// Stops holding the poison acks whose messages have been moved or removed. Fails those whose messages have been
+    /// quarantined, because a restart delivers such a message again.
     pub(super) fn release_poison_acks(&mut self) {
         if self.transfers.awaiting_page_in.is_empty() {
             return;
         }
         for (at, request) in std::mem::take(&mut self.transfers.awaiting_page_in) {
-            if self.awaits_page_in(at) {
-                self.transfers.awaiting_page_in.insert(at, request);
-            } else if let Some(result) = self.writes.count_down(request, None) {
+            let error = match self.destinations.entry(at).map(Entry::state) {
+                Some(EntryState::AwaitingDeadLetter) => {
+                    self.transfers.awaiting_page_in.insert(at, request);
+                    continue;
+                }
+                Some(EntryState::Quarantined) => Some(ProviderError::Store {
+                    reason: "the message cannot be read, so it is quarantined instead of dead-lettered"
+                        .to_owned(),
+                }),
+                _ => None,
+            };
+            if let Some(result) = self.writes.count_down(request, error) {
                 self.confirm(request, result.map(|()| Confirmation::Done));
             }
         }
