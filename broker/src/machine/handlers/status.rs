@@ -33,10 +33,15 @@ impl Machine {
 
     /// Returns the number of blocked sends for each destination that has any.
     pub(crate) fn blocked_sends(&self) -> BTreeMap<Destination, usize> {
-        let mut blocked = BTreeMap::new();
+        // Many sends can wait for one composite destination, whose recipients are costly to list.
+        let mut by_address: BTreeMap<&Destination, usize> = BTreeMap::new();
         for send in self.admission.blocked_sends() {
-            for recipient in self.destinations.recipients(&send.demand.destination) {
-                *blocked.entry(recipient).or_default() += 1;
+            *by_address.entry(&send.demand.destination).or_default() += 1;
+        }
+        let mut blocked = BTreeMap::new();
+        for (address, count) in by_address {
+            for recipient in self.destinations.recipients(address) {
+                *blocked.entry(recipient).or_default() += count;
             }
         }
         blocked
