@@ -360,7 +360,7 @@ impl<'a> TableReader<'a> {
 /// Describes the value at `path` for an error message of the form "KEY is …". Secrets are masked.
 fn describe(path: &[&str], value: &Value) -> String {
     let is_empty = matches!(&value.kind, ValueKind::String(text) if text.is_empty());
-    if let Some(hidden) = secret::redaction(path, value).filter(|_| !is_empty) {
+    if !is_empty && let Some(hidden) = secret::redaction(path, value) {
         return hidden;
     }
     match &value.kind {

@@ -20,11 +20,11 @@ impl Connection {
         responder: Responder,
     ) -> Result<(), Rejection> {
         let is_prefetch_change = !(control.close || control.flush || control.start || control.stop);
-        let consumer_id = control
-            .consumer_id
-            .as_ref()
-            .filter(|_| is_prefetch_change && !self.dialect.has_consumer_extensions());
-        let Some(id) = consumer_id else {
+        if !is_prefetch_change || self.dialect.has_consumer_extensions() {
+            self.respond_ok(responder);
+            return Ok(());
+        }
+        let Some(id) = &control.consumer_id else {
             self.respond_ok(responder);
             return Ok(());
         };
