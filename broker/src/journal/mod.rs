@@ -17,6 +17,8 @@ pub mod inspect;
 mod maintenance;
 mod options;
 mod recovery;
+#[doc(hidden)]
+pub mod replica;
 mod segments;
 mod status;
 mod store;

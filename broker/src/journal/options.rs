@@ -39,6 +39,10 @@ pub struct JournalOptions {
     /// The directory in which obsolete journal segments are archived. If `None` (the default), obsolete
     /// segment files are reused for new writes.
     pub archive: Option<PathBuf>,
+    /// Whether the journal is a replica. A replica keeps open transactions at recovery, and fails when the disk
+    /// is full. Default: `false`.
+    #[doc(hidden)]
+    pub is_replica: bool,
 }
 
 impl JournalOptions {
@@ -55,6 +59,7 @@ impl JournalOptions {
             store_limit: None,
             resident_messages: 32_768,
             archive: None,
+            is_replica: false,
         }
     }
 

@@ -463,6 +463,25 @@ impl SubscriptionName {
     const VIRTUAL_CLIENT_ID: &str = "@virtual";
     /// The reserved client id of the placeholder subscriptions that each record the renaming of a subscription.
     const RENAME_CLIENT_ID: &str = "@renamed";
+    /// The reserved client id of the placeholder subscriptions in which a replica keeps its own state.
+    const REPLICA_CLIENT_ID: &str = "@replica";
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn for_replica_record(name: &str) -> Self {
+        Self { client_id: Self::REPLICA_CLIENT_ID.into(), name: name.into() }
+    }
+
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_replica_record(&self) -> bool {
+        &*self.client_id == Self::REPLICA_CLIENT_ID
+    }
+
+    /// Returns whether the name is reserved for a placeholder subscription.
+    pub(crate) fn is_placeholder(&self) -> bool {
+        self.is_virtual_queue() || self.is_rename_record() || self.is_replica_record()
+    }
 
     pub(crate) fn shared(name: &Arc<str>) -> Self {
         Self { client_id: SHARED_CLIENT_ID.into(), name: Arc::clone(name) }

@@ -30,6 +30,8 @@ pub(crate) struct Checkpointer {
     pub(crate) archive: Option<PathBuf>,
     /// The IDs of removed large messages. Their files are deleted once the next checkpoint is durable.
     pub(crate) dead_large: Vec<StoredId>,
+    /// Each [`Export`](crate::journal::replica::Export) holds a clone.
+    pub(crate) exports: Arc<()>,
 }
 
 impl Checkpointer {
@@ -94,6 +96,9 @@ impl Checkpointer {
     /// Recycles the journal segments that had no live records when the checkpoint was taken. Also deletes the
     /// files of large messages that have been removed.
     pub(crate) fn reclaim(&mut self, dead_segments: &[Lsn]) {
+        if Arc::strong_count(&self.exports) > 1 {
+            return;
+        }
         let live = self.segments.live();
         // Skip the active segment.
         let dead = live.iter().rev().skip(1).filter(|segment| {

@@ -213,6 +213,18 @@ impl Checkpoint {
         tables::reference_pages(database).map(|pages| pages * extent::PAGE_BYTES).map_err(io_error)
     }
 
+    /// Returns a copy of the file.
+    ///
+    /// # Errors
+    /// Fails if the last write failed, or returns the underlying I/O error.
+    pub(crate) fn contents(&self) -> io::Result<Vec<u8>> {
+        if self.has_unwritten() {
+            return Err(io::Error::other("the last write failed"));
+        }
+        let mut bytes = vec![0; self.extent.logical_len() as usize];
+        self.extent.read(0, &mut bytes).map(|()| bytes)
+    }
+
     pub(crate) fn has_unwritten(&self) -> bool {
         !self.unwritten.is_empty()
     }

@@ -38,7 +38,7 @@ use super::format::change::{AppendMeta, Change, Entry, LargeFile};
 use super::format::lsn::Lsn;
 use crate::store::{
     Attempt, DeliveryState, EnqueueReason, PreparedTransaction, Recipient, Recovered, RecoveredMessage,
-    RemoveReason, StoreTransaction, StoredId, SubscriptionName,
+    RemoveReason, StoreError, StoreOperation, StoreTransaction, StoredId, SubscriptionName,
 };
 
 /// An in-memory index of the store's live messages and transactions. It is built by applying journal records
@@ -228,13 +228,21 @@ impl Index {
     /// Rolls back all open transactions except prepared XA transactions, because only prepared transactions
     /// can be completed after a restart.
     pub(crate) fn drop_open(&mut self) {
-        let open = self.transactions.iter().filter(|(_, transaction)| transaction.prepared.is_none());
-        let open: Vec<_> = open.map(|(id, _)| id.clone()).collect();
-        for id in open {
+        for id in self.open_transactions() {
             self.roll_back(&id);
         }
-        // The broker needs the messages that prepared transactions acknowledge.
-        let operations = self.transactions.values().flat_map(|it| &it.operations);
+        self.page_in_prepared_acks();
+    }
+
+    fn open_transactions(&self) -> Vec<StoreTransaction> {
+        let open = self.transactions.iter().filter(|(_, transaction)| transaction.prepared.is_none());
+        open.map(|(id, _)| id.clone()).collect()
+    }
+
+    /// Pages in the messages that prepared transactions acknowledge, because the broker needs them at startup.
+    pub(crate) fn page_in_prepared_acks(&mut self) {
+        let prepared = self.transactions.values().filter(|it| it.prepared.is_some());
+        let operations = prepared.flat_map(|it| &it.operations);
         for operation in operations.cloned().collect::<Vec<_>>() {
             if let Operation::Remove { stored, .. } = operation {
                 self.page_in(stored);
@@ -267,6 +275,29 @@ impl Index {
             state.failed_deliveries = attempt.delivery;
             self.set_state(attempt.stored, state);
         }
+    }
+
+    /// Returns the operations that have the effect of [`Index::drop_open`] and [`Index::apply_in_flight`].
+    pub(crate) fn recovery_operations(
+        &mut self,
+        InFlight { attempts, dispatched }: InFlight,
+    ) -> Result<Vec<StoreOperation>, StoreError> {
+        let mut deliveries: BTreeMap<_, _> = dispatched.into_iter().map(|stored| (stored, 0)).collect();
+        for Attempt { stored, delivery } in attempts {
+            let highest = deliveries.entry(stored).or_default();
+            *highest = delivery.max(*highest);
+        }
+        let mut operations: Vec<_> =
+            self.open_transactions().into_iter().map(StoreOperation::Rollback).collect();
+        for (stored, delivery) in deliveries {
+            let Some(Reference { state: old, sequence: 1.., .. }) = self.locate(stored)? else { continue };
+            let mut state = DeliveryState { failed_deliveries: old.failed_deliveries.max(delivery), ..old };
+            state.possibly_delivered |= state.failed_deliveries == 0;
+            if state != old {
+                operations.push(StoreOperation::DeliveryState { stored, state });
+            }
+        }
+        Ok(operations)
     }
 
     /// Builds the recovered state that the store passes to the broker at startup.

@@ -92,7 +92,10 @@ pub(super) fn open(
             "discarding torn write at the end of the journal; it contained no confirmed data"
         );
     }
-    index.drop_open();
+    // The leader may yet commit a replica's open transactions.
+    if !options.is_replica {
+        index.drop_open();
+    }
     tracing::info!(
         directory = %directory.root().display(), messages = index.messages(), records_read = scanned.records,
         "journal recovered"
@@ -110,7 +113,8 @@ pub(super) fn open(
         },
         other => journal_error()(std::io::Error::other(other)),
     })?;
-    let recovered = index.recovered();
+    let mut recovered = index.recovered();
+    recovered.subscriptions.retain(|it| !it.subscription.is_replica_record());
 
     // The previous process's directory entries may not be durable yet. `Writer::resume` syncs the data.
     files.sync_directory(&journal).map_err(journal_error())?;

@@ -1,5 +1,6 @@
 //! The journal's [`MessageStore`] implementation.
 
+mod replica;
 #[cfg(test)]
 mod tests;
 mod threads;
@@ -228,6 +229,7 @@ impl Core {
                 status: Arc::clone(&context.status),
                 archive: options.archive.clone(),
                 dead_large: Vec::new(),
+                exports: Arc::default(),
             }),
             segments: opened.segments,
             reserve: opened.reserve,

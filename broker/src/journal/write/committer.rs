@@ -118,6 +118,12 @@ impl Committer {
                     let done = batch.waiters.drain(..);
                     return self.build_result(done.map(|waiter| (waiter.durability, waiter.finish(Ok(())))));
                 }
+                // A rejection would roll back transactions that the other replicas commit.
+                WriteOutcome::Full(reason) if self.context.options.is_replica => {
+                    let error = StoreError::Io(reason);
+                    self.context.status.fail(&error);
+                    return CommitResult::failed(batch, &error);
+                }
                 // Part of the group may still fit.
                 WriteOutcome::Full(_) => {}
                 WriteOutcome::Failed(error) => return CommitResult::failed(batch, &error),

@@ -177,7 +177,7 @@ impl Clients {
         let client_id =
             self.client_id(key).ok_or_else(|| ProviderError::NoClientId { name: name.to_string() })?;
         let name = SubscriptionName { client_id: Arc::clone(client_id), name: Arc::clone(name) };
-        if name.is_shared() || name.is_virtual_queue() || name.is_rename_record() {
+        if name.is_shared() || name.is_placeholder() {
             return Err(ProviderError::Security { reason: format!("client id `{client_id}` is reserved") });
         }
         Ok(name)

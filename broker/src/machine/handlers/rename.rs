@@ -18,7 +18,7 @@ impl Machine {
         let stored = self.durables.stored_name(&from);
         self.durables.get(stored).ok_or_else(|| self.durables.not_found(stored))?;
         self.check_inactive(stored)?;
-        if from.is_shared() != to.is_shared() || to.is_virtual_queue() || to.is_rename_record() {
+        if from.is_shared() != to.is_shared() || to.is_placeholder() {
             return Err(ProviderError::Security { reason: format!("{from} cannot become {to}") });
         }
         if self.durables.get(self.durables.stored_name(&to)).is_some() {
