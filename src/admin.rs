@@ -5,8 +5,8 @@ pub mod model {
     pub use corriere_admin::model::{
         AssignRequest, AssignResponse, BodyData, BrowsePage, BrowseQuery, BrowsedMessage, ConnectionInfo,
         ConsumerInfo, Counts, DeadLetterGroup, DeadLetterSummary, DestinationInfo, DestinationQuery,
-        EXPORT_VERSION, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo, MessageData,
-        MessageFilter, MessageState, MoveRequest, OperationResult, Overview, QuotaInfo, Rates,
+        EXPORT_VERSION, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo, MemberInfo,
+        MessageData, MessageFilter, MessageState, MoveRequest, OperationResult, Overview, QuotaInfo, Rates,
         ReceiveRequest, ReceiveResponse, Record, Sample, ScheduleInfo, SendRequest, SendResponse, Stall,
         StallReason, SubscriptionDefinition, SubscriptionInfo, TransactionInfo, TypedValue,
     };

@@ -9,6 +9,7 @@ import { compact } from "./format.js";
 import { connectionListPage, connectionPage, consumerListPage, listenerListPage, quotaListPage } from "./pages/clients.js";
 import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
+import { memberListPage } from "./pages/members.js";
 import { overviewPage } from "./pages/overview.js";
 import { scheduledListPage, scheduledPage } from "./pages/scheduled.js";
 import { subscriptionListPage, subscriptionPage } from "./pages/subscriptions.js";
@@ -29,6 +30,7 @@ const SECTIONS = [
   { id: "quotas", title: "Quotas", list: quotaListPage, isShown: (it) => it.is_monitor },
   { id: "transactions", title: "Transactions", list: transactionListPage, isShown: (it) => it.is_monitor },
   { id: "listeners", title: "Listeners", list: listenerListPage, isShown: (it) => it.listeners > 0 },
+  { id: "members", title: "Cluster", list: memberListPage, isShown: (it) => it.members > 0 },
 ];
 
 const element = (id) => document.getElementById(id);

@@ -4,7 +4,7 @@ use std::fmt::Debug;
 
 use async_trait::async_trait;
 
-use crate::model::ListenerInfo;
+use crate::model::{ListenerInfo, MemberInfo};
 
 /// The interface through which the admin API monitors and controls the embedding application. Implementations
 /// must not block.
@@ -21,6 +21,11 @@ pub trait ManagedApplication: Debug + Send + Sync {
 
     /// Returns the broker's bridges, one for each direction. Default: none.
     fn bridges(&self) -> Vec<BridgeMetrics> {
+        Vec::new()
+    }
+
+    /// Returns the members of the broker's replicated cluster. Default: none.
+    fn members(&self) -> Vec<MemberInfo> {
         Vec::new()
     }
 

@@ -26,6 +26,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/clients.js",
     "pages/dead-letters.js",
     "pages/destinations.js",
+    "pages/members.js",
     "pages/overview.js",
     "pages/scheduled.js",
     "pages/subscriptions.js",

@@ -22,7 +22,7 @@ use crate::connection::CallerConnection;
 use crate::error::{ApiError, ApiResult};
 use crate::history::History;
 use crate::leases::Leases;
-use crate::model::{ListenerInfo, ScheduleInfo};
+use crate::model::{ListenerInfo, MemberInfo, ScheduleInfo};
 use crate::slots::RequestGuard;
 use crate::turns::Turns;
 
@@ -178,6 +178,13 @@ impl Caller {
     pub(crate) fn listeners(&self) -> Vec<ListenerInfo> {
         let application = self.context.application.as_ref().filter(|_| self.principal.is_monitor());
         application.map(|it| it.listeners()).unwrap_or_default()
+    }
+
+    pub(crate) fn members(&self) -> Vec<MemberInfo> {
+        match &self.context.application {
+            Some(application) if self.principal.is_monitor() => application.members(),
+            _ => Vec::new(),
+        }
     }
 
     /// Resolves a destination name from a request path and checks that the user has `permissions` on the

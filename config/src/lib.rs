@@ -51,7 +51,8 @@ pub use tables::{
     EmbeddedBrokerConfig, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
     ListenerContainerConfig, ListenerOptions, LoginConfig, ManagementConfig, MessageConverterConfig,
     NetworkConfig, OidcConfig, PatternConfig, PermissionConfig, PolicyConfig, PrefetchConfig,
-    RateLimitSettings, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig, UserKeys,
+    RateLimitSettings, ReplicationConfig, ReplyConfig, StoreConfig, TemplateConfig, TlsConfig, UserConfig,
+    UserKeys,
 };
 pub use value::boolean;
 

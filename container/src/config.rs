@@ -9,8 +9,8 @@ pub use corriere_config::{
     EmbeddedBrokerConfig, ExplicitKeys, FullPolicyConfig, IdempotentSettings, LdapConfig, ListenerConfig,
     ListenerContainerConfig, ListenerOptions, Location, LoginConfig, ManagementConfig,
     MessageConverterConfig, Named, NetworkConfig, OidcConfig, Origin, PatternConfig, PermissionConfig,
-    PolicyConfig, PrefetchConfig, Preset, RateLimitSettings, ReplyConfig, Setting, StoreConfig,
-    TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, json_schema,
+    PolicyConfig, PrefetchConfig, Preset, RateLimitSettings, ReplicationConfig, ReplyConfig, Setting,
+    StoreConfig, TemplateConfig, TlsConfig, UnknownDestination, UserConfig, UserKeys, json_schema,
 };
 pub(crate) use corriere_config::{
     ConfigErrors, DEFAULT_CONTAINER, DEFAULT_TEMPLATE, ListenerDefaults, MASK, boolean, external_redaction,

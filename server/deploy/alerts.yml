@@ -40,3 +40,15 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.destination }} holds {{ $value }} dead letters."
+      - alert: CorriereMemberDown
+        expr: corriere_cluster_member_up == 0
+        for: 2m
+        labels: { severity: critical }
+        annotations:
+          summary: "Member {{ $labels.member }} does not answer the leader. Another failure may stop the cluster."
+      - alert: CorriereMemberLagging
+        expr: corriere_cluster_member_lag_entries > 10000
+        for: 10m
+        labels: { severity: warning }
+        annotations:
+          summary: "Member {{ $labels.member }} is {{ $value }} entries behind the leader."

@@ -19,6 +19,7 @@ const NET: &str = "corriere-net";
 const ADMIN: &str = "corriere-admin";
 const OPENWIRE: &str = "corriere-openwire";
 const SQL: &str = "corriere-sql";
+const REPLICATION: &str = "corriere-replication";
 const STOMP: &str = "corriere-stomp";
 const AMQP: &str = "corriere-amqp";
 const HTTP: &str = "corriere-http";
@@ -53,13 +54,13 @@ fn layer_violations(package: &Package) -> Vec<String> {
         BROKER | TEMPLATES | NET => (&[CORE], &[]),
         CONFIG => (&[CORE, MACROS, TEMPLATES], &[]),
         SQL => (&[CORE, BROKER, TEMPLATES], &[]),
-        ADMIN => (&[CORE, BROKER, NET], &[]),
+        ADMIN | REPLICATION => (&[CORE, BROKER, NET], &[]),
         CONTAINER => (
             &[CORE, TEMPLATES, CONFIG],
             &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
-        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
+        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, REPLICATION, CONTAINER, FACADE], &[]),
         "corriere-examples" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {

@@ -28,10 +28,13 @@ pub(crate) struct Options {
     /// Number of random cases that each randomized test runs per round.
     #[arg(long, default_value_t = 200)]
     cases: u64,
+    /// Number of faults to inject into the simulated cluster, and into the real one. Use 0 to skip both tests.
+    #[arg(long, default_value_t = 200)]
+    cluster_faults: u64,
 }
 
 pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
-    let Options { minutes, chaos_minutes, seed, cases } = *options;
+    let Options { minutes, chaos_minutes, seed, cases, cluster_faults } = *options;
     let first_seed = seed.unwrap_or_else(|| RandomState::new().hash_one(0));
     let randomized = workspace.test_group("randomized")?;
     let timing = workspace.test_group("timing")?.concat();
@@ -49,7 +52,8 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         };
         let reproduce = || {
             format!(
-                "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --seed {seed} --cases {cases}"
+                "to reproduce: cargo xtask soak --minutes 0 --chaos-minutes 0 --cluster-faults 0 --seed {seed} \
+                 --cases {cases}"
             )
         };
         tests(cases).arg("--lib").run().with_context(reproduce)?;
@@ -59,6 +63,13 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         // These cases take far longer than a simulated history.
         let timed = tests(cases.div_ceil(10)).args(&timing).args(["--", "--ignored", "_at_random_times_"]);
         timed.run().with_context(reproduce)?;
+    }
+
+    if cluster_faults > 0 {
+        eprintln!("\n==> replicated cluster, {cluster_faults} faults, seed {first_seed}");
+        let env = [(SEED_VAR, first_seed.to_string()), ("CORRIERE_FAULTS", cluster_faults.to_string())];
+        let tests = workspace.cargo_test().args(["--test=cluster", "--test=cli"]).envs(env);
+        tests.args(["--", "--ignored", "--nocapture", "cluster_keeps_its_guarantees"]).run()?;
     }
 
     if chaos_minutes > 0 {

@@ -15,7 +15,7 @@ use corriere_core::DiscardReason;
 use super::destinations::describe;
 use crate::application::BridgeMetrics;
 use crate::context::Caller;
-use crate::model::{DestinationInfo, QuotaInfo};
+use crate::model::{DestinationInfo, MemberInfo, QuotaInfo};
 
 /// The number of quotas that the metrics report. External logins can supply any number of user names.
 const MAX_QUOTA_SERIES: usize = 500;
@@ -65,6 +65,7 @@ pub(super) async fn metrics(caller: Caller) -> Response {
             totals,
         );
         add_bridges(&mut text, &context.application.as_ref().map(|it| it.bridges()).unwrap_or_default());
+        add_members(&mut text, &caller.members());
     }
     let mut by_protocol = BTreeMap::new();
     for connection in context.broker.connections() {
@@ -129,6 +130,15 @@ fn add_bridges(text: &mut Exposition, bridges: &[BridgeMetrics]) {
         "Messages that the bridge skipped, dead-lettered or had to send again.",
         not_forwarded,
     );
+}
+
+fn add_members(text: &mut Exposition, members: &[MemberInfo]) {
+    // While a member is being replaced, its name appears once as a follower and once as a learner.
+    let labels = |it: &MemberInfo| labels(&[("member", &it.name), ("role", &it.role)]);
+    let up = members.iter().map(|it| (labels(it), it.is_up.into()));
+    text.add("cluster_member_up", "Whether the member has answered the leader recently.", up);
+    let lag = members.iter().filter_map(|it| Some((labels(it), it.lag?)));
+    text.add("cluster_member_lag_entries", "Entries of the replicated log that the member lacks.", lag);
 }
 
 #[derive(Default)]

@@ -3,6 +3,7 @@
 
 mod browse;
 mod clients;
+mod cluster;
 mod dead_letters;
 mod destinations;
 mod export;
@@ -42,6 +43,7 @@ pub(crate) fn router(context: &Arc<Context>) -> Router {
     let versioned = OpenApiRouter::new()
         .routes(routes!(monitoring::overview))
         .routes(routes!(monitoring::history))
+        .routes(routes!(cluster::list_members))
         .routes(routes!(destinations::list_queues))
         .routes(routes!(destinations::get_queue, destinations::create_queue, destinations::delete_queue))
         .routes(routes!(destinations::list_topics))

@@ -53,6 +53,10 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
     problems.extend(
         listeners.iter().filter_map(|it| Some(format!("listener `{}`: {}", it.id, it.problem.as_ref()?))),
     );
+    let members = caller.members();
+    for member in members.iter().filter(|it| !it.is_up) {
+        problems.push(format!("member `{}` of the cluster does not respond", member.name));
+    }
     let mut overview = Overview {
         broker: context.broker.name().to_owned(),
         user: caller.principal.user().map(ToString::to_string),
@@ -67,6 +71,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,
         listeners: listeners.len(),
+        members: members.len(),
         ..Overview::default()
     };
     if overview.is_monitor {

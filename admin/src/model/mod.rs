@@ -4,6 +4,7 @@
 //! `topic://NAME`, and a name without a prefix is a queue. Request types reject unknown fields.
 
 mod backup;
+mod cluster;
 mod message;
 mod operations;
 mod status;
@@ -11,6 +12,7 @@ mod transaction;
 mod value;
 
 pub use backup::*;
+pub use cluster::*;
 pub use message::*;
 pub use operations::*;
 pub use status::*;

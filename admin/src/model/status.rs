@@ -46,6 +46,9 @@ pub struct Overview {
     pub consumers: usize,
     /// The number of listeners in the application.
     pub listeners: usize,
+    /// The number of members of the cluster, or 0 if the broker is not replicated.
+    #[serde(default)]
+    pub members: usize,
     /// The number of messages in all destinations, including dead letters.
     pub pending: u64,
     /// The number of pending messages that have been dispatched to a consumer.

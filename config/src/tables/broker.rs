@@ -6,7 +6,7 @@ use std::time::Duration;
 use corriere_core::RedeliveryPolicy;
 
 use super::queue_or_topic::remove_duplicate_patterns;
-use super::{BridgeConfig, NetworkConfig, PolicyConfig, StoreConfig};
+use super::{BridgeConfig, NetworkConfig, PolicyConfig, ReplicationConfig, StoreConfig};
 use crate::field::choice;
 use crate::reader::TableReader;
 use crate::table::Table;
@@ -114,6 +114,9 @@ pub struct EmbeddedBrokerConfig {
     /// Message store settings. Ignored without a `data_directory` or a database `url`.
     #[key(equivalent = "`persistenceAdapter`")]
     pub store: StoreConfig,
+    /// Makes the broker a member of a cluster that replicates its store. Available only in the standalone broker.
+    #[key(equivalent = "`replicatedLevelDB`, `masterConnectorURI`")]
+    pub replication: Option<Setting<ReplicationConfig>>,
 }
 
 pub(super) const DEAD_LETTER_QUEUE: &str = "a queue name such as \"errors\" or \"failed.{name}\"";

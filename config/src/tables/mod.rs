@@ -17,6 +17,7 @@ mod policies;
 mod queue_or_topic;
 mod quotas;
 mod redelivery;
+mod replication;
 mod store;
 mod templates;
 pub(crate) mod unsupported;
@@ -37,6 +38,7 @@ pub use management::ManagementConfig;
 pub use network::{NetworkConfig, PermissionConfig, TlsConfig, UserConfig};
 pub use policies::{FullPolicyConfig, PolicyConfig};
 pub use queue_or_topic::PatternConfig;
+pub use replication::ReplicationConfig;
 pub use store::StoreConfig;
 pub use templates::TemplateConfig;
 

@@ -10,7 +10,7 @@ use crate::{ExplicitKeys, Setting};
 
 const MIN_FILE_LENGTH: u64 = 16 << 10;
 /// The names of the files and subdirectories that the store reserves in its directory.
-const RESERVED_NAMES: [&str; 5] = ["lock", "attempts", "journal", "kr-store", "tmp-storage"];
+const RESERVED_NAMES: [&str; 6] = ["lock", "attempts", "journal", "kr-store", "tmp-storage", "replication"];
 
 /// The message store settings.
 #[derive(Clone, Debug, PartialEq, Table)]

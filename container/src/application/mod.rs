@@ -13,6 +13,9 @@ mod lifecycle;
 mod plan;
 mod standby;
 
+#[cfg(feature = "embedded")]
+#[doc(hidden)]
+pub use embedded::Cluster;
 #[cfg(feature = "testing")]
 pub(crate) use embedded::{journal_options, settings as broker_settings};
 pub use error::Error;

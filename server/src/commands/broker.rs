@@ -3,13 +3,17 @@
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
+use std::sync::Arc;
 
 use anyhow::{Result, ensure};
+use corriere::Application;
 use corriere::config::Document;
-use corriere::{Application, ApplicationBuilder};
 use serde_json::json;
+use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::prelude::*;
 
+use super::cluster::Certificates;
+use crate::member::Member;
 use crate::memory;
 use crate::terminal::Terminal;
 
@@ -35,6 +39,14 @@ pub(crate) struct Options {
     /// Address of the admin API and web console. Default: `127.0.0.1:8161`.
     #[arg(long, value_name = "ADDR|off")]
     admin: Option<String>,
+    /// Run as the member with this name in a replicated cluster.
+    #[arg(long, value_name = "NAME", conflicts_with_all = ["in_memory", "standby"], help_heading = "Cluster")]
+    node: Option<String>,
+    /// Name and replication address of a member. Repeat the option for every member, including this one.
+    #[arg(long, value_name = "NAME=HOST:PORT", help_heading = "Cluster")]
+    member: Vec<String>,
+    #[command(flatten)]
+    certificates: Certificates,
 }
 
 impl Options {
@@ -52,22 +64,30 @@ impl Options {
                 .fmt_fields(corriere::observability::EscapedFields)
                 .boxed()
         };
-        tracing_subscriber::registry().with(log).with(corriere::observability::log_filter()).init();
-        let Some(app) = self.application()?.start_unless_stopped().await? else { return Ok(()) };
+        let mut filter = corriere::observability::log_filter();
+        // Raft logs every retry. The replication crate reports the same problems at a limited rate.
+        if !filter.iter().any(|(target, _)| target.starts_with("openraft")) {
+            filter = filter.with_target("openraft", LevelFilter::OFF);
+        }
+        tracing_subscriber::registry().with(log).with(filter).init();
+        let document = self.document()?;
+        if document.contains(&["broker", "replication"]) {
+            tokio::spawn(memory::release_periodically());
+            return Member::run(document, |app| announce(app, terminal)()).await;
+        }
+        let Some(app) = Application::from_document(document).start_unless_stopped().await? else {
+            return Ok(());
+        };
         tokio::spawn(memory::release_periodically());
-        let (listen, admin) = (app.listen_urls(), app.admin_url());
-        let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
-            .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
-            .collect();
         // The first future installs the signal handlers, so a script may send SIGTERM as soon as it has read the
-        // URLs. A closed standard output does not stop the broker.
-        let announce =
-            async { terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")) };
-        Ok(tokio::join!(biased; app.run_until_shutdown(), announce).0?)
+        // URLs.
+        let print_urls = announce(&app, terminal);
+        Ok(tokio::join!(biased; app.run_until_shutdown(), async { print_urls() }).0?)
     }
 
     pub(crate) fn check(self, terminal: Terminal) -> Result<()> {
-        let report = self.application()?.check()?;
+        let report =
+            Application::from_document(self.document()?).cluster(Arc::new(Member::default())).check()?;
         let notices: Vec<_> = report.notices.iter().map(ToString::to_string).collect();
         let settings = report.configuration.to_string();
         let comments = notices.iter().fold(String::new(), |text, notice| text + "# " + notice + "\n");
@@ -77,7 +97,7 @@ impl Options {
         )
     }
 
-    fn application(self) -> Result<ApplicationBuilder> {
+    fn document(self) -> Result<Document> {
         // Unlike an application, the server ignores `./config.toml`, which usually belongs to one of its clients.
         let mut document = match &self.config {
             Some(path) => Document::from_file(path)?,
@@ -96,6 +116,18 @@ impl Options {
         if self.standby {
             document.set("broker.standby", true);
         }
+        if let Some(node) = self.node {
+            document.set("broker.replication.node", node);
+        }
+        if !self.member.is_empty() {
+            document.set("broker.replication.members", self.member);
+        }
+        let Certificates { cluster_cert, cluster_key, cluster_ca } = self.certificates;
+        for (key, path) in [("certificate", cluster_cert), ("private_key", cluster_key), ("ca", cluster_ca)] {
+            if let Some(path) = path {
+                document.set(format!("broker.replication.{key}"), path.to_str());
+            }
+        }
         let has_directory = document.contains(&["broker", "data_directory"]);
         if self.in_memory {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
@@ -105,6 +137,15 @@ impl Options {
             let directory = std::path::absolute(self.data.as_deref().unwrap_or("data"))?;
             document.set("broker.data_directory", directory.to_str());
         }
-        Ok(Application::from_document(document))
+        Ok(document)
     }
+}
+
+/// Returns a function that prints the URLs of `app`. A closed standard output does not stop the broker.
+fn announce(app: &Application, terminal: Terminal) -> impl FnOnce() + use<> {
+    let (listen, admin) = (app.listen_urls(), app.admin_url());
+    let lines: Vec<_> = (listen.iter().map(|url| format!("Accepting clients on {url}")))
+        .chain(admin.iter().map(|url| format!("Web console and admin API on {url}")))
+        .collect();
+    move || drop(terminal.print(&json!({ "listen": listen, "admin": admin }), lines.join("\n")))
 }

@@ -2,6 +2,7 @@
 
 pub(crate) mod backup;
 pub(crate) mod broker;
+pub(crate) mod cluster;
 pub(crate) mod messages;
 pub(crate) mod operations;
 pub(crate) mod perf;

@@ -11,6 +11,7 @@ mod mails;
 mod network;
 mod poison_message;
 mod rabbitmq;
+mod replication;
 mod resume;
 mod small_examples;
 mod smtp;

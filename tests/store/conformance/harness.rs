@@ -16,6 +16,8 @@ use sqlx::{AnyConnection, Connection, Executor, Row};
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
 
+use crate::conformance::cluster::Cluster;
+
 pub(crate) const DEADLINE: Duration = Duration::from_secs(120);
 pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().unwrap());
 
@@ -23,16 +25,22 @@ pub(crate) static RUNTIME: LazyLock<Runtime> = LazyLock::new(|| Runtime::new().u
 pub(crate) struct Backend {
     pub(crate) url: Option<String>,
     pub(crate) journal: Option<JournalOptions>,
+    pub(crate) cluster: Option<Cluster>,
     pub(crate) directory: TempDir,
 }
 
 impl Backend {
     pub(crate) fn journal() -> Self {
-        Self { url: None, journal: None, directory: tempfile::tempdir().unwrap() }.journaled()
+        Self { url: None, journal: None, cluster: None, directory: tempfile::tempdir().unwrap() }.journaled()
+    }
+
+    pub(crate) fn replicated() -> Self {
+        let directory = tempfile::tempdir().unwrap();
+        Self { url: None, journal: None, cluster: Some(Cluster::start(directory.path())), directory }
     }
 
     pub(crate) fn sql(url: String) -> Self {
-        Self { url: Some(url), journal: None, directory: tempfile::tempdir().unwrap() }
+        Self { url: Some(url), journal: None, cluster: None, directory: tempfile::tempdir().unwrap() }
     }
 
     pub(crate) fn sqlite() -> Self {
@@ -40,6 +48,7 @@ impl Backend {
         Self {
             url: Some(format!("sqlite:{}/store.db", directory.path().display())),
             journal: None,
+            cluster: None,
             directory,
         }
     }
@@ -59,6 +68,9 @@ impl Backend {
 
     #[track_caller]
     pub(crate) fn open(&self) -> Store {
+        if let Some(cluster) = &self.cluster {
+            return Store::new(cluster.take_over());
+        }
         match self.url {
             Some(_) => Store::connect(self.options()).unwrap(),
             None => Store::new(JournalStore::open(Arc::new(Disk), self.journal.clone().unwrap()).unwrap()),

@@ -1,11 +1,12 @@
 //! Conformance tests for message stores, and failure tests for the SQL store.
 //!
-//! The conformance tests run against the journal store, and against the SQL store on each supported database.
-//! The SQL store is tested with and without its local journal.
+//! The conformance tests run against the journal store, the replicated store, and the SQL store on each supported
+//! database. The SQL store is tested with and without its local journal.
 
 #![cfg(unix)]
 
 mod application;
+mod cluster;
 mod contract;
 mod harness;
 mod histories;
@@ -28,6 +29,11 @@ fn run_suite(mut create: impl FnMut(&str) -> Backend) {
 #[test]
 fn journal_passes_the_conformance_suite() {
     run_suite(|_| Backend::journal());
+}
+
+#[test]
+fn replicated_store_passes_the_conformance_suite() {
+    run_suite(|_| Backend::replicated());
 }
 
 #[test]

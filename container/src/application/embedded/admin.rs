@@ -7,11 +7,12 @@ use std::net::SocketAddr;
 use std::sync::{Arc, OnceLock};
 
 use async_trait::async_trait;
-use corriere_admin::model::ListenerInfo;
+use corriere_admin::model::{ListenerInfo, MemberInfo};
 use corriere_admin::{AdminAddress, AdminOptions, AdminServer, ManagedApplication, StartError};
 use corriere_broker::Broker;
 use corriere_net::Network;
 
+use super::Cluster;
 use crate::application::bind_error::invalid_address;
 use crate::config::{ConfigError, Setting};
 use crate::listener_container::{ContainerState, ListenerContainer, ListenerRegistry};
@@ -44,8 +45,10 @@ impl Admin {
         broker: &Broker,
         network: &Network,
         listen_urls: Vec<String>,
+        cluster: Option<Arc<dyn Cluster>>,
     ) -> Result<Self, ConfigError> {
-        let (address, application) = (Self::check(setting, network)?, Arc::new(ApplicationView::default()));
+        let address = Self::check(setting, network)?;
+        let application = Arc::new(ApplicationView { started: OnceLock::new(), cluster });
         let options =
             AdminOptions { network: network.clone(), listen_urls, application: Some(application.clone()) };
         let started = AdminServer::start(&address, broker.clone(), options).await;
@@ -61,7 +64,7 @@ impl Admin {
     /// Gives the admin server access to the application's listeners and health checks, so that the web
     /// console can show them.
     pub(in crate::application) fn attach(&self, registry: ListenerRegistry, health: Health) {
-        self.application.0.get_or_init(|| (registry, health));
+        self.application.started.get_or_init(|| (registry, health));
     }
 }
 
@@ -75,26 +78,35 @@ fn config_error(setting: &Setting<String>, error: StartError) -> ConfigError {
     }
 }
 
-/// The admin server's view of the application's listeners and health checks. Empty until the application has
-/// started.
-#[derive(Debug, Default)]
-struct ApplicationView(OnceLock<(ListenerRegistry, Health)>);
+/// The admin server's view of the application.
+#[derive(Debug)]
+struct ApplicationView {
+    /// The listeners and health checks. Empty until the application has started.
+    started: OnceLock<(ListenerRegistry, Health)>,
+    cluster: Option<Arc<dyn Cluster>>,
+}
 
 #[async_trait]
 impl ManagedApplication for ApplicationView {
     fn listeners(&self) -> Vec<ListenerInfo> {
-        self.0.get().map(|(registry, _)| registry.all()).unwrap_or_default().iter().map(describe).collect()
+        self.started
+            .get()
+            .map(|(registry, _)| registry.all())
+            .unwrap_or_default()
+            .iter()
+            .map(describe)
+            .collect()
     }
 
     fn set_paused(&self, listener: &str, is_paused: bool) -> Result<(), String> {
-        let (registry, _) = self.0.get().ok_or("the application is starting")?;
+        let (registry, _) = self.started.get().ok_or("the application is starting")?;
         let result = if is_paused { registry.pause(listener) } else { registry.resume(listener) };
         result.map_err(|error| error.to_string())
     }
 
     #[cfg(feature = "bridge")]
     fn bridges(&self) -> Vec<corriere_admin::BridgeMetrics> {
-        let bridges = self.0.get().map(|(_, health)| health.bridges()).unwrap_or_default();
+        let bridges = self.started.get().map(|(_, health)| health.bridges()).unwrap_or_default();
         bridges
             .into_iter()
             .map(|(component, bridge)| corriere_admin::BridgeMetrics {
@@ -106,12 +118,16 @@ impl ManagedApplication for ApplicationView {
             .collect()
     }
 
+    fn members(&self) -> Vec<MemberInfo> {
+        self.cluster.as_ref().map(|cluster| cluster.members()).unwrap_or_default()
+    }
+
     fn is_live(&self) -> bool {
-        self.0.get().is_none_or(|(_, health)| !health.liveness().is_down())
+        self.started.get().is_none_or(|(_, health)| !health.liveness().is_down())
     }
 
     async fn is_ready(&self) -> bool {
-        let Some((_, health)) = self.0.get() else { return false };
+        let Some((_, health)) = self.started.get() else { return false };
         !health.readiness().await.is_down()
     }
 }

@@ -7,6 +7,7 @@ mod admin;
 #[cfg(feature = "bridge")]
 mod bridges;
 mod check;
+mod cluster;
 #[cfg(feature = "sql")]
 mod database;
 #[cfg(feature = "openwire")]
@@ -32,6 +33,7 @@ use corriere_core::Clock;
 use corriere_core::provider::ProviderError;
 
 use self::acceptors::Acceptors;
+pub use self::cluster::Cluster;
 use super::Error;
 use super::standby::Standby;
 use crate::config::{
@@ -69,7 +71,12 @@ impl EmbeddedBroker {
     }
 
     /// Reports the configuration errors that can be detected before startup.
-    pub(super) fn check(table: &EmbeddedBrokerConfig, problems: &mut ConfigErrors) {
+    pub(super) fn check(
+        table: &EmbeddedBrokerConfig,
+        cluster: Option<&dyn Cluster>,
+        problems: &mut ConfigErrors,
+    ) {
+        cluster::check(table, cluster, problems);
         check::features(table, problems);
         check::store(table, problems);
         #[cfg(feature = "sql")]
@@ -115,11 +122,12 @@ impl EmbeddedBroker {
         table: &EmbeddedBrokerConfig,
         clock: Clock,
         standby: &Standby,
+        cluster: Option<&Arc<dyn Cluster>>,
         document: Document,
         listener_ids: Vec<&'static str>,
     ) -> Result<Self, Error> {
         let name = &table.name;
-        let (store, description) = open_store(table, standby).await?;
+        let (store, description) = open_store(table, standby, cluster).await?;
         let temp_directory = local_journal(table).map(|journal| journal.directory.join("tmp-storage"));
         // The broker needs the users first, because it delivers overdue scheduled messages as soon as it starts.
         let acceptors = Acceptors::prepare(table, document, listener_ids)?;
@@ -148,7 +156,14 @@ impl EmbeddedBroker {
         #[cfg(feature = "admin")]
         if let (Some(setting), Some(acceptors)) = (&table.admin, &embedded.acceptors) {
             embedded.admin = Some(
-                admin::Admin::start(setting, &embedded.broker, acceptors.network(), acceptors.urls()).await?,
+                admin::Admin::start(
+                    setting,
+                    &embedded.broker,
+                    acceptors.network(),
+                    acceptors.urls(),
+                    cluster.cloned(),
+                )
+                .await?,
             );
         }
         #[cfg(feature = "bridge")]
@@ -193,7 +208,14 @@ impl Drop for EmbeddedBroker {
 async fn open_store(
     table: &EmbeddedBrokerConfig,
     standby: &Standby,
+    cluster: Option<&Arc<dyn Cluster>>,
 ) -> Result<(Arc<dyn MessageStore>, Option<String>), Error> {
+    if let (Some(settings), Some(cluster), Some(journal)) =
+        (&table.replication, cluster, local_journal(table))
+    {
+        let store = cluster::open(&**cluster, settings, journal, standby).await?;
+        return Ok((store, Some("a replicated store".to_owned())));
+    }
     #[cfg(feature = "sql")]
     if let Some(url) = &table.store.url {
         return match database::open(table, &url.value, local_journal(table), standby).await {

@@ -1,7 +1,9 @@
 //! Stub of the embedded broker for builds without the `embedded` feature.
 
 use std::convert::Infallible;
+use std::fmt::Debug;
 use std::future::pending;
+use std::sync::Arc;
 
 use corriere_core::Clock;
 
@@ -9,18 +11,27 @@ use crate::application::Error;
 use crate::application::standby::Standby;
 use crate::config::{ConfigErrors, Document, EmbeddedBrokerConfig};
 
+/// A stub: without a broker, there is no cluster.
+pub(super) trait Cluster: Debug + Send + Sync {}
+
 /// A placeholder for the embedded broker. It cannot be constructed, so `start` always fails.
 #[derive(Debug)]
 pub(super) struct EmbeddedBroker(Infallible);
 
 impl EmbeddedBroker {
-    pub(super) fn check(_table: &EmbeddedBrokerConfig, _problems: &mut ConfigErrors) {}
+    pub(super) fn check(
+        _table: &EmbeddedBrokerConfig,
+        _cluster: Option<&dyn Cluster>,
+        _problems: &mut ConfigErrors,
+    ) {
+    }
 
     #[expect(clippy::unused_async, reason = "matches the real implementation")]
     pub(super) async fn start(
         _table: &EmbeddedBrokerConfig,
         _clock: Clock,
         _standby: &Standby,
+        _cluster: Option<&Arc<dyn Cluster>>,
         _document: Document,
         _listener_ids: Vec<&'static str>,
     ) -> Result<Self, Error> {

@@ -64,6 +64,7 @@ pub struct ApplicationBuilder {
     /// Overrides the URL of every configured connection factory.
     url: Option<String>,
     observer: Option<Arc<dyn DeliveryObserver>>,
+    cluster: Option<Arc<dyn embedded::Cluster>>,
 }
 
 impl ApplicationBuilder {
@@ -77,7 +78,15 @@ impl ApplicationBuilder {
             clock: Clock::system(),
             url: None,
             observer: None,
+            cluster: None,
         }
+    }
+
+    /// Supplies the member that `[broker.replication]` configures.
+    #[cfg(feature = "embedded")]
+    #[doc(hidden)]
+    pub fn cluster(self, cluster: Arc<dyn embedded::Cluster>) -> Self {
+        Self { cluster: Some(cluster), ..self }
     }
 
     /// Sets a configuration key. The value overrides the configuration file and environment variables.
@@ -319,6 +328,7 @@ impl ApplicationBuilder {
                         table,
                         self.clock.clone(),
                         &standby,
+                        self.cluster.as_ref(),
                         document,
                         self.listener_ids(),
                     )
@@ -431,7 +441,7 @@ impl ApplicationBuilder {
             factories::check_reachable(&configuration, &plan.factories, &mut problems);
         }
         if let Some(table) = &configuration.broker {
-            embedded::EmbeddedBroker::check(table, &mut problems);
+            embedded::EmbeddedBroker::check(table, self.cluster.as_deref(), &mut problems);
         }
         Monitor::check(&configuration.management, &mut problems);
         all_errors.add_later(problems);

@@ -1,0 +1,21 @@
+// The members of a replicated cluster.
+
+import { get } from "../api.js";
+import { column, liveTable } from "../table.js";
+import { badge, heading } from "../widgets.js";
+
+const ROLES = { leader: "Leader", follower: "Follower", learner: "Learner" };
+
+const COLUMNS = [
+  column("Member", (it) => it.name, (it) => it.name),
+  column("Address", (it) => it.address, (it) => it.address),
+  column("Role", (it) => it.role, (it) => ROLES[it.role]),
+  column("State", (it) => Number(it.is_up), (it) => (it.is_up ? badge("Up", "neutral") : badge("Not responding", "warning"))),
+  column("Lag", (it) => it.lag ?? Infinity, (it) => (it.lag === null ? "Unknown" : `${it.lag} entries`)),
+];
+
+export function memberListPage() {
+  const list = liveTable("Members", COLUMNS, "The broker is not replicated.");
+  const subtitle = "A learner does not vote until it has caught up with the leader.";
+  return { content: [heading("Cluster", subtitle), list.element], refresh: async () => list.update(await get("members")) };
+}

@@ -1,0 +1,19 @@
+//! The members of a replicated cluster.
+
+use serde::{Deserialize, Serialize};
+use utoipa::ToSchema;
+
+/// A member of the cluster, as the leader sees it.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize, ToSchema)]
+pub struct MemberInfo {
+    /// The member's name.
+    pub name: String,
+    /// The address on which the member accepts the other members.
+    pub address: String,
+    /// `leader`, `follower`, or `learner` for a member that does not vote until it has caught up.
+    pub role: String,
+    /// Whether the member has answered the leader recently.
+    pub is_up: bool,
+    /// The number of log entries that the member lacks, or null if it has not reported any entry.
+    pub lag: Option<u64>,
+}

@@ -1,0 +1,89 @@
+//! The protocol between members, which the `corriere cluster` commands also use.
+//!
+//! A connection carries one request at a time, and each gets one reply. The first request is a [`Hello`].
+
+mod dialer;
+mod frames;
+mod peer;
+
+use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
+use serde::{Deserialize, Serialize};
+
+pub(crate) use self::dialer::{Dialer, Warnings};
+pub(crate) use self::frames::{Connection, HELLO_BYTES, IDLE_TIMEOUT, MAX_FRAME_BYTES};
+pub(crate) use self::peer::Peers;
+use crate::storage::Chunk;
+use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};
+use crate::{ClusterStatus, Member};
+
+/// Changes whenever members of different versions can no longer replicate.
+pub(crate) const PROTOCOL_VERSION: u32 = 1;
+
+/// The reply to a request: its result, or the reason why it was rejected.
+pub(crate) type Reply<T> = Result<T, String>;
+
+/// The first request on a connection, preceded by the protocol version. The reply is `()`.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(crate) struct Hello {
+    /// The name of the calling member, or an empty string for an operator.
+    pub(crate) name: String,
+    /// The caller's cluster, and the node that it expects at this address. Raft's requests require it.
+    pub(crate) target: Option<(Lineage, NodeId)>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Request {
+    /// The reply is a [`Report`].
+    Report,
+    /// Only the leader accepts it. The reply is `()`.
+    Change(Change),
+    Raft(RaftRequest),
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) enum Change {
+    /// Asks to become the node of the member `name`.
+    Join {
+        name: String,
+        id: NodeId,
+    },
+    Add(Member),
+    Remove(String),
+    /// Transfers leadership to the named member, or to the most up-to-date one.
+    Transfer(Option<String>),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum RaftRequest {
+    Append(AppendEntriesRequest<Types>),
+    Vote(VoteRequest<Types>),
+    PreVote(VoteRequest<Types>),
+    TransferLeader(TransferLeaderRequest<Types>),
+    /// The first one on a connection starts a snapshot. The reply is `()`.
+    SnapshotChunk(Chunk),
+    /// The reply is an [`Installation`].
+    InstallSnapshot(Vote, SnapshotMeta),
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) enum Installation {
+    Done(SnapshotResponse<Types>),
+    /// The copy did not pass verification, for the given reason.
+    Corrupt(String),
+}
+
+/// What a node tells others about itself.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Report {
+    pub(crate) id: NodeId,
+    pub(crate) cluster: Option<Lineage>,
+    /// Whether the node had queues, subscriptions or prepared transactions when it started.
+    pub(crate) has_data: bool,
+    /// Whether the node answers Raft's requests.
+    pub(crate) is_running: bool,
+    /// The ids in the node's membership.
+    pub(crate) ids: Vec<NodeId>,
+    /// The leader, if the node has heard from it recently.
+    pub(crate) leader: Option<Member>,
+    pub(crate) status: ClusterStatus,
+}

@@ -1,0 +1,172 @@
+//! Sends Raft's requests to another member.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::network::RPCOption;
+use openraft::raft::{
+    AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, TransferLeaderRequest,
+    TransferLeaderResponse, VoteRequest, VoteResponse,
+};
+use openraft::type_config::alias::SnapshotOf;
+use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use serde::de::DeserializeOwned;
+
+use super::{Connection, Dialer, IDLE_TIMEOUT, Installation, RaftRequest, Request, Warnings};
+use crate::Member;
+use crate::storage::{Machine, SnapshotData};
+use crate::types::{Lineage, NodeId, Types, Vote, entry_bytes};
+
+/// The lowest rate at which a member is expected to receive or verify data, in bytes per second.
+const MIN_BYTES_PER_SECOND: u64 = 2 << 20;
+/// The time that a member gets for the fixed work of one step of a snapshot.
+const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// Creates a [`Peer`] for each member.
+#[derive(Clone)]
+pub(crate) struct Peers {
+    pub(crate) dialer: Dialer,
+    pub(crate) cluster: Lineage,
+    /// The time that a member gets to answer a small request.
+    pub(crate) timeout: Duration,
+    pub(crate) warnings: Arc<Warnings>,
+}
+
+pub(crate) struct Peer {
+    peers: Peers,
+    id: NodeId,
+    member: Member,
+    /// The connection and the time of its last use. It is taken during a request, so that a cancelled request
+    /// closes it.
+    idle: Option<(Connection, Instant)>,
+}
+
+impl RaftNetworkFactory<Types> for Peers {
+    type Network = Peer;
+
+    async fn new_client(&mut self, id: NodeId, member: &Member) -> Peer {
+        Peer { peers: self.clone(), id, member: member.clone(), idle: None }
+    }
+}
+
+impl Peer {
+    async fn call<T: DeserializeOwned>(&mut self, request: RaftRequest, timeout: Duration) -> io::Result<T> {
+        let (Peers { dialer, cluster, .. }, idle) = (&self.peers, self.idle.take());
+        let exchange = async {
+            let mut connection = match idle {
+                Some((connection, used)) if used.elapsed() < IDLE_TIMEOUT / 2 => connection,
+                _ => dialer.connect(&self.member.address, Some((cluster.clone(), self.id))).await?,
+            };
+            let reply = dialer.call(&mut connection, &self.member, &Request::Raft(request)).await?;
+            io::Result::Ok((connection, reply))
+        };
+        let (connection, reply) = tokio::time::timeout(timeout, exchange).await??;
+        self.idle = Some((connection, Instant::now()));
+        Ok(reply)
+    }
+
+    async fn rpc<T: DeserializeOwned>(
+        &mut self,
+        request: RaftRequest,
+        bytes: u64,
+    ) -> Result<T, RPCError<Types>> {
+        let result = self.call(request, self.peers.timeout + time_for(bytes)).await;
+        result.map_err(|error| self.unreachable(&error).into())
+    }
+
+    fn unreachable(&self, error: &io::Error) -> Unreachable<Types> {
+        let Member { name, address } = &self.member;
+        self.peers.warnings.log(&format!("cannot reach member `{name}` at {address}"), error);
+        Unreachable::new(error)
+    }
+
+    async fn send_snapshot(&mut self, vote: Vote, machine: &Machine) -> io::Result<SnapshotResponse<Types>> {
+        // An export costs a checkpoint, so first see whether the member is there.
+        let Peers { dialer, cluster, timeout, .. } = &self.peers;
+        let connecting = dialer.connect(&self.member.address, Some((cluster.clone(), self.id)));
+        self.idle = Some((tokio::time::timeout(*timeout, connecting).await??, Instant::now()));
+        let (meta, mut outgoing) = machine.export().await?;
+        if meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {
+            return Err(io::Error::other("another member has become the leader"));
+        }
+        let bytes = outgoing.bytes();
+        tracing::info!("sending a snapshot of {bytes} bytes to member `{}`", self.member.name);
+        while let Some(chunk) = outgoing.next_chunk().await? {
+            self.call::<()>(RaftRequest::SnapshotChunk(chunk), SNAPSHOT_STEP_TIMEOUT).await?;
+        }
+        drop(outgoing);
+        match self
+            .call(RaftRequest::InstallSnapshot(vote, meta), SNAPSHOT_STEP_TIMEOUT + time_for(bytes))
+            .await?
+        {
+            Installation::Done(response) => Ok(response),
+            Installation::Corrupt(reason) => {
+                // If the original is corrupt too, this node must give way to one that has good data.
+                machine.verify().await;
+                Err(io::Error::other(reason))
+            }
+        }
+    }
+}
+
+fn time_for(bytes: u64) -> Duration {
+    Duration::from_secs(bytes / MIN_BYTES_PER_SECOND)
+}
+
+impl RaftNetworkV2<Types> for Peer {
+    type SnapshotData = SnapshotData;
+
+    async fn append_entries(
+        &mut self,
+        request: AppendEntriesRequest<Types>,
+        _: RPCOption,
+    ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        let bytes = request.entries.iter().map(entry_bytes).sum();
+        self.rpc(RaftRequest::Append(request), bytes).await
+    }
+
+    async fn vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.rpc(RaftRequest::Vote(request), 0).await
+    }
+
+    async fn pre_vote(
+        &mut self,
+        request: VoteRequest<Types>,
+        _: RPCOption,
+    ) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        self.rpc(RaftRequest::PreVote(request), 0).await
+    }
+
+    async fn transfer_leader(
+        &mut self,
+        request: TransferLeaderRequest<Types>,
+        _: RPCOption,
+    ) -> Result<TransferLeaderResponse<Types>, RPCError<Types>> {
+        self.rpc(RaftRequest::TransferLeader(request), 0).await
+    }
+
+    async fn full_snapshot(
+        &mut self,
+        vote: Vote,
+        snapshot: SnapshotOf<Types, SnapshotData>,
+        cancel: impl Future<Output = ReplicationClosed> + Send + 'static,
+        _: RPCOption,
+    ) -> Result<SnapshotResponse<Types>, StreamingError<Types>> {
+        let SnapshotData::Live(machine) = snapshot.snapshot else {
+            return Err(ReplicationClosed::new("a received snapshot cannot be sent").into());
+        };
+        let sent = tokio::select! {
+            closed = cancel => return Err(closed.into()),
+            sent = self.send_snapshot(vote, &machine) => sent,
+        };
+        // Closing the connection discards a partial copy.
+        self.idle = None;
+        sent.map_err(|error| self.unreachable(&error).into())
+    }
+}

@@ -1,0 +1,151 @@
+//! Founds or joins a cluster, and detects data that belongs to another one.
+
+use std::collections::BTreeMap;
+use std::convert::Infallible;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use tokio::time::sleep;
+
+use super::{Context, Running};
+use crate::network::{Change, Report, Request};
+use crate::storage::Storage;
+use crate::types::{Lineage, NodeId};
+use crate::{Error, Member};
+
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
+const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const JOIN_TIMEOUT: Duration = Duration::from_secs(10);
+
+/// Returns the node's cluster, and whether the node has just founded it. A new node waits here until it has founded
+/// or joined one.
+pub(super) async fn find_cluster(
+    context: &Context,
+    storage: &Storage,
+    has_data: bool,
+) -> Result<(Lineage, bool), Error> {
+    let (state, members) = (storage.log.state(), &context.options.members);
+    if let Some(cluster) = state.cluster {
+        check_cluster(context, &cluster, &poll(context, members).await)?;
+        return Ok((cluster, false));
+    }
+    tracing::info!("member `{}` has no cluster yet; looking for the other members", state.name);
+    loop {
+        let reports = poll(context, members).await;
+        if let Some((member, _)) = reports.iter().find(|(_, report)| report.cluster.is_some()) {
+            if has_data {
+                let directory = context.journal.directory.clone();
+                return Err(Error::ForeignData { directory, member: member.name.clone() });
+            }
+            if let Some(cluster) = join(context, state.id, &reports).await {
+                storage.log.update(|state| state.cluster = Some(cluster.clone())).await.map_err(Error::io)?;
+                return Ok((cluster, false));
+            }
+        // All members must answer. Otherwise members that lost their data could found a second, empty cluster.
+        } else if reports.len() + 1 == members.len() && founder(context, has_data, &reports)? == state.name {
+            let mut nodes: BTreeMap<_, _> = reports.into_iter().map(|(member, it)| (it.id, member)).collect();
+            nodes.extend(members.iter().find(|it| it.name == state.name).map(|it| (state.id, it.clone())));
+            storage.found(nodes.keys().copied().collect(), nodes).await.map_err(Error::io)?;
+            return Ok((storage.log.state().cluster.ok_or(Error::Stopped)?, true));
+        }
+        sleep(POLL_INTERVAL).await;
+    }
+}
+
+/// Returns the name of the member that founds the cluster: the one with data, or else the first by name.
+fn founder(context: &Context, has_data: bool, reports: &[(Member, Report)]) -> Result<String, Error> {
+    let others = reports.iter().map(|(member, report)| (!report.has_data, &member.name));
+    let mut candidates: Vec<_> = others.chain([(!has_data, &context.options.name)]).collect();
+    candidates.sort();
+    match candidates[..] {
+        [(false, first), (false, second), ..] if has_data => Err(Error::Options(format!(
+            "members `{first}` and `{second}` both have the data of a broker, but only one can bring its data into a \
+             new cluster; move the other directory away"
+        ))),
+        _ => Ok(candidates[0].1.clone()),
+    }
+}
+
+/// Returns the cluster that has this node as a member, after asking its leader if necessary.
+async fn join(context: &Context, id: NodeId, reports: &[(Member, Report)]) -> Option<Lineage> {
+    if let Some((_, report)) = reports.iter().find(|(_, report)| report.ids.contains(&id)) {
+        return report.cluster.clone();
+    }
+    let led = reports.iter().filter_map(|(_, report)| Some((report, report.leader.as_ref()?)));
+    let result = match led.max_by_key(|(report, _)| report.status.term) {
+        Some((report, leader)) => {
+            let request = Request::Change(Change::Join { name: context.options.name.clone(), id });
+            let joined = context.dialer.ask::<()>(leader, &request, JOIN_TIMEOUT).await;
+            joined.map(|()| report.cluster.clone()).map_err(|error| error.to_string())
+        }
+        None => Err("it has no leader".to_owned()),
+    };
+    result.inspect_err(|reason| context.warnings.log("cannot join the cluster", reason)).ok().flatten()
+}
+
+/// While no leader reaches this node, finds out whether its cluster has been replaced or has forgotten it.
+pub(super) async fn watch_peers(
+    context: &Context,
+    running: &Running,
+    mut is_founder: bool,
+) -> Result<Infallible, Error> {
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let view = running.view();
+        if context.knows_leader(&view) {
+            is_founder = false;
+            continue;
+        }
+        let mut members: Vec<_> = view.metrics.membership_config.nodes().map(|(_, it)| it.clone()).collect();
+        members.extend_from_slice(&context.options.members);
+        members.sort_by(|left, right| left.address.cmp(&right.address));
+        members.dedup();
+        let mut reports = poll(context, &members).await;
+        check_cluster(context, &running.cluster, &reports)?;
+        reports.retain(|(_, report)| report.cluster.as_ref() == Some(&running.cluster));
+        if reports.iter().any(|(_, report)| report.leader.is_some()) {
+            reports.retain(|(_, report)| report.leader.is_some());
+            join(context, view.metrics.id, &reports).await;
+        } else if is_founder && reports.iter().filter(|(_, it)| it.is_running).count() + 1 == members.len() {
+            // No other member can campaign yet, so there is no need to wait for the timeout.
+            is_founder = false;
+            running.raft.trigger().elect(true).await.map_err(Error::io)?;
+        }
+    }
+}
+
+/// Fails if the other members show that `cluster` is not theirs.
+fn check_cluster(context: &Context, cluster: &Lineage, reports: &[(Member, Report)]) -> Result<(), Error> {
+    let (directory, mut foreign, mut has_ally) = (context.journal.directory.clone(), None, false);
+    for (member, report) in reports {
+        match &report.cluster {
+            Some(other) if other.supersedes(cluster) => {
+                return Err(Error::Superseded { directory, member: member.name.clone() });
+            }
+            Some(other) if other.id == cluster.id => has_ally = true,
+            Some(other) if report.leader.is_some() && !cluster.supersedes(other) => foreign = Some(member),
+            _ => {}
+        }
+    }
+    match foreign {
+        Some(member) if !has_ally => Err(Error::ForeignData { directory, member: member.name.clone() }),
+        _ => Ok(()),
+    }
+}
+
+/// Returns the reports of the other `members` that answer under their name.
+async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
+    let others = members.iter().filter(|member| member.name != context.options.name);
+    let reports = others.map(|member| async move {
+        let problem = match context.dialer.ask::<Report>(member, &Request::Report, REPORT_TIMEOUT).await {
+            Ok(report) if report.status.node == member.name => return Some((member.clone(), report)),
+            Ok(report) => format!("the member at that address is `{}`", report.status.node),
+            Err(error) => error.to_string(),
+        };
+        context
+            .warnings
+            .log(&format!("cannot reach member `{}` at {}", member.name, member.address), &problem);
+        None
+    });
+    join_all(reports).await.into_iter().flatten().collect()
+}

@@ -1,0 +1,147 @@
+//! Takes over when the node is elected, and proposes the broker's batches.
+
+use std::convert::Infallible;
+use std::future::pending;
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_broker::journal::replica::encode_operations;
+use corriere_broker::store::StoreEvent;
+use openraft::ServerState;
+use openraft::impls::ProgressResponder;
+use tokio::sync::mpsc;
+use tokio::time::sleep;
+
+use super::{Context, Running, StoreRequest, TICK};
+use crate::storage::blocking;
+use crate::store::Session;
+use crate::types::{LeaderId, Proposal};
+use crate::{Error, ReplicatedStore};
+
+/// How often a full store looks for files to reclaim.
+const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+const DEPOSED: &str = "this member no longer leads a majority of the cluster";
+
+/// Answers each request with a store once this node leads, and serves that store until it ends.
+pub(super) async fn serve(
+    context: &Context,
+    running: &Running,
+    mut requests: mpsc::UnboundedReceiver<StoreRequest>,
+) -> Result<Infallible, Error> {
+    while let Some(mut request) = requests.recv().await {
+        let (leader, session) = tokio::select! {
+            taken = take_over(context, running) => taken?,
+            () = request.closed() => continue,
+        };
+        tracing::info!("member `{}` leads the cluster in term {}", context.options.name, leader.term);
+        let mut ending = Ending { session: Arc::new(session), reason: Some("this member has stopped") };
+        drop(request.send(ReplicatedStore(Arc::clone(&ending.session))));
+        ending.reason = tokio::select! {
+            is_closed = propose_all(running, leader, &ending.session) => (!is_closed).then_some(DEPOSED),
+            () = deposed(running, leader) => Some(DEPOSED),
+            never = enforce_limit(running, &ending.session) => match never {},
+        };
+    }
+    pending().await
+}
+
+/// Ends a session when it is dropped, which also happens if the node stops.
+struct Ending {
+    session: Arc<Session>,
+    reason: Option<&'static str>,
+}
+
+impl Drop for Ending {
+    fn drop(&mut self) {
+        self.session.end(self.reason);
+    }
+}
+
+async fn take_over(context: &Context, running: &Running) -> Result<(LeaderId, Session), Error> {
+    loop {
+        let waiting = running.raft.wait(None);
+        let leader = waiting.state(ServerState::Leader, "election").await.map_err(Error::io)?.vote.leader_id;
+        tokio::select! {
+            session = recover(context, running, leader) => if let Some(session) = session? {
+                return Ok((leader, session));
+            },
+            () = deposed(running, leader) => {}
+        }
+        // Raft rejects proposals until a majority has answered the new leader.
+        sleep(TICK / 5).await;
+    }
+}
+
+/// Does through the log what a single broker does after a crash. Returns `None` if the node does not lead.
+async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Result<Option<Session>, Error> {
+    // Once this entry is applied, so is every entry of an earlier broker that will ever be.
+    if !propose(running, leader, Proposal::default()).await {
+        return Ok(None);
+    }
+    let (machine, mut encoded) = (&running.storage.machine, Vec::new());
+    let (operations, registers) = machine.recovery().await?;
+    encode_operations(&mut encoded, &operations, context.journal.max_file_length).map_err(Error::io)?;
+    let is_needed = !encoded.is_empty() || !registers.is_empty();
+    if is_needed && !propose(running, leader, Proposal { operations: encoded.into(), registers }).await {
+        return Ok(None);
+    }
+    let recovered = machine.recovered().await?;
+    Ok(Some(Session::new(machine.journal(), &context.journal, recovered, context.failure.clone())))
+}
+
+/// Proposes the session's batches. Returns `true` once the store is closed, and `false` if a proposal fails.
+///
+/// Only one entry is outstanding, and it takes all batches that arrived during the previous one. With several, Raft
+/// could reject one while its majority is in doubt and accept the next, which would leave a gap.
+async fn propose_all(running: &Running, leader: LeaderId, session: &Session) -> bool {
+    while let Some(proposal) = session.next_proposal().await {
+        if !propose(running, leader, proposal).await {
+            return false;
+        }
+        session.confirm();
+    }
+    true
+}
+
+/// Returns `true` once the entry is committed and applied. After `false`, it may or may not be committed.
+async fn propose(running: &Running, leader: LeaderId, proposal: Proposal) -> bool {
+    let (responder, result) = ProgressResponder::complete_only();
+    let submitted = running.raft.write(proposal).with_leader(leader).responder(responder).await;
+    submitted.is_ok() && matches!(result.await, Ok(Ok(_)))
+}
+
+/// Waits until `leader` has lost its role or its majority.
+async fn deposed(running: &Running, leader: LeaderId) {
+    loop {
+        sleep(TICK).await;
+        let view = running.view();
+        if view.metrics.vote.leader_id != leader || !view.has_majority() {
+            return;
+        }
+    }
+}
+
+/// Makes the broker block new messages while the journal exceeds `store_limit`. The batches that the broker has
+/// already submitted are still accepted.
+async fn enforce_limit(running: &Running, session: &Session) -> Infallible {
+    let machine = &running.storage.machine;
+    let (Some(limit), journal) = (machine.options().store_limit, machine.journal()) else {
+        return pending().await;
+    };
+    loop {
+        while journal.used_bytes() < limit {
+            sleep(TICK).await;
+        }
+        let reason = format!("the messages have reached `store_limit` ({limit} bytes)");
+        tracing::warn!(reason, "store is full; sends are blocked until space is available");
+        session.notify(StoreEvent::Full { reason: reason.into() });
+        while journal.used_bytes() >= limit {
+            sleep(RECLAIM_INTERVAL).await;
+            let journal = Arc::clone(&journal);
+            // A failed checkpoint is retried, or stops the node.
+            _ = blocking(move || journal.checkpoint()).await;
+        }
+        tracing::info!("store has free space again");
+        session.notify(StoreEvent::SpaceAvailable);
+    }
+}

@@ -1,0 +1,297 @@
+//! A member of a cluster, and the thread that runs it.
+
+mod discovery;
+mod leader;
+mod membership;
+mod retention;
+mod service;
+
+use std::convert::Infallible;
+use std::fmt;
+use std::sync::{Arc, OnceLock};
+use std::thread::{self, JoinHandle};
+use std::time::{Duration, Instant};
+
+use corriere_broker::fs::FileSystem;
+use corriere_broker::journal::JournalOptions;
+use openraft::async_runtime::WatchReceiver;
+use openraft::{Config, SnapshotPolicy};
+use parking_lot::Mutex;
+use tokio::sync::{Notify, mpsc, oneshot};
+
+use crate::error::{Error, Failure};
+use crate::network::{Dialer, Peers, Report, Warnings};
+use crate::status::View;
+use crate::storage::Storage;
+use crate::types::{Lineage, Raft};
+use crate::{ClusterStatus, Options, ReplicatedStore};
+
+/// How often a node checks its leadership, its log and the membership.
+const TICK: Duration = Duration::from_millis(50);
+
+type StoreRequest = oneshot::Sender<ReplicatedStore>;
+
+/// A member of a cluster. It runs on a thread of its own, so that a busy broker does not delay its heartbeats.
+///
+/// The owner must keep calling [`Node::lead`], because the cluster may elect any member. Dropping the node stops it
+/// without handing over leadership, and blocks until its files are closed. See the [crate] for an example.
+pub struct Node {
+    context: Arc<Context>,
+    requests: mpsc::UnboundedSender<StoreRequest>,
+    /// Set when the thread has closed the files.
+    finished: Failure,
+    thread: Option<JoinHandle<()>>,
+}
+
+/// What the tasks of a node share.
+struct Context {
+    options: Options,
+    journal: JournalOptions,
+    dialer: Dialer,
+    warnings: Arc<Warnings>,
+    /// Setting it stops the node.
+    failure: Failure,
+    /// Asks the node to hand over leadership and stop.
+    stop: Notify,
+    /// The storage and whether it held a broker's data, once it has been verified.
+    storage: OnceLock<(Storage, bool)>,
+    /// Set once the node belongs to a cluster.
+    running: OnceLock<Running>,
+    /// When a leader last reached this node.
+    last_contact: Mutex<Option<Instant>>,
+}
+
+struct Running {
+    raft: Raft,
+    storage: Storage,
+    cluster: Lineage,
+    election_timeout: Duration,
+    /// Held during a change of the membership.
+    changing: tokio::sync::Mutex<()>,
+}
+
+impl Node {
+    /// Binds the replication address and starts the node. In the background, the node verifies its data, and then
+    /// founds or joins the cluster.
+    ///
+    /// `journal.store_limit` blocks new messages while this node leads, but does not limit the log.
+    ///
+    /// # Errors
+    /// Fails if the options are invalid or the address cannot be bound. [`Node::lead`] reports later errors.
+    pub fn start(
+        files: Arc<dyn FileSystem>,
+        journal: JournalOptions,
+        options: Options,
+    ) -> Result<Self, Error> {
+        options.validate()?;
+        let service = service::Service::bind(&options)?;
+        let runtime =
+            tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io)?;
+        let dialer = Dialer {
+            name: options.name.clone(),
+            tls: options.tls.clone(),
+            faults: options.link_faults.clone(),
+        };
+        let context = Arc::new(Context {
+            options,
+            journal,
+            dialer,
+            warnings: Arc::default(),
+            failure: Failure::default(),
+            stop: Notify::new(),
+            storage: OnceLock::new(),
+            running: OnceLock::new(),
+            last_contact: Mutex::default(),
+        });
+        let ((requests, receiver), finished) = (mpsc::unbounded_channel(), Failure::default());
+        let shared = (Arc::clone(&context), finished.clone());
+        let thread = thread::Builder::new().name("replication".to_owned()).spawn(move || {
+            let (context, finished) = shared;
+            let run = || runtime.block_on(Box::pin(context.run_until_stopped(files, service, receiver)));
+            let error = corriere_core::panic::catch_panic_sync(run)
+                .unwrap_or_else(|panic| Error::Io(format!("replication panicked (this is a bug): {panic}")));
+            drop(runtime);
+            let closed = context.storage.get().map_or(Ok(()), |(storage, _)| storage.close());
+            finished.set(if error == Error::Stopped { closed.err().unwrap_or(error) } else { error });
+        });
+        Ok(Self { context, requests, finished, thread: Some(thread.map_err(Error::io)?) })
+    }
+
+    /// Waits until this node leads and its previous store has ended, and returns a store for a broker. The open
+    /// transactions of the previous broker have been rolled back. Cancel safe.
+    ///
+    /// # Errors
+    /// Returns the error that stopped the node.
+    pub async fn lead(&self) -> Result<ReplicatedStore, Error> {
+        let (request, store) = oneshot::channel();
+        _ = self.requests.send(request);
+        match store.await {
+            Ok(store) => Ok(store),
+            Err(_) => Err(self.finished.wait().await),
+        }
+    }
+
+    /// Returns this node's view of the cluster.
+    #[must_use]
+    pub fn status(&self) -> ClusterStatus {
+        self.context.status()
+    }
+
+    /// Hands leadership to the most up-to-date follower, and stops the node. Stop the broker first. The node stops
+    /// even if the future is dropped after its first poll.
+    ///
+    /// # Errors
+    /// Returns the error that stopped the node earlier, or that prevented it from closing its files.
+    pub async fn stop(&self) -> Result<(), Error> {
+        self.context.stop.notify_one();
+        match self.finished.wait().await {
+            Error::Stopped => Ok(()),
+            error => Err(error),
+        }
+    }
+}
+
+impl Drop for Node {
+    fn drop(&mut self) {
+        self.context.failure.set(Error::Stopped);
+        if let Some(thread) = self.thread.take() {
+            // The thread catches its panics.
+            _ = thread.join();
+        }
+    }
+}
+
+impl fmt::Debug for Node {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("Node").field("name", &self.context.options.name).finish_non_exhaustive()
+    }
+}
+
+impl Context {
+    async fn run_until_stopped(
+        self: &Arc<Self>,
+        files: Arc<dyn FileSystem>,
+        service: service::Service,
+        requests: mpsc::UnboundedReceiver<StoreRequest>,
+    ) -> Error {
+        let stopped = async {
+            self.stop.notified().await;
+            if let Some(running) = self.running.get() {
+                running.raft.runtime_config().elect(false);
+                if running.view().has_majority()
+                    && let Err(reason) = membership::transfer(running, None).await
+                {
+                    tracing::info!("stopping without handing over leadership: {reason}");
+                }
+            }
+        };
+        tokio::select! {
+            // Raft's errors are vaguer than the failures that cause them.
+            biased;
+            error = self.failure.wait() => error,
+            () = stopped => Error::Stopped,
+            Err(error) = self.run(files, service, requests) => error,
+        }
+    }
+
+    async fn run(
+        self: &Arc<Self>,
+        files: Arc<dyn FileSystem>,
+        service: service::Service,
+        requests: mpsc::UnboundedReceiver<StoreRequest>,
+    ) -> Result<Infallible, Error> {
+        let storage = Storage::open(files, self.journal.clone(), &self.failure).await?;
+        let contents = storage.machine.recovered().await?;
+        let has_data = !contents.queues.is_empty()
+            || !contents.subscriptions.is_empty()
+            || !contents.prepared.is_empty();
+        drop(contents);
+        storage.claim(&self.options.name).await?;
+        self.storage.get_or_init(|| (storage.clone(), has_data));
+        service.spawn(Arc::clone(self))?;
+
+        let (cluster, is_founder) = discovery::find_cluster(self, &storage, has_data).await?;
+        let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
+        let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
+        let peers = Peers { dialer, cluster: cluster.clone(), timeout: 5 * election_timeout, warnings };
+        let config = Arc::new(raft_config(election_timeout)?);
+        let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
+        let changing = tokio::sync::Mutex::default();
+        let running =
+            self.running.get_or_init(|| Running { raft, storage, cluster, election_timeout, changing });
+        tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster.id);
+        tokio::select! {
+            result = leader::serve(self, running, requests) => result,
+            result = discovery::watch_peers(self, running, is_founder) => result,
+            result = membership::promote_learners(self, running) => result,
+            result = retention::purge_log(running, self.options.retained_log_bytes) => result,
+        }
+    }
+
+    fn status(&self) -> ClusterStatus {
+        match self.running.get() {
+            Some(running) => running.view().status(&self.options.name),
+            None => ClusterStatus { node: self.options.name.clone(), ..ClusterStatus::default() },
+        }
+    }
+
+    /// Returns whether this node leads with a majority, or has heard from a leader recently.
+    fn knows_leader(&self, view: &View) -> bool {
+        view.has_majority()
+            || self.last_contact.lock().is_some_and(|time| time.elapsed() < view.election_timeout)
+    }
+
+    fn report(&self) -> Option<Report> {
+        let (storage, has_data) = self.storage.get()?;
+        let (state, view) = (storage.log.state(), self.running.get().map(Running::view));
+        let mut report = Report {
+            id: state.id,
+            cluster: state.cluster,
+            has_data: *has_data,
+            is_running: view.is_some(),
+            ids: Vec::new(),
+            leader: None,
+            status: self.status(),
+        };
+        if let Some(view) = view {
+            let membership = &view.metrics.membership_config;
+            report.ids = membership.nodes().map(|(id, _)| *id).collect();
+            if self.knows_leader(&view) {
+                report.leader = view.metrics.current_leader.and_then(|id| membership.get_node(&id).cloned());
+            }
+        }
+        Some(report)
+    }
+}
+
+impl Running {
+    fn view(&self) -> View {
+        View {
+            metrics: self.raft.metrics().borrow_watched().clone(),
+            election_timeout: self.election_timeout,
+        }
+    }
+}
+
+fn raft_config(election_timeout: Duration) -> Result<Config, Error> {
+    let millis = election_timeout.as_millis() as u64;
+    // A follower waits for `election_timeout_max`, the leader's lease, and then for a random time in the range.
+    let config = Config {
+        election_timeout_min: millis / 2,
+        election_timeout_max: millis,
+        heartbeat_interval: millis / 4,
+        enable_pre_vote: Some(true),
+        // The journal of a restarted leader may lack entries that it had applied.
+        enable_leader_restore: Some(false),
+        // A leader whose answers are lost must fall silent, or its followers would never hold an election.
+        quorum_loss_probe_interval: Some(3 * millis),
+        // Raft would otherwise stop the leader because of a follower's faulty disk.
+        allow_log_reversion: Some(true),
+        // The log is purged by size instead.
+        snapshot_policy: SnapshotPolicy::Never,
+        max_in_snapshot_log_to_keep: u64::MAX,
+        backoff: "50ms 100ms 200ms ...500ms".to_owned(),
+        ..Config::default()
+    };
+    config.validate().map_err(|error| Error::Options(error.to_string()))
+}

@@ -1,0 +1,221 @@
+//! Accepts connections and answers the requests of members and operators.
+
+use std::io;
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use corriere_net::tls::ServerTls;
+use openraft::Snapshot;
+use openraft::raft::AppendEntriesResponse;
+use serde::Serialize;
+use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::time::{sleep, timeout};
+
+use super::{Context, Running, membership};
+use crate::network::{
+    Connection, HELLO_BYTES, Hello, IDLE_TIMEOUT, Installation, MAX_FRAME_BYTES, PROTOCOL_VERSION,
+    RaftRequest, Reply, Request,
+};
+use crate::options::require_loopback;
+use crate::storage::{Chunk, Incoming, SnapshotData, blocking};
+use crate::types::{SnapshotMeta, Vote};
+use crate::{Error, Options};
+
+/// The number of connections that may be waiting to authenticate. Strangers must not use up the file descriptors.
+const MAX_HANDSHAKES: usize = 64;
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
+/// How long a snapshot waits for its next chunk. No other snapshot can be received meanwhile.
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
+const NOT_RUNNING: &str = "the member has not joined a cluster yet";
+
+pub(super) struct Service {
+    listener: std::net::TcpListener,
+    tls: Option<ServerTls>,
+}
+
+impl Service {
+    pub(super) fn bind(options: &Options) -> Result<Self, Error> {
+        let (address, tls) = (options.listen_address()?, options.server_tls()?);
+        let failed = |error| Error::Options(format!("cannot listen for members on {address}: {error}"));
+        let listener = std::net::TcpListener::bind(address).map_err(failed)?;
+        if tls.is_none() {
+            require_loopback(listener.local_addr().map_err(failed)?)?;
+        }
+        listener.set_nonblocking(true).map_err(failed)?;
+        Ok(Self { listener, tls })
+    }
+
+    pub(super) fn spawn(self, context: Arc<Context>) -> Result<(), Error> {
+        let listener = TcpListener::from_std(self.listener).map_err(Error::io)?;
+        if let Some(tls) = self.tls.clone() {
+            tokio::spawn(reload_certificates(tls, Arc::clone(&context)));
+        }
+        tokio::spawn(accept(listener, self.tls, context));
+        Ok(())
+    }
+}
+
+async fn reload_certificates(tls: ServerTls, context: Arc<Context>) {
+    loop {
+        sleep(CERTIFICATE_RELOAD_INTERVAL).await;
+        let tls = tls.clone();
+        if let Err(error) = blocking(move || tls.reload()).await {
+            context.warnings.log("cannot reload the replication certificate", &error);
+        }
+    }
+}
+
+async fn accept(listener: TcpListener, tls: Option<ServerTls>, context: Arc<Context>) {
+    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
+    while let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await {
+        match listener.accept().await {
+            Ok((socket, _)) => drop(tokio::spawn(serve(Arc::clone(&context), socket, tls.clone(), permit))),
+            Err(error) => {
+                context.warnings.log("cannot accept a replication connection", &error);
+                sleep(ACCEPT_RETRY_DELAY).await;
+            }
+        }
+    }
+}
+
+async fn serve(
+    context: Arc<Context>,
+    socket: TcpStream,
+    tls: Option<ServerTls>,
+    permit: OwnedSemaphorePermit,
+) {
+    let greeted = timeout(HANDSHAKE_TIMEOUT, greet(&context, socket, tls)).await;
+    drop(permit);
+    match greeted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
+        // The caller reports why an established connection failed.
+        Ok(Some(mut session)) => while session.answer(&context).await.is_ok() {},
+        Ok(None) => {}
+        Err(error) if error.kind() == io::ErrorKind::InvalidData => {
+            context.warnings.log("rejected a replication connection", &error);
+        }
+        Err(error) => tracing::debug!(%error, "replication connection ended during its handshake"),
+    }
+}
+
+/// Authenticates the caller. Returns `None` after telling it why it is rejected.
+async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> io::Result<Option<Caller>> {
+    let mut connection = Connection::new(match tls {
+        Some(tls) => tls.accept(socket, true).await?,
+        None => socket.into(),
+    })?;
+    let version: u32 = connection.read(HELLO_BYTES).await?;
+    if version != PROTOCOL_VERSION {
+        let reason =
+            format!("the member uses version {PROTOCOL_VERSION} of the replication protocol, not {version}");
+        return connection.write(&Reply::<()>::Err(reason)).await.map(|()| None);
+    }
+    let hello: Hello = connection.read(HELLO_BYTES).await?;
+    let verdict = check_target(context, &hello);
+    connection.write(&verdict).await?;
+    Ok(verdict.ok().map(|()| Caller { connection, is_member: hello.target.is_some(), snapshot: None }))
+}
+
+fn check_target(context: &Context, hello: &Hello) -> Reply<()> {
+    let Some((cluster, id)) = &hello.target else { return Ok(()) };
+    let running = context.running.get().ok_or(NOT_RUNNING)?;
+    if cluster.supersedes(&running.cluster) {
+        let directory = context.journal.directory.clone();
+        context.failure.set(Error::Superseded { directory, member: hello.name.clone() });
+    }
+    if cluster.id != running.cluster.id {
+        return Err("the member belongs to another cluster".to_owned());
+    }
+    if id != running.raft.node_id() {
+        return Err(
+            "the member has a new data directory, and replaces its old self when it has caught up".to_owned()
+        );
+    }
+    Ok(())
+}
+
+struct Caller {
+    connection: Connection,
+    /// Whether the caller belongs to this cluster and has addressed this node.
+    is_member: bool,
+    snapshot: Option<Incoming>,
+}
+
+impl Caller {
+    async fn answer(&mut self, context: &Context) -> io::Result<()> {
+        let patience = if self.snapshot.is_some() { CHUNK_TIMEOUT } else { IDLE_TIMEOUT };
+        let request = timeout(patience, self.connection.read(MAX_FRAME_BYTES)).await??;
+        match (request, context.running.get()) {
+            (Request::Report, _) => self.reply(context.report().ok_or(NOT_RUNNING)).await,
+            (Request::Change(change), Some(running)) => {
+                self.reply(membership::apply(running, change).await).await
+            }
+            (Request::Raft(request), Some(running)) if self.is_member => {
+                self.answer_raft(context, running, request).await
+            }
+            _ => self.reply(Err::<(), _>(NOT_RUNNING)).await,
+        }
+    }
+
+    async fn answer_raft(
+        &mut self,
+        context: &Context,
+        running: &Running,
+        request: RaftRequest,
+    ) -> io::Result<()> {
+        let raft = &running.raft;
+        match request {
+            RaftRequest::Append(request) => {
+                let response = raft.append_entries(request).await;
+                if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
+                    *context.last_contact.lock() = Some(Instant::now());
+                }
+                self.reply(response).await
+            }
+            RaftRequest::Vote(request) => self.reply(raft.vote(request).await).await,
+            RaftRequest::PreVote(request) => self.reply(raft.pre_vote(request).await).await,
+            RaftRequest::TransferLeader(request) => {
+                self.reply(raft.handle_transfer_leader(request).await).await
+            }
+            RaftRequest::SnapshotChunk(chunk) => {
+                let written = self.write_chunk(running, chunk).await;
+                self.reply(written).await
+            }
+            RaftRequest::InstallSnapshot(vote, meta) => {
+                let snapshot = self.snapshot.take();
+                self.reply(install(running, vote, meta, snapshot).await).await
+            }
+        }
+    }
+
+    async fn write_chunk(&mut self, running: &Running, chunk: Chunk) -> io::Result<()> {
+        let snapshot = match self.snapshot.take() {
+            Some(snapshot) => snapshot,
+            None => running.storage.machine.receive().await?,
+        };
+        self.snapshot.insert(snapshot).write(chunk).await
+    }
+
+    async fn reply(&mut self, result: Result<impl Serialize, impl ToString>) -> io::Result<()> {
+        self.connection.write(&result.map_err(|error| error.to_string())).await
+    }
+}
+
+async fn install(
+    running: &Running,
+    vote: Vote,
+    meta: SnapshotMeta,
+    snapshot: Option<Incoming>,
+) -> Reply<Installation> {
+    let snapshot = snapshot.ok_or("no snapshot has been sent")?;
+    match snapshot.verify(&meta).await {
+        Ok(()) => {}
+        Err(Error::Damaged { reason, .. }) => return Ok(Installation::Corrupt(reason)),
+        Err(error) => return Err(error.to_string()),
+    }
+    let snapshot = Snapshot { meta, snapshot: SnapshotData::Received(snapshot) };
+    let installed = running.raft.install_full_snapshot(vote, snapshot).await;
+    installed.map(Installation::Done).map_err(|error| error.to_string())
+}

@@ -1,0 +1,333 @@
+//! The Raft state machine: the journal that holds the broker's messages.
+//!
+//! The machine keeps its own state in placeholder subscriptions, so that the state is atomic with the messages and
+//! is part of every snapshot. A placeholder's offline time holds one integer, and its selector holds text.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::path::Path;
+use std::sync::Arc;
+
+use corriere_broker::fs::FileSystem;
+use corriere_broker::journal::replica::decode_operations;
+use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::store::{MessageStore, Recovered, StoreError, StoreOperation, SubscriptionName};
+use corriere_core::{Destination, Timestamp};
+use futures_util::{Stream, TryStreamExt};
+use openraft::storage::{EntryResponder, RaftStateMachine};
+use openraft::{EntryPayload, RaftSnapshotBuilder};
+use parking_lot::Mutex;
+use serde::{Deserialize, Serialize};
+
+use super::journal::{self, blocking};
+use super::registers;
+use super::snapshot::{self, Incoming, Outgoing};
+use crate::error::{Error, Failure};
+use crate::types::{LeaderId, LogId, Membership, SnapshotMeta, StoredMembership, Types, entry_bytes};
+
+/// The placeholder whose selector is the [`Header`] and whose integer is the index of the last applied entry. The
+/// other placeholders are named after their register.
+const APPLIED: &str = "applied";
+/// The size of the entries that are applied in one batch, in bytes, unless a single entry is larger.
+const BATCH_BYTES: u64 = 2 << 20;
+
+type Snapshot = openraft::type_config::alias::SnapshotOf<Types, SnapshotData>;
+
+/// A handle to the state machine. Clones share the machine.
+#[derive(Clone)]
+pub(crate) struct Machine(Arc<Shared>);
+
+struct Shared {
+    files: Arc<dyn FileSystem>,
+    options: JournalOptions,
+    failure: Failure,
+    /// Replaced when a snapshot is installed.
+    journal: Mutex<Arc<JournalStore>>,
+    /// Held while the journal changes, so that the two agree.
+    state: tokio::sync::Mutex<State>,
+    /// Held by the snapshot that is being received.
+    incoming: Arc<tokio::sync::Mutex<()>>,
+}
+
+#[derive(Default)]
+pub(super) struct State {
+    header: Header,
+    index: u64,
+    registers: BTreeMap<u64, u64>,
+}
+
+/// The part of the state that rarely changes.
+#[derive(Clone, Default, PartialEq, Serialize, Deserialize)]
+struct Header {
+    cluster: Option<u64>,
+    /// The leader that proposed the last applied entry.
+    leader: Option<LeaderId>,
+    membership: StoredMembership,
+}
+
+/// The contents of a snapshot.
+pub(crate) enum SnapshotData {
+    /// The live journal. It is exported only when a member needs it, so the copy may be newer than the snapshot.
+    Live(Machine),
+    Received(Incoming),
+}
+
+impl Machine {
+    /// Opens the journal and reads every message, so that a node never votes or leads with corrupt data.
+    pub(super) async fn open(
+        files: Arc<dyn FileSystem>,
+        options: JournalOptions,
+        failure: Failure,
+    ) -> Result<Self, Error> {
+        let arguments = (Arc::clone(&files), options.clone(), failure.clone());
+        let journal = blocking(move || {
+            let (files, options, failure) = arguments;
+            snapshot::resume_install(&*files, &options.directory).map_err(Error::io)?;
+            journal::open(&files, options.clone(), &options.directory, &failure)
+        });
+        let journal = journal.await?;
+        let state = State::verify(&journal, &options.directory).await?.into();
+        let journal = Mutex::new(Arc::new(journal));
+        Ok(Self(Arc::new(Shared { files, options, failure, journal, state, incoming: Arc::default() })))
+    }
+
+    pub(crate) fn journal(&self) -> Arc<JournalStore> {
+        Arc::clone(&self.0.journal.lock())
+    }
+
+    pub(crate) fn options(&self) -> &JournalOptions {
+        &self.0.options
+    }
+
+    pub(super) async fn cluster(&self) -> Option<u64> {
+        self.0.state.lock().await.header.cluster
+    }
+
+    pub(super) async fn meta(&self) -> SnapshotMeta {
+        self.0.state.lock().await.meta()
+    }
+
+    /// Returns the operations and register values with which a new leader ends the work of the previous broker.
+    /// The caller must have applied all earlier entries.
+    pub(crate) async fn recovery(&self) -> Result<(Vec<StoreOperation>, Vec<(u64, u64)>), Error> {
+        let (state, journal) = (self.0.state.lock().await, self.journal());
+        let in_flight = registers::in_flight(&state.registers);
+        let operations = blocking(move || journal.recovery_operations(in_flight)).await;
+        let operations = operations.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
+        let used = state.registers.iter().filter(|(_, value)| **value != 0);
+        Ok((operations, used.map(|(number, _)| (*number, 0)).collect()))
+    }
+
+    /// Returns what a broker recovers from the journal.
+    pub(crate) async fn recovered(&self) -> Result<Recovered, Error> {
+        let (_state, journal) = (self.0.state.lock().await, self.journal());
+        let contents = blocking(move || journal.contents()).await;
+        let mut contents = contents.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
+        contents.subscriptions.retain(|it| !it.subscription.is_replica_record());
+        Ok(contents)
+    }
+
+    /// Durably makes the journal's contents the state of a new cluster, as of the entry `log_id`.
+    pub(super) async fn found(&self, cluster: u64, log_id: LogId, membership: Membership) -> io::Result<()> {
+        let mut state = self.0.state.lock().await;
+        let membership = StoredMembership::new(Some(log_id), membership);
+        state.header = Header { cluster: Some(cluster), leader: Some(log_id.leader_id), membership };
+        state.index = log_id.index;
+        let operations = vec![state.header_operation()?, set_integer(APPLIED, state.index)];
+        journal::write(&self.journal(), operations).await?;
+        self.checkpoint().await
+    }
+
+    /// Pins the current state for a member that needs it.
+    pub(crate) async fn export(&self) -> io::Result<(SnapshotMeta, Outgoing)> {
+        // This checkpoint leaves little to do for the one that delays new entries.
+        self.checkpoint().await?;
+        let (state, journal) = (self.0.state.lock().await, self.journal());
+        let export = blocking(move || journal.export()).await.map_err(io::Error::other)?;
+        Ok((state.meta(), Outgoing::new(Arc::clone(&self.0.files), export)))
+    }
+
+    /// Starts to receive a snapshot.
+    pub(crate) async fn receive(&self) -> io::Result<Incoming> {
+        let turn = Arc::clone(&self.0.incoming).try_lock_owned();
+        let turn = turn.map_err(|_| io::Error::other("another snapshot is being received"))?;
+        let (files, options) = (Arc::clone(&self.0.files), self.0.options.clone());
+        blocking(move || Incoming::new(files, options, turn)).await
+    }
+
+    /// Reads every message again, and stops the node if one is corrupt.
+    pub(crate) async fn verify(&self) {
+        let (journal, directory) = (self.journal(), &self.0.options.directory);
+        let Ok(contents) = self.recovered().await else { return };
+        if let Err(error @ StoreError::Corrupt { .. }) =
+            journal::read_all(&journal, &contents, |_, _| {}).await
+        {
+            self.0.failure.set(Error::from_store(directory, &error));
+        }
+    }
+
+    async fn checkpoint(&self) -> io::Result<()> {
+        let journal = self.journal();
+        blocking(move || journal.checkpoint()).await.map_err(io::Error::other)
+    }
+}
+
+impl State {
+    /// Reads the state, and every message.
+    pub(super) async fn verify(journal: &JournalStore, directory: &Path) -> Result<Self, Error> {
+        let contents = journal.contents().map_err(|error| Error::from_store(directory, &error))?;
+        let read = journal::read_all(journal, &contents, |_, _| {}).await;
+        read.map_err(|error| Error::from_store(directory, &error))?;
+        Self::read(&contents).map_err(|error| Error::damaged(directory, error.to_string()))
+    }
+
+    fn read(contents: &Recovered) -> io::Result<Self> {
+        let mut state = Self::default();
+        for record in contents.subscriptions.iter().filter(|it| it.subscription.is_replica_record()) {
+            let (name, integer) = (&*record.subscription.name, record.offline_since.map_or(0, |it| it.0));
+            if name == APPLIED {
+                state.header = serde_json::from_str(record.selector.as_deref().unwrap_or_default())?;
+                state.index = integer;
+            } else {
+                state.registers.insert(name.parse().map_err(io::Error::other)?, integer);
+            }
+        }
+        Ok(state)
+    }
+
+    pub(super) fn meta(&self) -> SnapshotMeta {
+        let last_log_id = self.header.leader.map(|leader| LogId::new(leader, self.index));
+        SnapshotMeta { last_log_id, last_membership: self.header.membership.clone() }
+    }
+
+    fn header_operation(&self) -> io::Result<StoreOperation> {
+        create_placeholder(APPLIED, Some(serde_json::to_string(&self.header)?.into()))
+    }
+
+    /// Updates the state, and adds the operations that apply `entry` to the journal, except for its index.
+    fn apply(&mut self, entry: crate::types::Entry, operations: &mut Vec<StoreOperation>) -> io::Result<()> {
+        let mut header_changed =
+            self.header.leader.replace(entry.log_id.leader_id) != Some(entry.log_id.leader_id);
+        self.index = entry.log_id.index;
+        match entry.payload {
+            EntryPayload::Blank => {}
+            EntryPayload::Membership(membership) => {
+                self.header.membership = StoredMembership::new(Some(entry.log_id), membership);
+                header_changed = true;
+            }
+            EntryPayload::Normal(proposal) => {
+                operations.append(&mut decode_operations(&proposal.operations).map_err(io::Error::other)?);
+                for (number, value) in proposal.registers {
+                    let previous = self.registers.insert(number, value);
+                    if previous.is_none() {
+                        operations.push(create_placeholder(&number.to_string(), None)?);
+                    }
+                    if previous != Some(value) {
+                        operations.push(set_integer(&number.to_string(), value));
+                    }
+                }
+            }
+        }
+        if header_changed {
+            operations.push(self.header_operation()?);
+        }
+        Ok(())
+    }
+}
+
+fn create_placeholder(name: &str, text: Option<Arc<str>>) -> io::Result<StoreOperation> {
+    Ok(StoreOperation::CreateSubscription {
+        subscription: SubscriptionName::for_replica_record(name),
+        topic: Destination::topic("replica").map_err(io::Error::other)?,
+        no_local: false,
+        selector: text,
+        shared: false,
+    })
+}
+
+fn set_integer(name: &str, value: u64) -> StoreOperation {
+    let subscription = SubscriptionName::for_replica_record(name);
+    StoreOperation::SubscriptionOffline { subscription, since: Some(Timestamp(value)) }
+}
+
+impl RaftStateMachine<Types> for Machine {
+    type SnapshotData = SnapshotData;
+    type SnapshotBuilder = Self;
+
+    async fn applied_state(&mut self) -> io::Result<(Option<LogId>, StoredMembership)> {
+        let meta = self.meta().await;
+        Ok((meta.last_log_id, meta.last_membership))
+    }
+
+    async fn apply<S>(&mut self, mut entries: S) -> io::Result<()>
+    where
+        S: Stream<Item = io::Result<EntryResponder<Types>>> + Unpin + Send,
+    {
+        let mut next = entries.try_next().await?;
+        while next.is_some() {
+            let mut state = self.0.state.lock().await;
+            let (mut operations, mut responders, mut bytes) = (Vec::new(), Vec::new(), 0);
+            while bytes < BATCH_BYTES
+                && let Some((entry, responder)) = next.take()
+            {
+                bytes += entry_bytes(&entry);
+                state.apply(entry, &mut operations)?;
+                responders.extend(responder);
+                next = entries.try_next().await?;
+            }
+            // With this operation in it, the batch is neither staged nor allowed to overtake.
+            operations.push(set_integer(APPLIED, state.index));
+            journal::write(&self.journal(), operations).await?;
+            responders.into_iter().for_each(|responder| responder.send(()));
+        }
+        Ok(())
+    }
+
+    async fn get_snapshot_builder(&mut self) -> Self {
+        self.clone()
+    }
+
+    async fn install_snapshot(&mut self, meta: &SnapshotMeta, snapshot: SnapshotData) -> io::Result<()> {
+        let incoming = match snapshot {
+            SnapshotData::Received(incoming) => incoming,
+            SnapshotData::Live(source) => {
+                let ((_, mut outgoing), incoming) = (source.export().await?, self.receive().await?);
+                while let Some(chunk) = outgoing.next_chunk().await? {
+                    incoming.write(chunk).await?;
+                }
+                incoming.verify(meta).await.map_err(io::Error::other)?;
+                incoming
+            }
+        };
+        let (mut state, shared) = (self.0.state.lock().await, Arc::clone(&self.0));
+        let installed = blocking(move || {
+            let Shared { files, options, failure, .. } = &*shared;
+            let old = Arc::clone(&shared.journal.lock());
+            old.close().map_err(io::Error::other)?;
+            incoming.install()?;
+            let opened = journal::open(files, options.clone(), &options.directory, failure);
+            let journal = Arc::new(opened.map_err(io::Error::other)?);
+            *shared.journal.lock() = Arc::clone(&journal);
+            State::read(&journal.contents().map_err(io::Error::other)?)
+        });
+        *state = installed.await?;
+        tracing::info!("installed a snapshot of the leader's store");
+        Ok(())
+    }
+
+    async fn get_current_snapshot(&mut self) -> io::Result<Option<Snapshot>> {
+        let meta = self.meta().await;
+        Ok(meta.last_log_id.is_some().then(|| Snapshot { meta, snapshot: SnapshotData::Live(self.clone()) }))
+    }
+}
+
+impl RaftSnapshotBuilder<Types> for Machine {
+    type SnapshotData = SnapshotData;
+
+    /// Makes the applied entries durable in the journal, so that the log can be purged.
+    async fn build_snapshot(&mut self) -> io::Result<Snapshot> {
+        let meta = self.meta().await;
+        self.checkpoint().await?;
+        Ok(Snapshot { meta, snapshot: SnapshotData::Live(self.clone()) })
+    }
+}

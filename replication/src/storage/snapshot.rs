@@ -1,0 +1,201 @@
+//! Copies a journal's files from the leader to another member, one chunk at a time.
+//!
+//! The receiver collects the files in `replication/incoming` and verifies them there. It then replaces its own
+//! files in two steps. A marker file names the current step, so that a restart can finish it.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+
+use bytes::Bytes;
+use corriere_broker::fs::{FileSystem, OpenMode};
+use corriere_broker::journal::JournalOptions;
+use corriere_broker::journal::replica::{
+    CHECKPOINT_PATH, Export, ExportedFile, JOURNAL_DIRECTORY, REPLICATION_DIRECTORY,
+};
+use corriere_broker::store::MessageStore;
+use serde::{Deserialize, Serialize};
+use tokio::sync::OwnedMutexGuard;
+
+use super::journal::{self, blocking};
+use super::machine::State;
+use crate::error::{Error, Failure};
+use crate::types::SnapshotMeta;
+
+const CHUNK_BYTES: u64 = 1 << 20;
+const REMOVING_MARKER: &str = "removing-old-store";
+const MOVING_MARKER: &str = "moving-new-store";
+
+/// A part of a file.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct Chunk {
+    /// The name of a file in the journal's directory, or `None` for the checkpoint.
+    name: Option<String>,
+    file_length: u64,
+    offset: u64,
+    data: Bytes,
+}
+
+/// A snapshot that is being sent.
+pub(crate) struct Outgoing {
+    files: Arc<dyn FileSystem>,
+    export: Export,
+    /// The position of the current file. The checkpoint follows the files of `export`.
+    position: usize,
+    offset: u64,
+}
+
+impl Outgoing {
+    pub(super) fn new(files: Arc<dyn FileSystem>, export: Export) -> Self {
+        Self { files, export, position: 0, offset: 0 }
+    }
+
+    pub(crate) fn bytes(&self) -> u64 {
+        self.export.checkpoint.len() as u64 + self.export.files.iter().map(|file| file.used).sum::<u64>()
+    }
+
+    pub(crate) async fn next_chunk(&mut self) -> io::Result<Option<Chunk>> {
+        let offset = self.offset;
+        let (chunk, used) = match self.export.files.get(self.position) {
+            Some(ExportedFile { path, used, length }) => {
+                let name = path.file_name().map(|name| name.to_string_lossy().into_owned());
+                let (files, path) = (Arc::clone(&self.files), path.clone());
+                let mut data = vec![0; CHUNK_BYTES.min(used - offset) as usize];
+                let read = blocking(move || {
+                    files.open(&path, OpenMode::ReadOnly)?.read_exact_at(&mut data, offset).map(|()| data)
+                });
+                (Chunk { name, file_length: *length, offset, data: read.await?.into() }, *used)
+            }
+            None if self.position == self.export.files.len() => {
+                let length = self.export.checkpoint.len() as u64;
+                let data =
+                    &self.export.checkpoint[offset as usize..length.min(offset + CHUNK_BYTES) as usize];
+                (
+                    Chunk { name: None, file_length: length, offset, data: Bytes::copy_from_slice(data) },
+                    length,
+                )
+            }
+            None => return Ok(None),
+        };
+        self.offset += chunk.data.len() as u64;
+        if self.offset == used {
+            (self.position, self.offset) = (self.position + 1, 0);
+        }
+        Ok(Some(chunk))
+    }
+}
+
+/// A snapshot that is being received.
+pub(crate) struct Incoming {
+    files: Arc<dyn FileSystem>,
+    /// The options of the node's own journal.
+    options: JournalOptions,
+    _turn: OwnedMutexGuard<()>,
+}
+
+impl Incoming {
+    /// Removes the files of an interrupted transfer. This function blocks.
+    pub(super) fn new(
+        files: Arc<dyn FileSystem>,
+        options: JournalOptions,
+        turn: OwnedMutexGuard<()>,
+    ) -> io::Result<Self> {
+        remove_store(&*files, &incoming_directory(&options.directory))?;
+        Ok(Self { files, options, _turn: turn })
+    }
+
+    pub(crate) async fn write(&self, Chunk { name, file_length, offset, data }: Chunk) -> io::Result<()> {
+        let directory = incoming_directory(&self.options.directory);
+        let path = match name {
+            None => directory.join(CHECKPOINT_PATH),
+            Some(name) if Path::new(&name).file_name() == Some(name.as_ref()) => {
+                directory.join(JOURNAL_DIRECTORY).join(name)
+            }
+            Some(name) => return Err(io::Error::other(format!("invalid file name {name:?} in a snapshot"))),
+        };
+        let files = Arc::clone(&self.files);
+        let written = blocking(move || {
+            let file = files.open(&path, OpenMode::OpenOrCreate)?;
+            if offset == 0 {
+                file.set_len(file_length)?;
+            }
+            file.write_all_at(&data, offset)?;
+            // One fsync of a whole file would delay other writers of the disk.
+            file.sync_data()
+        });
+        written.await
+    }
+
+    /// Opens the copy, reads every message, and checks that the copy is the snapshot `meta`.
+    pub(crate) async fn verify(&self, meta: &SnapshotMeta) -> Result<(), Error> {
+        let (files, mut options) = (Arc::clone(&self.files), self.options.clone());
+        let directory = incoming_directory(&options.directory);
+        options.directory.clone_from(&directory);
+        let journal =
+            blocking(move || journal::open(&files, options.clone(), &options.directory, &Failure::default()));
+        let journal = journal.await?;
+        let state = State::verify(&journal, &directory).await;
+        blocking(move || journal.close()).await.map_err(Error::io)?;
+        if state?.meta() != *meta {
+            return Err(Error::damaged(&directory, "the copy is not the announced snapshot"));
+        }
+        Ok(())
+    }
+
+    /// Replaces the node's journal, which must be closed, with the verified copy. This method blocks.
+    pub(super) fn install(self) -> io::Result<()> {
+        let (files, root) = (&*self.files, &self.options.directory);
+        for directory in store_directories(&incoming_directory(root)) {
+            files.sync_directory(&directory)?;
+        }
+        let markers = root.join(REPLICATION_DIRECTORY);
+        files.open(&markers.join(REMOVING_MARKER), OpenMode::OpenOrCreate)?;
+        files.sync_directory(&markers)?;
+        resume_install(files, root)
+    }
+}
+
+/// Finishes the installation of a snapshot, if one has begun. This function blocks.
+pub(super) fn resume_install(files: &dyn FileSystem, root: &Path) -> io::Result<()> {
+    let markers = root.join(REPLICATION_DIRECTORY);
+    let has_marker = |name| io::Result::Ok(files.list(&markers)?.iter().any(|file| file.name == name));
+    if has_marker(REMOVING_MARKER)? {
+        remove_store(files, root)?;
+        files.rename(&markers.join(REMOVING_MARKER), &markers.join(MOVING_MARKER))?;
+        files.sync_directory(&markers)?;
+    }
+    if has_marker(MOVING_MARKER)? {
+        for (from, to) in store_directories(&incoming_directory(root)).iter().zip(store_directories(root)) {
+            for file in files.list(from)? {
+                files.rename(&from.join(&file.name), &to.join(&file.name))?;
+            }
+            files.sync_directory(&to)?;
+            files.sync_directory(from)?;
+        }
+        files.remove(&markers.join(MOVING_MARKER))?;
+        files.sync_directory(&markers)?;
+    }
+    Ok(())
+}
+
+/// Leaves the directories of a store empty.
+fn remove_store(files: &dyn FileSystem, root: &Path) -> io::Result<()> {
+    for directory in store_directories(root) {
+        files.create_directory(&directory)?;
+        for file in files.list(&directory)? {
+            files.remove(&directory.join(file.name))?;
+        }
+        files.sync_directory(&directory)?;
+    }
+    Ok(())
+}
+
+fn incoming_directory(root: &Path) -> PathBuf {
+    root.join(REPLICATION_DIRECTORY).join("incoming")
+}
+
+fn store_directories(root: &Path) -> [PathBuf; 2] {
+    let mut checkpoint = root.join(CHECKPOINT_PATH);
+    checkpoint.pop();
+    [root.join(JOURNAL_DIRECTORY), checkpoint]
+}

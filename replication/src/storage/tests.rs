@@ -1,0 +1,166 @@
+//! Tests of a node's storage, on a simulated disk.
+
+use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::journal::replica::encode_operations;
+use corriere_broker::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
+use corriere_core::{ConnectionId, Destination, Message};
+use openraft::storage::RaftLogStorageExt;
+use openraft::testing::log::{StoreBuilder, Suite};
+use openraft::{EntryPayload, StorageError};
+
+use super::*;
+use crate::types::{Entry, Proposal, Types};
+
+fn options() -> JournalOptions {
+    let mut options = JournalOptions::new("/data");
+    options.max_file_length = 64 << 10;
+    options
+}
+
+async fn open(files: &SimFileSystem) -> Result<Storage, Error> {
+    Storage::open(Arc::new(files.clone()), options(), &Failure::default()).await
+}
+
+/// Returns the storage of a cluster with one member. Its next entry has the index 1.
+async fn founded(files: &SimFileSystem) -> Storage {
+    let storage = open(files).await.unwrap();
+    storage.claim("a").await.unwrap();
+    let id = storage.log.state().id;
+    storage.found([id].into(), [(id, "a=127.0.0.1:1".parse().unwrap())].into()).await.unwrap();
+    storage
+}
+
+fn entry(index: u64, operation: StoreOperation) -> Entry {
+    let mut operations = Vec::new();
+    encode_operations(&mut operations, &[operation], options().max_file_length).unwrap();
+    let payload = EntryPayload::Normal(Proposal { operations: operations.into(), registers: Vec::new() });
+    Entry { log_id: LogId::new(LeaderId { term: 2, node_id: 0 }, index), payload }
+}
+
+/// Every fifth message is large enough for a file of its own.
+fn send(id: u64, transaction: Option<StoreTransaction>) -> Entry {
+    let append = StoreOperation::Append {
+        stored: StoredId(id),
+        recipients: [Addressee::queue(Destination::queue("orders").unwrap())].into(),
+        reason: EnqueueReason::Sent,
+        message: Arc::new(Message::bytes(vec![id as u8; if id.is_multiple_of(5) { 20_000 } else { 9_000 }])),
+        delivery_time: None,
+        transaction,
+    };
+    entry(id, append)
+}
+
+async fn apply(storage: &Storage, entries: impl IntoIterator<Item = Entry>) {
+    let entries: Vec<_> = entries.into_iter().map(|entry| Ok((entry, None))).collect();
+    storage.machine.clone().apply(futures_util::stream::iter(entries)).await.unwrap();
+}
+
+async fn message_count(storage: &Storage) -> usize {
+    storage.machine.recovered().await.unwrap().queues.iter().map(|queue| queue.messages.len()).sum()
+}
+
+struct Builder;
+
+impl StoreBuilder<Types, Log, Machine> for Builder {
+    async fn build(&self) -> Result<((), Log, Machine), StorageError<Types>> {
+        let Storage { log, machine } = open(&SimFileSystem::new()).await.unwrap();
+        Ok(((), log, machine))
+    }
+}
+
+#[tokio::test]
+async fn storage_passes_the_openraft_suite() {
+    Suite::test_all(Builder).await.unwrap();
+}
+
+#[tokio::test]
+async fn open_transaction_survives_a_restart_and_commits_afterwards() {
+    let (files, transaction) = (SimFileSystem::new(), StoreTransaction::Local(ConnectionId::unique(), 1));
+    let storage = founded(&files).await;
+    apply(&storage, [send(1, Some(transaction.clone()))]).await;
+    let storage = open(&files.crash(CrashMode::Process)).await.unwrap();
+    assert_eq!(message_count(&storage).await, 0);
+    apply(&storage, [entry(2, StoreOperation::Commit(transaction))]).await;
+    assert_eq!(message_count(&storage).await, 1);
+}
+
+#[tokio::test]
+async fn power_failure_during_a_snapshot_leaves_the_old_or_the_new_store() {
+    let leader = founded(&SimFileSystem::new()).await;
+    let install_on = async |storage: &Storage| {
+        let snapshot = leader.machine.clone().get_current_snapshot().await.unwrap().unwrap();
+        storage.machine.clone().install_snapshot(&snapshot.meta, snapshot.snapshot).await
+    };
+    let original = SimFileSystem::new();
+    let follower = open(&original).await.unwrap();
+    follower.log.update(|state| state.cluster = leader.log.state().cluster).await.unwrap();
+    apply(&leader, (1..=5).map(|id| send(id, None))).await;
+    install_on(&follower).await.unwrap();
+    follower.close().unwrap();
+    apply(&leader, (6..=20).map(|id| send(id, None))).await;
+
+    for crash_after in (0..5_000).step_by(7) {
+        let files = original.crash(CrashMode::Process);
+        let follower = open(&files).await.unwrap();
+        files.crash_at(files.operations() + crash_after, crash_after);
+        let is_installed = install_on(&follower).await.is_ok();
+        let restarted = open(&files.crash(CrashMode::PowerCut { seed: crash_after })).await.unwrap();
+        match message_count(&restarted).await {
+            20 if is_installed => return,
+            count => {
+                assert!(!is_installed && [5, 20].contains(&count), "{count} messages, crash {crash_after}");
+            }
+        }
+    }
+    panic!("the snapshot was never installed");
+}
+
+#[tokio::test]
+async fn promotion_keeps_the_entries_that_were_not_known_to_be_committed() {
+    let files = SimFileSystem::new();
+    let mut storage = founded(&files).await;
+    storage.log.blocking_append([send(1, None), send(2, None)]).await.unwrap();
+    apply(&storage, [send(1, None)]).await;
+    let (old, files) = (storage.log.state().cluster.unwrap(), files.crash(CrashMode::OnlySynced));
+    promote(Arc::new(files.clone()), options()).await.unwrap();
+    let promoted = open(&files.crash(CrashMode::OnlySynced)).await.unwrap();
+    assert_eq!(message_count(&promoted).await, 2);
+    assert!(promoted.log.state().cluster.unwrap().supersedes(&old));
+}
+
+#[tokio::test]
+async fn corrupt_or_missing_files_prevent_startup() {
+    let original = SimFileSystem::new();
+    let mut storage = founded(&original).await;
+    storage.log.blocking_append((1..=20).map(|id| send(id, None))).await.unwrap();
+    apply(&storage, (1..=20).map(|id| send(id, None))).await;
+    storage.close().unwrap();
+    let assert_damaged = async |files: &SimFileSystem, what: &str| {
+        let error = open(files).await.err();
+        assert!(matches!(error, Some(Error::Damaged { .. })), "{what}: {error:?}");
+    };
+
+    let mut flipped = 0;
+    for path in original.paths() {
+        let contents = original.contents(&path);
+        let is_body = |window: &[u8]| window[0] != 0 && window.iter().all(|byte| *byte == window[0]);
+        let is_data = path.extension().is_some_and(|it| it == "journal" || it == "large");
+        if let Some(offset) = contents.windows(64).position(is_body).filter(|_| is_data) {
+            let files = original.crash(CrashMode::Process);
+            files.flip(&path, offset as u64 + 32, 0);
+            assert_damaged(&files, &format!("flipped bit in {}", path.display())).await;
+            let files = original.crash(CrashMode::Process);
+            files.remove_now(&path);
+            assert_damaged(&files, &format!("missing {}", path.display())).await;
+            flipped += 1;
+        }
+    }
+    assert!(flipped > 10, "only {flipped} files hold messages");
+    for directories in [&["/data/replication"][..], &["/data/journal", "/data/kr-store"]] {
+        let files = original.crash(CrashMode::Process);
+        let lost =
+            original.paths().into_iter().filter(|path| directories.iter().any(|it| path.starts_with(it)));
+        lost.for_each(|path| files.remove_now(path));
+        assert_damaged(&files, &format!("missing {directories:?}")).await;
+    }
+}

@@ -1,0 +1,320 @@
+//! The message store of one broker, which runs for as long as this node leads.
+
+use std::collections::{HashMap, VecDeque};
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::{fmt, slice};
+
+use corriere_broker::journal::replica::encode_operations;
+use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::store::{
+    Completion, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError,
+    StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
+};
+use parking_lot::{Condvar, Mutex};
+use tokio::sync::Notify;
+
+use crate::error::{Error, Failure};
+use crate::storage::registers;
+use crate::types::Proposal;
+
+/// The size at which a log entry takes no further batch, in bytes.
+const ENTRY_BYTES: usize = 1 << 20;
+
+/// A [`MessageStore`] that completes a batch once a majority of the members has fsynced it.
+///
+/// The store fails with [`StoreError::Failed`] when its node stops leading. Closing or dropping the store does not
+/// stop the node. Get a store from [`Node::lead`](crate::Node::lead).
+pub struct ReplicatedStore(pub(crate) Arc<Session>);
+
+/// The state that a store shares with the task that proposes its batches.
+///
+/// The task calls [`Session::next_proposal`] until it returns `None` or a proposal fails, and then [`Session::end`].
+pub(crate) struct Session {
+    journal: Arc<JournalStore>,
+    directory: PathBuf,
+    max_file_length: u64,
+    failure: Failure,
+    state: Mutex<State>,
+    submitted: Notify,
+    ended: Condvar,
+}
+
+#[derive(Default)]
+struct State {
+    recovered: Option<Recovered>,
+    watcher: Option<Arc<StoreWatcher>>,
+    /// The last event, for a watcher that registers later.
+    event: Option<StoreEvent>,
+    queue: VecDeque<Submission>,
+    /// The completions of the entry that has been proposed.
+    proposed: Vec<(Completion, Result<(), StoreError>)>,
+    /// The transactions that must roll back because one of their operations could not be encoded.
+    failed_transactions: HashMap<StoreTransaction, StoreError>,
+    is_closing: bool,
+    /// The result of every request from now on, once the session has ended.
+    end: Option<StoreError>,
+}
+
+struct Submission {
+    operations: Vec<u8>,
+    registers: Vec<(u64, u64)>,
+    /// The result to report once the entry is committed.
+    outcome: Result<(), StoreError>,
+    completion: Completion,
+}
+
+impl Session {
+    pub(crate) fn new(
+        journal: Arc<JournalStore>,
+        options: &JournalOptions,
+        recovered: Recovered,
+        failure: Failure,
+    ) -> Self {
+        Self {
+            journal,
+            directory: options.directory.clone(),
+            max_file_length: options.max_file_length,
+            failure,
+            state: Mutex::new(State { recovered: Some(recovered), ..State::default() }),
+            submitted: Notify::new(),
+            ended: Condvar::new(),
+        }
+    }
+
+    /// Waits for submissions and combines them. Returns `None` once the store is closed and nothing is left.
+    pub(crate) async fn next_proposal(&self) -> Option<Proposal> {
+        loop {
+            {
+                let mut state = self.state.lock();
+                if !state.queue.is_empty() {
+                    return Some(state.take_proposal());
+                }
+                if state.is_closing {
+                    return None;
+                }
+            }
+            self.submitted.notified().await;
+        }
+    }
+
+    /// Completes the submissions of the last proposal.
+    pub(crate) fn confirm(&self) {
+        let proposed = std::mem::take(&mut self.state.lock().proposed);
+        Completion::complete_all(proposed);
+    }
+
+    pub(crate) fn notify(&self, event: StoreEvent) {
+        let watcher = {
+            let mut state = self.state.lock();
+            state.event = Some(event.clone());
+            state.watcher.clone()
+        };
+        if let Some(watcher) = watcher {
+            watcher(event);
+        }
+    }
+
+    /// Fails everything that has not been confirmed. `reason` is `None` after the store was closed.
+    pub(crate) fn end(&self, reason: Option<&str>) {
+        if let Some(reason) = reason {
+            // The broker must stop first. It would otherwise deliver the messages whose dispatch marks fail below.
+            self.notify(StoreEvent::Failed(StoreError::Io(reason.to_owned())));
+        }
+        let error = reason.map_or(StoreError::Closed, |reason| StoreError::Failed { reason: reason.into() });
+        let (proposed, queue) = {
+            let mut state = self.state.lock();
+            state.end = Some(error.clone());
+            (std::mem::take(&mut state.proposed), std::mem::take(&mut state.queue))
+        };
+        let completions =
+            proposed.into_iter().map(|(it, _)| it).chain(queue.into_iter().map(|it| it.completion));
+        Completion::complete_all(completions.map(|completion| (completion, Err(error.clone()))));
+        self.ended.notify_all();
+    }
+
+    fn submit(&self, submission: Submission) {
+        let mut state = self.state.lock();
+        if let Some(error) = state.end.clone() {
+            drop(state);
+            return submission.completion.complete(Err(error));
+        }
+        state.queue.push_back(submission);
+        drop(state);
+        self.submitted.notify_one();
+    }
+
+    /// Blocks until the registers are replicated or the broker has been told that the store failed.
+    fn record(&self, registers: Vec<(u64, u64)>) {
+        let (sender, done) = mpsc::channel();
+        let completion = Completion::new(move |_| _ = sender.send(()));
+        self.submit(Submission { operations: Vec::new(), registers, outcome: Ok(()), completion });
+        _ = done.recv();
+    }
+
+    /// Encodes a batch. If the batch must be rejected, encodes only the rollbacks that the rejection causes.
+    fn encode(&self, out: &mut Vec<u8>, operations: &[StoreOperation]) -> Result<(), StoreError> {
+        let encoded = encode_operations(out, operations, self.max_file_length);
+        let failed = &mut self.state.lock().failed_transactions;
+        if encoded.is_ok() && failed.is_empty() {
+            return Ok(());
+        }
+        let mut outcome = encoded;
+        for operation in operations {
+            match (operation, transaction_of(operation)) {
+                (StoreOperation::Rollback(transaction), _) => _ = failed.remove(transaction),
+                (_, Some(transaction)) => {
+                    outcome = outcome.and(failed.get(&transaction).cloned().map_or(Ok(()), Err));
+                }
+                (_, None) => {}
+            }
+        }
+        let Err(error) = &outcome else { return Ok(()) };
+        out.clear();
+        for operation in operations {
+            let Some(transaction) = transaction_of(operation) else { continue };
+            // An id that is too long to encode has no records to roll back.
+            let rollback = StoreOperation::Rollback(transaction.clone());
+            _ = encode_operations(out, slice::from_ref(&rollback), self.max_file_length);
+            match operation {
+                StoreOperation::Commit(_) | StoreOperation::Rollback(_) => failed.remove(&transaction),
+                _ => failed.insert(transaction, error.clone()),
+            };
+        }
+        outcome
+    }
+
+    fn begin_closing(&self) {
+        self.state.lock().is_closing = true;
+        self.submitted.notify_one();
+    }
+
+    /// Stops the node if a read found corrupt data, so that a member with good data takes over.
+    fn check_read<T>(&self, result: &Result<T, StoreError>) {
+        if let Err(error @ StoreError::Corrupt { .. }) = result {
+            self.failure.set(Error::from_store(&self.directory, error));
+        }
+    }
+}
+
+impl State {
+    fn take_proposal(&mut self) -> Proposal {
+        let (mut operations, mut registers) = (Vec::new(), Vec::new());
+        while operations.len() < ENTRY_BYTES
+            && let Some(mut submission) = self.queue.pop_front()
+        {
+            if operations.is_empty() {
+                operations = submission.operations;
+            } else {
+                operations.append(&mut submission.operations);
+            }
+            registers.append(&mut submission.registers);
+            self.proposed.push((submission.completion, submission.outcome));
+        }
+        // The log's cache counts the length, not the capacity.
+        operations.shrink_to_fit();
+        Proposal { operations: operations.into(), registers }
+    }
+}
+
+fn transaction_of(operation: &StoreOperation) -> Option<StoreTransaction> {
+    match operation {
+        StoreOperation::Append { transaction, .. } | StoreOperation::Remove { transaction, .. } => {
+            transaction.clone()
+        }
+        StoreOperation::Commit(transaction) | StoreOperation::Rollback(transaction) => {
+            Some(transaction.clone())
+        }
+        StoreOperation::Prepare(xid) => Some(StoreTransaction::Xa(xid.clone())),
+        _ => None,
+    }
+}
+
+impl ReplicatedStore {
+    /// Returns whether the store has failed because its node stopped leading or stopped running.
+    #[must_use]
+    pub fn has_failed(&self) -> bool {
+        matches!(self.0.state.lock().event, Some(StoreEvent::Failed(_)))
+    }
+}
+
+impl MessageStore for ReplicatedStore {
+    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
+        let mut state = self.0.state.lock();
+        let recovered = state.recovered.take().ok_or(StoreError::Closed)?;
+        // The lock keeps a newer event from overtaking this one. The broker does not call the store before `open`
+        // has returned.
+        if let Some(event) = state.event.clone() {
+            watcher(event);
+        }
+        state.watcher = Some(Arc::new(watcher));
+        let session = Arc::clone(&self.0);
+        let attempts = move |slot, attempt| session.record(registers::of_attempt(slot, attempt).into());
+        let session = Arc::clone(&self.0);
+        let dispatches = move |marks: &[_]| {
+            session.record(marks.iter().flat_map(|&(slot, mark)| registers::of_mark(slot, mark)).collect());
+        };
+        Ok(OpenedStore {
+            recovered,
+            can_load: true,
+            attempts: Some(Box::new(attempts)),
+            dispatches: Some(Box::new(dispatches)),
+        })
+    }
+
+    fn write(&self, batch: WriteBatch, completion: Completion) {
+        let mut operations = Vec::new();
+        let outcome = self.0.encode(&mut operations, &batch.operations);
+        self.0.submit(Submission { operations, registers: Vec::new(), outcome, completion });
+    }
+
+    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
+        let (session, end) = (Arc::clone(&self.0), self.0.state.lock().end.clone());
+        if let Some(error) = end {
+            return completion(ids.into_iter().map(|stored| (stored, Err(error.clone()))).collect());
+        }
+        let checked = move |messages: Vec<(_, _)>| {
+            for (_, message) in &messages {
+                session.check_read(message);
+            }
+            completion(messages);
+        };
+        self.0.journal.load(ids, Box::new(checked));
+    }
+
+    fn scan(&self, range: ScanRange, completion: ScanCallback) {
+        let (session, end) = (Arc::clone(&self.0), self.0.state.lock().end.clone());
+        if let Some(error) = end {
+            return completion(Err(error));
+        }
+        let checked = move |messages| {
+            session.check_read(&messages);
+            completion(messages);
+        };
+        self.0.journal.scan(range, Box::new(checked));
+    }
+
+    fn close(&self) -> Result<(), StoreError> {
+        self.0.begin_closing();
+        let mut state = self.0.state.lock();
+        loop {
+            match &state.end {
+                None => self.0.ended.wait(&mut state),
+                Some(StoreError::Closed) => return Ok(()),
+                Some(error) => return Err(error.clone()),
+            }
+        }
+    }
+}
+
+impl Drop for ReplicatedStore {
+    fn drop(&mut self) {
+        self.0.begin_closing();
+    }
+}
+
+impl fmt::Debug for ReplicatedStore {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("ReplicatedStore").field("directory", &self.0.directory).finish_non_exhaustive()
+    }
+}

@@ -1,0 +1,285 @@
+//! A cluster in this process. Each member has a simulated disk, and runs a broker while it leads.
+
+use std::collections::BTreeSet;
+use std::path::Path;
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::journal::JournalOptions;
+use corriere_broker::store::{
+    Completion, LoadCallback, MessageStore, OpenedStore, ScanCallback, ScanRange, StoreError, StoreWatcher,
+    StoredId, WriteBatch,
+};
+use corriere_broker::{Broker, BrokerConfig};
+use corriere_core::{Clock, RedeliveryPolicy};
+use corriere_replication::{ClusterClient, ClusterStatus, Error, LinkFaults, Member, Node, Options};
+use tokio::sync::oneshot;
+use tokio::task::JoinHandle;
+
+use crate::history::Violation;
+use crate::random::Random;
+use crate::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
+
+pub(crate) const DIRECTORY: &str = "/data";
+
+pub(crate) struct Cluster {
+    pub(crate) machines: Vec<Machine>,
+    pub(crate) network: Arc<Network>,
+    /// The options for the next start of a member, except for its name.
+    pub(crate) options: Options,
+    pub(crate) journal: JournalOptions,
+    /// Whether the next brokers confirm a batch without waiting for the store, which is a bug.
+    pub(crate) confirms_early: bool,
+}
+
+pub(crate) struct Machine {
+    pub(crate) member: Member,
+    pub(crate) files: SimFileSystem,
+    process: Option<Process>,
+}
+
+struct Process {
+    node: Arc<Node>,
+    /// Dropping it stops the broker.
+    stop: oneshot::Sender<()>,
+    task: JoinHandle<Result<(), Error>>,
+}
+
+#[derive(Debug)]
+pub(crate) struct Network(Mutex<Links>);
+
+#[derive(Debug)]
+struct Links {
+    /// The pairs `(caller, callee)` whose requests are lost.
+    blocked: BTreeSet<(String, String)>,
+    /// If set, requests and replies are lost and delayed at random.
+    noise: Option<Random>,
+}
+
+impl LinkFaults for Network {
+    fn delay(&self, caller: &str, callee: &str) -> Option<Duration> {
+        let mut links = self.0.lock().unwrap();
+        if links.blocked.contains(&(caller.to_owned(), callee.to_owned())) {
+            return None;
+        }
+        let Some(random) = &mut links.noise else { return Some(Duration::ZERO) };
+        (!random.one_in(20)).then(|| Duration::from_millis(random.below(10)))
+    }
+}
+
+impl Network {
+    pub(crate) fn add_noise(&self, random: Random) {
+        self.0.lock().unwrap().noise = Some(random);
+    }
+
+    pub(crate) fn heal(&self) {
+        *self.0.lock().unwrap() = Links { blocked: BTreeSet::new(), noise: None };
+    }
+}
+
+impl Cluster {
+    /// Describes a cluster without starting it. `name` must be unique among the tests.
+    pub(crate) fn new(name: &str, size: usize) -> Self {
+        if let Ok(filter) = std::env::var("RUST_LOG") {
+            use tracing_subscriber::prelude::*;
+            let filter: tracing_subscriber::filter::Targets = filter.parse().unwrap();
+            _ = tracing_subscriber::registry().with(tracing_subscriber::fmt::layer()).with(filter).try_init();
+        }
+        let network = Arc::new(Network(Mutex::new(Links { blocked: BTreeSet::new(), noise: None })));
+        let machines: Vec<_> = (0..size).map(|index| Machine::new(&format!("{name}-{index}"))).collect();
+        let mut options = Options::new("", machines.iter().map(|it| it.member.clone()).collect());
+        // A member that misses a few dozen entries needs a snapshot.
+        (options.election_timeout, options.retained_log_bytes) = (Duration::from_secs(1), 16 << 10);
+        options.link_faults = Some(network.clone());
+        let mut journal = JournalOptions::new(DIRECTORY);
+        (journal.max_file_length, journal.resident_messages) = (64 << 10, 64);
+        journal.cleanup_interval = Duration::from_secs(1);
+        Self { machines, network, options, journal, confirms_early: false }
+    }
+
+    /// Starts the members that are not running.
+    pub(crate) fn start_all(&mut self) {
+        for index in 0..self.machines.len() {
+            if self.machines[index].process.is_none() {
+                self.start(index);
+            }
+        }
+    }
+
+    pub(crate) fn start(&mut self, index: usize) {
+        let (machine, mut options) = (&mut self.machines[index], self.options.clone());
+        options.name.clone_from(&machine.member.name);
+        let node =
+            Arc::new(Node::start(Arc::new(machine.files.clone()), self.journal.clone(), options).unwrap());
+        let (stop, stopped) = oneshot::channel();
+        let task = RUNTIME.spawn(serve(
+            Arc::clone(&node),
+            machine.member.name.clone(),
+            self.confirms_early,
+            stopped,
+        ));
+        machine.process = Some(Process { node, stop, task });
+    }
+
+    pub(crate) fn crash(&mut self, index: usize, mode: CrashMode) {
+        let machine = &mut self.machines[index];
+        machine.files = machine.files.crash(mode);
+        if let Some(Process { node, stop, task }) = machine.process.take() {
+            drop(stop);
+            _ = RUNTIME.block_on(task).unwrap();
+            drop(node);
+        }
+    }
+
+    /// Stops a member as SIGTERM does.
+    pub(crate) fn stop(&mut self, index: usize) {
+        let Process { node, stop, task } = self.machines[index].process.take().unwrap();
+        drop(stop);
+        RUNTIME.block_on(task).unwrap().unwrap();
+        RUNTIME.block_on(node.stop()).unwrap();
+    }
+
+    pub(crate) fn wipe(&mut self, index: usize) {
+        self.crash(index, CrashMode::Process);
+        self.machines[index].files = SimFileSystem::new();
+    }
+
+    pub(crate) fn has_failed(&self, index: usize) -> bool {
+        self.machines[index].process.as_ref().is_some_and(|process| process.task.is_finished())
+    }
+
+    /// Waits until a member stops by itself, and returns its error.
+    pub(crate) fn failure(&mut self, index: usize) -> Error {
+        wait_until("the member fails", || self.has_failed(index));
+        RUNTIME.block_on(self.machines[index].process.take().unwrap().task).unwrap().unwrap_err()
+    }
+
+    /// Drops the requests of the member `index`, those to it, or both.
+    pub(crate) fn cut(&self, index: usize, outgoing: bool, incoming: bool) {
+        let (name, blocked) =
+            (&self.machines[index].member.name, &mut self.network.0.lock().unwrap().blocked);
+        for other in self.machines.iter().map(|machine| &machine.member.name) {
+            blocked.extend(outgoing.then(|| (name.clone(), other.clone())));
+            blocked.extend(incoming.then(|| (other.clone(), name.clone())));
+        }
+    }
+
+    pub(crate) fn status(&self, index: usize) -> ClusterStatus {
+        self.machines[index].process.as_ref().map(|process| process.node.status()).unwrap_or_default()
+    }
+
+    pub(crate) fn broker_urls(&self) -> Vec<String> {
+        self.machines.iter().map(|machine| format!("vm://{}", machine.member.name)).collect()
+    }
+
+    pub(crate) fn operator(&self) -> ClusterClient {
+        ClusterClient::new(
+            self.machines.iter().map(|it| it.member.address.clone()).collect(),
+            self.options.tls.clone(),
+        )
+    }
+
+    /// Waits until all machines are voters with the same entries, and returns the leader.
+    #[track_caller]
+    pub(crate) fn settle(&mut self) -> usize {
+        wait_for("the cluster has settled", || {
+            if let Some(index) = (0..self.machines.len()).find(|index| self.has_failed(*index)) {
+                panic!("member {index} has failed: {}", self.failure(index));
+            }
+            settled_leader(&Vec::from_iter((0..self.machines.len()).map(|index| self.status(index))))
+        })
+    }
+
+    /// Drains the queue, stops the cluster and checks the history.
+    pub(crate) fn check(&mut self, clients: Clients) -> Vec<Violation> {
+        let history = clients.finish();
+        self.settle();
+        (0..self.machines.len()).for_each(|index| self.crash(index, CrashMode::Process));
+        let read = |machine: &Machine| stored_messages(Arc::new(machine.files.clone()), Path::new(DIRECTORY));
+        history.check(&Vec::from_iter(self.machines.iter().map(read)))
+    }
+}
+
+impl Drop for Cluster {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            (0..self.machines.len()).for_each(|index| println!("{:?}", self.status(index)));
+        }
+    }
+}
+
+impl Machine {
+    pub(crate) fn new(name: &str) -> Self {
+        let member = format!("{name}=127.0.0.1:{}", free_port()).parse().unwrap();
+        Self { member, files: SimFileSystem::new(), process: None }
+    }
+}
+
+/// Runs a broker whenever the node leads.
+async fn serve(
+    node: Arc<Node>,
+    name: String,
+    confirms_early: bool,
+    mut stopped: oneshot::Receiver<()>,
+) -> Result<(), Error> {
+    // A delayed message would be overtaken, and a dead letter would look lost.
+    let redelivery = RedeliveryPolicy {
+        maximum_redeliveries: None,
+        initial_delay: Duration::ZERO,
+        delay: Duration::ZERO,
+        ..RedeliveryPolicy::default()
+    };
+    let config =
+        BrokerConfig { redelivery, send_timeout: crate::workload::DEADLINE, ..BrokerConfig::default() };
+    loop {
+        let mut store: Arc<dyn MessageStore> = tokio::select! {
+            store = node.lead() => Arc::new(store?),
+            _ = &mut stopped => return Ok(()),
+        };
+        if confirms_early {
+            store = Arc::new(EarlyConfirmation(store));
+        }
+        let broker = Broker::start(&name, config.clone(), store, Clock::system()).unwrap();
+        let is_stopped = tokio::select! {
+            _ = broker.failed() => false,
+            _ = &mut stopped => true,
+        };
+        tokio::task::spawn_blocking(move || broker.stop()).await.unwrap();
+        if is_stopped {
+            return Ok(());
+        }
+    }
+}
+
+/// A store that confirms each batch before a majority has it.
+#[derive(Debug)]
+struct EarlyConfirmation(Arc<dyn MessageStore>);
+
+impl MessageStore for EarlyConfirmation {
+    fn open(&self, watcher: StoreWatcher) -> Result<OpenedStore, StoreError> {
+        self.0.open(watcher).map(|opened| OpenedStore {
+            can_load: false,
+            attempts: None,
+            dispatches: None,
+            ..opened
+        })
+    }
+
+    fn write(&self, batch: WriteBatch, completion: Completion) {
+        self.0.write(batch, Completion::new(drop));
+        completion.complete(Ok(()));
+    }
+
+    fn load(&self, ids: Vec<StoredId>, completion: LoadCallback) {
+        self.0.load(ids, completion);
+    }
+
+    fn scan(&self, range: ScanRange, completion: ScanCallback) {
+        self.0.scan(range, completion);
+    }
+
+    fn close(&self) -> Result<(), StoreError> {
+        Ok(())
+    }
+}

@@ -1,0 +1,230 @@
+//! Forming a cluster, changing its members, and rejecting the wrong ones.
+
+use std::path::PathBuf;
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::journal::JournalStore;
+use corriere_broker::store::{
+    Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction,
+    StoredId,
+};
+use corriere_core::{ConnectionId, Destination, Message};
+use corriere_replication::{ClusterClient, Error, Node, ReplicatedStore, Tls, promote};
+
+use crate::certificates::Certificates;
+use crate::cluster::{Cluster, Machine};
+use crate::history::{Id, Violation};
+use crate::workload::{Clients, DEADLINE, RUNTIME, body, wait_until};
+
+fn started(name: &str, size: usize) -> (Cluster, Clients) {
+    let mut cluster = Cluster::new(name, size);
+    cluster.start_all();
+    let mut clients = Clients::start(&cluster.broker_urls());
+    serve(&mut clients);
+    (cluster, clients)
+}
+
+#[track_caller]
+fn serve(clients: &mut Clients) {
+    clients.allow(40);
+    wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+}
+
+fn append(stored: u64, message: Message, transaction: Option<StoreTransaction>) -> StoreOperation {
+    StoreOperation::Append {
+        stored: StoredId(stored),
+        recipients: [Addressee::queue(Destination::queue("old").unwrap())].into(),
+        reason: EnqueueReason::Sent,
+        message: Arc::new(message),
+        delivery_time: None,
+        transaction,
+    }
+}
+
+fn write(store: &dyn MessageStore, operation: StoreOperation) -> bool {
+    let (sender, result) = mpsc::channel();
+    store.write(vec![operation].into(), Completion::new(move |it| _ = sender.send(it)));
+    result.recv_timeout(DEADLINE).unwrap().is_ok()
+}
+
+/// Gives a machine the journal of a single broker with one message, which no client of the test has sent.
+fn add_old_message(cluster: &Cluster, index: usize) -> Id {
+    let (id, files) = (Id { producer: 99, number: 1 }, Arc::new(cluster.machines[index].files.clone()));
+    let journal = JournalStore::open(files, cluster.journal.clone()).unwrap();
+    assert!(write(&journal, append(1, Message::text(body(id)), None)));
+    journal.close().unwrap();
+    id
+}
+
+/// Starts the only member of `cluster` without a broker.
+fn lead(cluster: &Cluster) -> (Node, ReplicatedStore) {
+    let (machine, mut options) = (&cluster.machines[0], cluster.options.clone());
+    (options.name, options.election_timeout) = (machine.member.name.clone(), Duration::from_secs(60));
+    let node = Node::start(Arc::new(machine.files.clone()), cluster.journal.clone(), options).unwrap();
+    let store = RUNTIME.block_on(node.lead()).unwrap();
+    (node, store)
+}
+
+#[test]
+fn member_that_lost_its_directory_returns_and_can_lead() {
+    let (mut cluster, mut clients) = started("wiped", 3);
+    let leader = cluster.settle();
+    cluster.wipe(leader);
+    serve(&mut clients);
+    cluster.start(leader);
+    cluster.settle();
+    wait_until("the member leads again", || {
+        RUNTIME.block_on(cluster.operator().transfer(Some(&cluster.machines[leader].member.name))).is_ok()
+    });
+    serve(&mut clients);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn leader_without_a_majority_stops_its_broker_and_returns_as_a_follower() {
+    let (mut cluster, mut clients) = started("deposed", 3);
+    let leader = cluster.settle();
+    cluster.cut(leader, true, true);
+    let name = cluster.machines[leader].member.name.clone();
+    wait_until("the broker has stopped", || !corriere_broker::Broker::running().contains(&name));
+    serve(&mut clients);
+    cluster.network.heal();
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn existing_broker_brings_its_messages_into_a_new_cluster() {
+    let mut cluster = Cluster::new("existing", 3);
+    let old = add_old_message(&cluster, 2);
+    cluster.start_all();
+    let clients = Clients::start(&cluster.broker_urls());
+    assert_eq!(cluster.check(clients), [Violation::Phantom(old)]);
+}
+
+#[test]
+fn data_of_another_cluster_broker_or_member_is_refused() {
+    let (mut cluster, clients) = started("home", 3);
+    cluster.settle();
+    let mut other = Cluster::new("other", 1);
+    other.machines[0].member.name = "home-2".to_owned();
+    other.options.members = vec![other.machines[0].member.clone()];
+    drop(lead(&other));
+
+    // A member can tell that it is the stranger only while the others have a leader.
+    let is_refused = |cluster: &mut Cluster, files: SimFileSystem| {
+        wait_until("the member is refused", || {
+            cluster.crash(2, CrashMode::Process);
+            wait_until("another member leads", || (0..2).any(|index| cluster.status(index).is_leader));
+            cluster.machines[2].files = files.crash(CrashMode::Process);
+            cluster.start(2);
+            wait_until("the member has checked its data", || {
+                cluster.has_failed(2) || cluster.status(2).term > 0
+            });
+            cluster.has_failed(2)
+        });
+        cluster.failure(2)
+    };
+    drop(clients);
+    let error = is_refused(&mut cluster, other.machines[0].files.clone());
+    assert!(matches!(error, Error::ForeignData { .. }), "{error}");
+
+    cluster.wipe(2);
+    add_old_message(&cluster, 2);
+    let files = cluster.machines[2].files.clone();
+    let error = is_refused(&mut cluster, files);
+    assert!(matches!(error, Error::ForeignData { .. }), "{error}");
+
+    cluster.crash(1, CrashMode::Process);
+    cluster.machines[2].files = cluster.machines[1].files.clone();
+    cluster.start(2);
+    assert!(cluster.failure(2).to_string().contains("belongs to member `home-1`, not to `home-2`"));
+}
+
+#[test]
+fn survivor_of_a_pair_is_promoted_and_the_former_member_joins_only_after_a_wipe() {
+    let (mut cluster, mut clients) = started("pair", 2);
+    let leader = cluster.settle();
+    let survivor = 1 - leader;
+    cluster.crash(leader, CrashMode::Process);
+    cluster.stop(survivor);
+    let files = Arc::new(cluster.machines[survivor].files.clone());
+    let former = RUNTIME.block_on(promote(files, cluster.journal.clone())).unwrap();
+    assert_eq!(former, [cluster.machines[leader].member.name.clone()]);
+    cluster.start(survivor);
+    serve(&mut clients);
+
+    cluster.start(leader);
+    assert!(matches!(cluster.failure(leader), Error::Superseded { .. }));
+    cluster.wipe(leader);
+    cluster.start(leader);
+    serve(&mut clients);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn new_member_joins_only_after_it_has_been_added() {
+    let (mut cluster, mut clients) = started("growing", 1);
+    cluster.machines.push(Machine::new("growing-1"));
+    let (operator, member) = (cluster.operator(), cluster.machines[1].member.clone());
+    cluster.options.members.push(member.clone());
+    cluster.start(1);
+    serve(&mut clients);
+    assert_eq!(cluster.status(0).members.len(), 1);
+    wait_until("the member is added", || {
+        _ = RUNTIME.block_on(operator.add(member.clone()));
+        cluster.status(0).members.len() == 2
+    });
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn members_with_tls_answer_only_certificates_of_their_ca() {
+    let certificates = Certificates::generate();
+    let tls = |name| {
+        let [certificate, ca] = [name, "ca"].map(|it| PathBuf::from(certificates.path(it)));
+        Some(Tls { private_key: certificate.clone(), certificate, ca })
+    };
+    let mut cluster = Cluster::new("tls", 2);
+    cluster.options.tls = tls("valid");
+    cluster.start_all();
+    cluster.settle();
+    let status = |tls| {
+        RUNTIME.block_on(ClusterClient::new(vec![cluster.machines[0].member.address.clone()], tls).status())
+    };
+    wait_until("an operator gets an answer", || status(tls("shop")).is_ok());
+    for tls in [None, tls("untrusted"), tls("expired")] {
+        assert!(status(tls.clone()).is_err(), "{tls:?}");
+    }
+}
+
+#[test]
+fn operation_that_no_replica_could_store_fails_only_its_transaction() {
+    let cluster = Cluster::new("oversized", 1);
+    let (node, store) = lead(&cluster);
+    let transaction = StoreTransaction::Local(ConnectionId::unique(), 1);
+    let mut oversized = Message::text("order");
+    oversized.set_property("JMSXUserID", "x".repeat(20_000)).unwrap();
+    assert!(write(&store, append(1, Message::text("order"), Some(transaction.clone()))));
+    assert!(!write(&store, append(2, oversized, Some(transaction.clone()))));
+    assert!(!write(&store, StoreOperation::Commit(transaction)));
+    assert!(write(&store, append(3, Message::text("order"), None)));
+    drop(store);
+    let recovered = RUNTIME.block_on(node.lead()).unwrap().open(Box::new(drop)).unwrap().recovered;
+    assert_eq!(Vec::from_iter(recovered.queues[0].messages.iter().map(|it| it.stored)), [StoredId(3)]);
+}
+
+#[test]
+fn leader_reports_a_full_store_until_the_messages_are_removed() {
+    let mut cluster = Cluster::new("limited", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    for stored in 1..=60 {
+        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+    }
+    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+}

@@ -1,0 +1,163 @@
+//! Runs the broker as a member of a replicated cluster.
+//!
+//! The member runs for the life of the process. The application, which owns the broker and its ports, is started
+//! again whenever the member becomes the leader.
+
+use std::path::PathBuf;
+use std::pin::pin;
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+
+use anyhow::{Result, bail};
+use async_trait::async_trait;
+use corriere::Application;
+use corriere::config::Document;
+use corriere_admin::model::MemberInfo;
+use corriere_broker::fs::Disk;
+use corriere_broker::journal::JournalOptions;
+use corriere_broker::store::MessageStore;
+use corriere_container::application::Cluster;
+use corriere_container::config::ReplicationConfig;
+use corriere_replication::{Error, Node, Options, ReplicatedStore, Tls};
+
+#[derive(Debug, Default)]
+pub(crate) struct Member {
+    node: OnceLock<Node>,
+    /// The store of the current broker.
+    store: Mutex<Option<Arc<ReplicatedStore>>>,
+}
+
+impl Member {
+    /// Runs until Ctrl-C or SIGTERM. Calls `announce` after each takeover.
+    pub(crate) async fn run(document: Document, announce: impl Fn(&Application)) -> Result<()> {
+        let member = Arc::new(Self::default());
+        let served = member.serve(document, announce).await;
+        let stopped = match member.node.get() {
+            Some(node) => node.stop().await,
+            None => Ok(()),
+        };
+        served?;
+        Ok(stopped?)
+    }
+
+    async fn serve(self: &Arc<Self>, document: Document, announce: impl Fn(&Application)) -> Result<()> {
+        let mut signal = pin!(stop_signal()?);
+        loop {
+            *self.store() = None;
+            let builder = Application::from_document(document.clone()).cluster(self.clone());
+            let app = tokio::select! {
+                biased;
+                () = &mut signal => return Ok(()),
+                started = Box::pin(builder.start()) => match started {
+                    // The term has ended during startup.
+                    Err(_) if self.store_has_failed() => continue,
+                    started => started?,
+                },
+            };
+            announce(&app);
+            let failure = tokio::select! {
+                biased;
+                () = &mut signal => None,
+                error = app.broker()?.failed() => Some((error, self.store_has_failed())),
+            };
+            app.stop().await;
+            match failure {
+                None => return Ok(()),
+                Some((_, true)) => tracing::info!("waiting until this member leads again"),
+                Some((error, false)) => bail!("the broker failed: {error}"),
+            }
+        }
+    }
+
+    fn store(&self) -> MutexGuard<'_, Option<Arc<ReplicatedStore>>> {
+        self.store.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn store_has_failed(&self) -> bool {
+        self.store().as_ref().is_some_and(|store| store.has_failed())
+    }
+}
+
+#[async_trait]
+impl Cluster for Member {
+    fn check(&self, settings: &ReplicationConfig) -> Result<(), String> {
+        options(settings).and_then(|options| options.validate()).map_err(|error| error.to_string())
+    }
+
+    async fn lead(
+        &self,
+        settings: &ReplicationConfig,
+        journal: JournalOptions,
+    ) -> Result<Arc<dyn MessageStore>, String> {
+        let node = match self.node.get() {
+            Some(node) => node,
+            None => {
+                let started =
+                    options(settings).and_then(|options| Node::start(Arc::new(Disk), journal, options));
+                let node = started.map_err(|error| error.to_string())?;
+                self.node.get_or_init(|| node)
+            }
+        };
+        let store = Arc::new(node.lead().await.map_err(|error| error.to_string())?);
+        *self.store() = Some(Arc::clone(&store));
+        Ok(store)
+    }
+
+    fn members(&self) -> Vec<MemberInfo> {
+        let members = self.node.get().map(|node| node.status().members).unwrap_or_default();
+        let describe = |it: corriere_replication::MemberStatus| MemberInfo {
+            name: it.name,
+            address: it.address,
+            role: it.role.to_string(),
+            is_up: it.is_up,
+            lag: it.lag,
+        };
+        members.into_iter().map(describe).collect()
+    }
+}
+
+fn options(settings: &ReplicationConfig) -> Result<Options, Error> {
+    let Some(name) = &settings.node else {
+        return Err(Error::Options("set `node`, or pass --node, to name this member".to_owned()));
+    };
+    let members = settings.members.iter().map(|member| member.parse()).collect::<Result<_, _>>()?;
+    let mut options = Options::new(name, members);
+    options.listen.clone_from(&settings.listen);
+    options.election_timeout = settings.election_timeout;
+    options.tls = tls(settings.certificate.clone(), settings.private_key.clone(), settings.ca.clone())?;
+    Ok(options)
+}
+
+pub(crate) fn tls(
+    certificate: Option<PathBuf>,
+    private_key: Option<PathBuf>,
+    ca: Option<PathBuf>,
+) -> Result<Option<Tls>, Error> {
+    match (certificate, private_key, ca) {
+        (None, None, None) => Ok(None),
+        (Some(certificate), private_key, Some(ca)) => {
+            Ok(Some(Tls { private_key: private_key.unwrap_or_else(|| certificate.clone()), certificate, ca }))
+        }
+        _ => Err(Error::Options(
+            "TLS between members requires both `certificate` (--cluster-cert) and `ca` (--cluster-ca)"
+                .to_owned(),
+        )),
+    }
+}
+
+/// Installs the signal handlers now, so that no signal is lost while one application replaces another.
+#[cfg(unix)]
+fn stop_signal() -> Result<impl Future<Output = ()>> {
+    use tokio::signal::unix::{SignalKind, signal};
+    let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);
+    Ok(async move {
+        tokio::select! {
+            _ = interrupt.recv() => tracing::info!("received Ctrl-C; stopping"),
+            _ = terminate.recv() => tracing::info!("received SIGTERM; stopping"),
+        }
+    })
+}
+
+#[cfg(not(unix))]
+fn stop_signal() -> Result<impl Future<Output = ()>> {
+    Ok(async { drop(tokio::signal::ctrl_c().await) })
+}

@@ -1,0 +1,154 @@
+//! Injects faults into three processes while clients use them.
+//!
+//! `CORRIERE_SEED` selects the faults and their victims, and `CORRIERE_FAULTS` is their number.
+
+use std::fs;
+
+use nix::sys::signal::Signal;
+
+use super::members::Members;
+use super::namespaces::{Isolation, Namespaces};
+use super::random::{Random, env_u64};
+use super::workload::{Clients, body, wait_until};
+
+const SENDS_PER_STEP: usize = 20;
+
+#[derive(Clone, Copy, Debug)]
+enum Fault {
+    Kill,
+    KillAll,
+    Pause,
+    Terminate,
+    DeletedDirectory,
+    CorruptFile,
+    Transfer,
+    Partition { outgoing: bool, incoming: bool },
+}
+
+const PROCESS_FAULTS: [Fault; 7] = [
+    Fault::Kill,
+    Fault::KillAll,
+    Fault::Pause,
+    Fault::Terminate,
+    Fault::DeletedDirectory,
+    Fault::CorruptFile,
+    Fault::Transfer,
+];
+const NETWORK_FAULTS: [Fault; 3] = [
+    Fault::Partition { outgoing: true, incoming: true },
+    Fault::Partition { outgoing: true, incoming: false },
+    Fault::Partition { outgoing: false, incoming: true },
+];
+
+#[test]
+#[ignore = "injects faults at random times; run `cargo xtask interop`"]
+fn real_cluster_keeps_its_guarantees_despite_faults() {
+    let (mut kinds, name) =
+        (PROCESS_FAULTS.to_vec(), "cluster::faults::real_cluster_keeps_its_guarantees_despite_faults");
+    let namespaces = match Namespaces::isolate(name, 3) {
+        Isolation::Finished => return,
+        Isolation::Inside(namespaces) => {
+            kinds.extend(NETWORK_FAULTS);
+            Some(namespaces)
+        }
+        Isolation::Unavailable => {
+            println!("cannot create network namespaces; leaving out the partitions");
+            None
+        }
+    };
+    let (seed, count) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_FAULTS"));
+    let (mut members, mut random) = (Members::new(3, namespaces), Random::new(seed));
+    members.start_all();
+    members.settle();
+    let mut clients = Clients::start(&members.broker_urls());
+    serve(&mut clients);
+    let mut faults = Vec::new();
+    for number in 1..=count.unwrap_or(kinds.len() as u64) {
+        if faults.is_empty() {
+            faults.clone_from(&kinds);
+            random.shuffle(&mut faults);
+        }
+        let (mut fault, leader) = (faults.pop().unwrap(), members.settle());
+        if matches!(fault, Fault::CorruptFile) && clients.archived().is_empty() {
+            fault = Fault::DeletedDirectory;
+        }
+        let victim = if random.one_in(4) { (leader + 1) % 3 } else { leader };
+        println!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
+        clients.allow(SENDS_PER_STEP);
+        wait_until("the clients are sending", || clients.outstanding() < SENDS_PER_STEP);
+        clients.allow(SENDS_PER_STEP);
+        inject(&mut members, &clients, fault, victim);
+        serve(&mut clients);
+        clients.allow(SENDS_PER_STEP);
+        if let Some(namespaces) = &members.namespaces {
+            namespaces.heal();
+        }
+        members.start_all();
+        serve(&mut clients);
+    }
+    assert_eq!(members.check(clients), [], "seed {seed}");
+}
+
+#[track_caller]
+fn serve(clients: &mut Clients) {
+    clients.allow(SENDS_PER_STEP);
+    wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+}
+
+fn inject(members: &mut Members, clients: &Clients, fault: Fault, victim: usize) {
+    let others = [(victim + 1) % 3, (victim + 2) % 3];
+    let wait_for_another_leader = |members: &Members| {
+        wait_until("another member leads", || others.iter().any(|other| members.status(*other).is_leader));
+    };
+    match fault {
+        Fault::Kill => members.kill(victim),
+        Fault::KillAll => {
+            (0..3).for_each(|index| members.signal(index, Signal::SIGKILL));
+            (0..3).for_each(|index| members.kill(index));
+            members.start_all();
+        }
+        Fault::Pause => {
+            members.signal(victim, Signal::SIGSTOP);
+            wait_for_another_leader(members);
+            members.signal(victim, Signal::SIGCONT);
+        }
+        Fault::Terminate => members.terminate(victim),
+        Fault::DeletedDirectory => members.wipe(victim),
+        Fault::CorruptFile => {
+            members.terminate(victim);
+            corrupt(members, victim, &body(clients.archived()[0]));
+            members.kill(others[0]);
+            members.start(victim);
+            assert!(members.failure(victim).contains("is corrupt or incomplete"));
+            members.wipe(victim);
+            members.start(others[0]);
+        }
+        Fault::Transfer => {
+            wait_until("leadership is transferred", || members.operate("transfer").0 == Some(0));
+        }
+        Fault::Partition { outgoing, incoming } => {
+            let namespaces = members.namespaces.as_ref().unwrap();
+            for other in others {
+                if outgoing {
+                    namespaces.block(victim, other);
+                }
+                if incoming {
+                    namespaces.block(other, victim);
+                }
+            }
+            wait_for_another_leader(members);
+        }
+    }
+}
+
+/// Flips a bit in every copy of a message body in the victim's message journal.
+fn corrupt(members: &Members, victim: usize, body: &str) {
+    for file in fs::read_dir(members.store(victim).join("journal")).unwrap() {
+        let path = file.unwrap().path();
+        let mut contents = fs::read(&path).unwrap();
+        while let Some(offset) = contents.windows(body.len()).position(|window| window == body.as_bytes()) {
+            contents[offset] ^= 1;
+            fs::write(&path, &contents).unwrap();
+        }
+    }
+}

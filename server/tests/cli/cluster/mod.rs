@@ -1,0 +1,119 @@
+//! Tests of a replicated cluster of `corriere broker` processes.
+
+mod faults;
+#[path = "../../../../replication/tests/cluster/history.rs"]
+mod history;
+mod members;
+mod namespaces;
+#[path = "../../../../tests/src/random.rs"]
+#[allow(
+    dead_code,
+    unreachable_pub,
+    unfulfilled_lint_expectations,
+    reason = "the file is shared with the other integration tests"
+)]
+mod random;
+#[path = "../../../../replication/tests/cluster/workload.rs"]
+mod workload;
+
+use nix::sys::signal::Signal;
+use serde_json::Value;
+use tempfile::tempdir;
+
+use self::members::Members;
+use self::workload::{Clients, wait_for, wait_until};
+use crate::support::{corriere, finish};
+
+fn get(port: u16, path: &str) -> Option<(u16, String)> {
+    let request =
+        ureq::get(format!("http://127.0.0.1:{port}{path}")).config().proxy(None).http_status_as_error(false);
+    let mut response = request.build().call().ok()?;
+    Some((response.status().as_u16(), response.body_mut().read_to_string().ok()?))
+}
+
+#[test]
+fn rolling_restart_fails_no_send_and_only_the_leader_is_ready() {
+    let mut members = Members::new(3, None);
+    members.start_all();
+    let mut clients = Clients::start(&members.broker_urls());
+    for _ in 0..2 {
+        let leader = members.settle();
+        clients.allow(100);
+        wait_until("the clients are sending", || clients.outstanding() < 90);
+        members.terminate(leader);
+        wait_until("the sends have finished", || clients.outstanding() == 0);
+        members.start_all();
+    }
+    let status = |index: usize, path| get(members.ports[index].management, path).map(|(status, _)| status);
+    let metrics = wait_for("only the leader is ready", || {
+        let leader = members.leader()?;
+        let follower = (leader + 1) % 3;
+        let statuses = [(leader, "/health/ready"), (follower, "/health/ready"), (follower, "/health/live")];
+        let is_ready = statuses.map(|(index, path)| status(index, path)) == [Some(200), Some(503), Some(200)];
+        let (_, listed) = get(members.ports[leader].admin, "/api/v1/members")?;
+        let listed: Value = serde_json::from_str(&listed).ok()?;
+        let is_listed = listed[leader]["role"] == "leader" && listed[follower]["lag"] == 0;
+        if is_ready && is_listed { get(members.ports[leader].admin, "/metrics") } else { None }
+    });
+    assert!(metrics.1.contains("corriere_cluster_member_up{member=\"a\",role="), "{}", metrics.1);
+    assert_eq!(members.check(clients), []);
+}
+
+#[test]
+fn operator_changes_the_members_and_promotes_a_survivor() {
+    let mut members = Members::new(2, None);
+    members.start_all();
+    members.settle();
+    // An election can interrupt a request.
+    let run_until = |members: &Members, arguments: &str, expected: &str| {
+        wait_until(arguments, || members.operate(arguments).1.contains(expected));
+    };
+    run_until(&members, "transfer b", "Transferred");
+    run_until(&members, "add c=127.0.0.1:1", "member `c` at 127.0.0.1:1 already exists");
+    run_until(&members, "status", "learner");
+    run_until(&members, "remove c --yes", "`c` is not a member");
+    let mut clients = Clients::start(&members.broker_urls());
+    clients.allow(30);
+    wait_until("the sends have finished", || clients.outstanding() == 0);
+
+    members.settle();
+    members.kill(1);
+    wait_until("the survivor has no leader", || members.operate("status").0 == Some(1));
+    assert!(members.operate("promote a/local --yes").1.contains("in use"));
+    members.terminate(0);
+    assert_eq!(members.operate("promote a/local --yes").0, Some(0));
+    let single = finish(&mut corriere(members.directory.path(), "broker --data a"), "", 2);
+    assert!(single.contains("belongs to a member of a replicated cluster"), "{single}");
+    members.start_all();
+    assert!(members.failure(1).contains("`corriere cluster promote` has replaced"));
+    members.wipe(1);
+    members.start_all();
+    assert_eq!(members.check(clients), []);
+}
+
+#[test]
+fn member_that_waits_for_the_others_exits_successfully_on_sigterm() {
+    let mut members = Members::new(2, None);
+    members.start(0);
+    wait_until("the member answers", || members.operate("status").0 == Some(1));
+    members.signal(0, Signal::SIGHUP);
+    members.terminate(0);
+}
+
+#[test]
+fn unusable_replication_settings_are_rejected() {
+    let directory = tempdir().unwrap();
+    let check =
+        |options: &str, code| finish(&mut corriere(directory.path(), &format!("check {options}")), "", code);
+    assert!(check("--node a --member a=127.0.0.1:1", 0).contains("a=127.0.0.1:1"));
+    std::fs::write(directory.path().join("unsynced.toml"), "[broker]\nsync_on_write = false").unwrap();
+    for (options, reason) in [
+        ("--member a=127.0.0.1:1", "pass --node"),
+        ("--node a --member a=192.0.2.1:1", "requires TLS"),
+        ("--node a --member a=192.0.2.1:1 --cluster-ca ca.pem", "requires both"),
+        ("--node a --member a=127.0.0.1:1 --config unsynced.toml", "cannot be combined"),
+    ] {
+        let output = check(options, 2);
+        assert!(output.contains(reason), "{options}: {output}");
+    }
+}

@@ -1,0 +1,101 @@
+//! Gives each member a network namespace. The test's own namespace routes between them, and can drop packets.
+
+use std::io::{BufRead, BufReader};
+use std::process::{Child, Command, Stdio};
+
+/// Set in the copy of the test that runs in a namespace of its own.
+const INSIDE_VARIABLE: &str = "CORRIERE_TEST_IN_NAMESPACE";
+
+/// The processes that keep the namespaces alive. They exit when their input is closed.
+pub(super) struct Namespaces(Vec<Child>);
+
+/// Where a test that wants namespaces runs.
+pub(super) enum Isolation {
+    Inside(Namespaces),
+    /// The test has passed in a child process.
+    Finished,
+    /// This user or kernel cannot create namespaces.
+    Unavailable,
+}
+
+fn succeeds(script: &str) -> bool {
+    let mut shell = Command::new("sh");
+    shell.args(["-ec", &format!("PATH=$PATH:/usr/sbin:/sbin; {script}")]).status().unwrap().success()
+}
+
+impl Namespaces {
+    /// Runs the test `name` again in a new namespace, so that it does not change the host's network.
+    pub(super) fn isolate(name: &str, count: usize) -> Isolation {
+        if std::env::var_os(INSIDE_VARIABLE).is_some() {
+            return Isolation::Inside(Self::create(count));
+        }
+        let probe = "ip link add probe type veth peer name peer && ip rule add iif probe blackhole && \
+                     echo 1 > /proc/sys/net/ipv4/ip_forward && unshare -n true && nsenter --version";
+        let is_usable = |flags: &&str| succeeds(&format!("unshare {flags} sh -c '{probe}' > /dev/null 2>&1"));
+        let Some(flags) = ["-n", "-rn"].into_iter().find(is_usable) else { return Isolation::Unavailable };
+        let mut test = Command::new("unshare");
+        test.arg(flags).arg(std::env::current_exe().unwrap()).args([
+            "--ignored",
+            "--nocapture",
+            "--exact",
+            name,
+        ]);
+        let output = test.env(INSIDE_VARIABLE, "1").stderr(Stdio::inherit()).output().unwrap();
+        let text = String::from_utf8_lossy(&output.stdout);
+        println!("{text}");
+        assert!(output.status.success() && text.contains("1 passed"));
+        Isolation::Finished
+    }
+
+    fn create(count: usize) -> Self {
+        assert!(succeeds("ip link set lo up; echo 1 > /proc/sys/net/ipv4/ip_forward"));
+        let mut holders = Vec::new();
+        for index in 0..count {
+            let mut command = Command::new("unshare");
+            command.args(["-n", "sh", "-c", "echo; exec cat"]).stdin(Stdio::piped()).stdout(Stdio::piped());
+            let mut holder = command.spawn().unwrap();
+            BufReader::new(holder.stdout.as_mut().unwrap()).lines().next();
+            let (pid, host) = (holder.id(), Self::host(index));
+            holders.push(holder);
+            assert!(succeeds(&format!(
+                "ip link add member{index} type veth peer name eth0 netns {pid}
+                 ip address add 10.0.{index}.1/24 dev member{index}
+                 ip link set member{index} up
+                 nsenter -t {pid} -n sh -ec 'ip link set lo up; ip address add {host}/24 dev eth0
+                     ip link set eth0 up; ip route add default via 10.0.{index}.1'"
+            )));
+        }
+        Self(holders)
+    }
+
+    pub(super) fn host(index: usize) -> String {
+        format!("10.0.{index}.2")
+    }
+
+    pub(super) fn command(&self, index: usize, program: &str) -> Command {
+        let mut command = Command::new("nsenter");
+        command.args(["-t", &self.0[index].id().to_string(), "-n", program]);
+        command
+    }
+
+    /// Silently drops the packets from one member to another. The clients still reach both.
+    pub(super) fn block(&self, from: usize, to: usize) {
+        assert!(succeeds(&format!(
+            "ip rule add priority 100 iif member{from} to {} blackhole",
+            Self::host(to)
+        )));
+    }
+
+    pub(super) fn heal(&self) {
+        assert!(succeeds("while ip rule delete priority 100 2> /dev/null; do :; done"));
+    }
+}
+
+impl Drop for Namespaces {
+    fn drop(&mut self) {
+        for holder in &mut self.0 {
+            // This closes the input first.
+            _ = holder.wait();
+        }
+    }
+}
