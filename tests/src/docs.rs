@@ -81,6 +81,9 @@ mod flow_control {}
 #[doc = include_str!("../../docs/guide/high-availability.md")]
 mod high_availability {}
 
+#[doc = include_str!("../../docs/guide/replication.md")]
+mod replication {}
+
 #[doc = include_str!("../../docs/guide/security.md")]
 mod security {}
 
