@@ -2,6 +2,7 @@
 
 mod backlog;
 mod broker;
+mod cluster;
 mod framework;
 mod load;
 mod nats;
@@ -96,6 +97,9 @@ pub(crate) enum Workload {
     Idle { server: ServerKind },
     /// Measure how long a standby broker takes to replace a killed master.
     Takeover { server: ServerKind },
+    /// Measure a replicated cluster of three brokers.
+    #[command(subcommand)]
+    Cluster(cluster::Scenario),
     /// Measure the server's memory use with idle connections.
     Connections(server::Connections),
     /// Measure the memory that the server retains after a burst of large messages.
@@ -139,6 +143,7 @@ impl Workload {
             Self::Orders { input } => order_pipeline(input.as_deref(), directory),
             Self::Idle { server } => server::idle(server, directory).await,
             Self::Takeover { server } => takeover::measure(server, directory).await,
+            Self::Cluster(scenario) => scenario.measure(directory).await,
             Self::Connections(options) => server::connections(&options, directory).await,
             Self::Burst => server::burst(directory).await,
             Self::Console => server::console(directory).await,

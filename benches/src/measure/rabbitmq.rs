@@ -2,7 +2,7 @@
 
 #[path = "../../../tests/src/rabbitmq.rs"]
 #[allow(dead_code, unreachable_pub, reason = "the file is shared with the integration tests")]
-mod fixture;
+pub(super) mod fixture;
 
 use std::path::Path;
 
