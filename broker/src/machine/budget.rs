@@ -4,8 +4,8 @@
 //!
 //! - Work that can be interrupted is charged to the step's [`WorkBudget`]. When the budget is spent, the handler
 //!   calls `Timers::postpone`, and a later step continues. This covers dispatch, browsing, publishing to
-//!   non-durable subscriptions, and scheduled deliveries. Expiry, the end of redelivery delays and freeing deleted
-//!   queues are charged too, and continue from their own timers.
+//!   non-durable subscriptions, admitting blocked sends, and scheduled deliveries. Expiry, send timeouts, the end of
+//!   redelivery delays and freeing deleted queues are charged too, and continue from their own timers.
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
@@ -25,6 +25,8 @@ pub(crate) const MESSAGE_COST: u64 = 128;
 pub(crate) const TIMER_COST: u64 = 500;
 /// The cost of making and storing a copy of a message.
 pub(crate) const COPY_COST: u64 = 1_000;
+/// The cost of checking a send against the limits of one destination, and of applying its full policy.
+pub(crate) const ADMISSION_COST: u64 = 1_000;
 /// The cost of finding the next time that matches a cron expression.
 pub(crate) const CRON_COST: u64 = 50_000;
 

@@ -32,6 +32,8 @@ pub(crate) enum Timer {
     ResumePublish(TopicKey),
     /// Resumes choosing the subscribers of uncommitted messages, so that they can leave memory.
     ResumeBinding,
+    /// Resumes the search for blocked sends that now fit in memory.
+    ResumeAdmission,
     /// Removes idle destinations and durable subscriptions that have been offline for too long.
     Cleanup,
     /// Forgets the duplicate ids that are older than `duplicate_id_window`.
@@ -65,7 +67,7 @@ impl Timers {
 
     fn set_of(&mut self, timer: Timer) -> &mut BTreeSet<(Timestamp, Timer)> {
         match timer {
-            Timer::Expiry(_) | Timer::Redelivery(_) => &mut self.message_timers,
+            Timer::SendTimeout(_) | Timer::Expiry(_) | Timer::Redelivery(_) => &mut self.message_timers,
             _ => &mut self.timed,
         }
     }

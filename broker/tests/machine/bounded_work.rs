@@ -2,20 +2,21 @@
 
 use std::time::Duration;
 
-use corriere_broker::machine::{ConnectionKey, Input, Machine};
+use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
     StoredId, SubscriptionName,
 };
-use corriere_broker::{BrokerConfig, DeadLetterStrategy};
+use corriere_broker::{BrokerConfig, DeadLetterStrategy, DestinationLimits};
 use corriere_core::message::RETAIN;
-use corriere_core::provider::{Command, Confirmation, Credit, ProviderError, Subscribe};
+use corriere_core::provider::{AckKind, Command, Confirmation, Credit, ProviderError, Subscribe};
 use corriere_core::{
     Destination, Message, MessageError, Priority, Schedule, Selector, SessionId, SubscriptionId,
 };
 
 use super::durable::prices;
 use super::harness::*;
+use super::limits::limited;
 
 /// More messages than one step can expire.
 const MASS_COUNT: u64 = 10_000;
@@ -466,4 +467,56 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
     let connection = harness.connect();
     (1..=3).for_each(|n| harness.call_ok(connection, send(with_property(message(&prices(), n), 10), None)));
     assert_eq!(harness.appended(), [2]);
+}
+
+/// Blocks 200 sends to different composites of 60 full queues, and then a send to the full queue `late`. Returns
+/// the requests in that order.
+fn block_many_sends(harness: &mut Harness) -> Vec<RequestId> {
+    let members: Vec<_> = (0..60).map(|n| format!("full{n}")).collect();
+    let (filler, members) = (harness.connect(), members.join(","));
+    harness.call_ok(filler, send(non_persistent(&queue(&format!("{members},late")), 1), None));
+    let names = (0..200).map(|n| format!("{members},own{n}")).chain(["late".to_owned()]);
+    let mut sends = Vec::new();
+    for name in names {
+        let connection = harness.connect();
+        sends.push(harness.send(connection, non_persistent(&queue(&name), 2)));
+    }
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| harness.outcome(*it).is_none()));
+    sends
+}
+
+fn one_message_per_queue() -> Harness {
+    Harness::with_config(limited(DestinationLimits { max_messages: Some(1), ..Default::default() }))
+}
+
+#[test]
+fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
+    let mut harness = one_message_per_queue();
+    let sends = block_many_sends(&mut harness);
+    let bystander = harness.connect();
+    let consumer = harness.consumer(bystander, &queue("late"), window(1));
+    harness.finish_postponed();
+    harness.ack(consumer, 1, 1, AckKind::Standard);
+    assert_eq!(harness.outcome(sends[200]), None, "one step checked 12,000 recipients");
+
+    // Each new session is a change that would restart a short review.
+    for _ in 0..20 {
+        harness.session(bystander);
+        harness.step(Input::Tick);
+    }
+    assert_eq!(harness.outcome(sends[200]), Some(&Ok(Confirmation::Done)));
+    harness.finish_postponed();
+    assert_eq!(sequences(&harness.received(consumer)), [1, 2]);
+}
+
+#[test]
+fn many_blocked_sends_time_out_over_several_steps() {
+    let mut harness = one_message_per_queue();
+    let sends = block_many_sends(&mut harness);
+    harness.skip_seconds(30);
+    harness.step(Input::Tick);
+    assert_eq!(harness.outcome(sends[200]), None);
+    harness.finish_postponed();
+    assert!(sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(_)))));
 }

@@ -89,6 +89,8 @@ pub(crate) struct BlockedSends {
     sends: BTreeMap<u64, (BlockedSend, Lane)>,
     by_producer: BTreeMap<ProducerKey, BTreeSet<u64>>,
     lanes: BTreeMap<Lane, BTreeSet<u64>>,
+    /// The oldest send of each lane.
+    fronts: BTreeSet<u64>,
     by_temporary: BTreeMap<Destination, BTreeSet<u64>>,
 }
 
@@ -124,14 +126,21 @@ impl BlockedSends {
     }
 
     fn enter_lane(&mut self, producer: ProducerKey) {
-        if let Some((number, lane)) = self.oldest_of(producer) {
-            self.lanes.entry(lane).or_default().insert(number);
+        let Some((number, lane)) = self.oldest_of(producer) else { return };
+        let numbers = self.lanes.entry(lane).or_default();
+        if let Some(front) = numbers.first() {
+            self.fronts.remove(front);
         }
+        numbers.insert(number);
+        self.fronts.extend(numbers.first());
     }
 
     fn leave_lane(&mut self, producer: ProducerKey) {
-        if let Some((number, lane)) = self.oldest_of(producer) {
-            unindex(&mut self.lanes, &lane, number);
+        let Some((number, lane)) = self.oldest_of(producer) else { return };
+        unindex(&mut self.lanes, &lane, number);
+        self.fronts.remove(&number);
+        if let Some(numbers) = self.lanes.get(&lane) {
+            self.fronts.extend(numbers.first());
         }
     }
 
@@ -146,9 +155,9 @@ impl BlockedSends {
         self.sends.get(&number)
     }
 
-    /// Returns each `Lane` (a FIFO queue of blocked sends) with the arrival number of its oldest send.
-    pub(crate) fn fronts(&self) -> impl Iterator<Item = (u64, &Lane)> {
-        self.lanes.iter().filter_map(|(lane, numbers)| Some((*numbers.first()?, lane)))
+    /// Returns the oldest send of each [`Lane`] in arrival order, starting at the arrival number `first`.
+    pub(crate) fn fronts(&self, first: u64) -> impl Iterator<Item = &(BlockedSend, Lane)> {
+        self.fronts.range(first..).filter_map(|number| self.get(*number).expected())
     }
 
     pub(crate) fn is_empty(&self) -> bool {

@@ -13,7 +13,7 @@ mod dedup;
 mod duplicate_ids;
 mod held_inputs;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,11 +36,20 @@ pub(crate) enum Limit {
     DestinationLength(u64),
 }
 
-/// Records why the sends waiting for memory are still blocked after an attempt to admit them.
+/// The progress and findings of a *review*, which tries to admit the first send of each lane that waits for memory.
+///
+/// A change of memory usage or of a limit restarts the review at the oldest send. A review that needs more than one
+/// step is finished first, so that constant changes cannot starve the newer sends.
 #[derive(Debug, Default)]
 pub(crate) struct Shortage {
     /// The memory usage in bytes after the broker last tried to admit the blocked sends.
-    pub(crate) used: u64,
+    used: u64,
+    /// Whether something has changed since the review began.
+    is_stale: bool,
+    /// Whether the review has run out of budget and is not finished yet.
+    is_interrupted: bool,
+    /// The arrival number at which the review continues.
+    pub(crate) next: u64,
     /// The size in bytes of the largest send that is blocked by the broker-wide memory limit.
     pub(crate) bytes_needed: Option<u64>,
     /// Whether a blocked send has first claim on broker-wide memory as it is freed. While this flag is set,
@@ -48,7 +57,34 @@ pub(crate) struct Shortage {
     pub(crate) is_memory_claimed: bool,
     /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
     /// holds the send's arrival sequence number and the limit that blocked the send.
-    pub(crate) sends: Vec<(u64, Limit)>,
+    pub(crate) sends: VecDeque<(u64, Limit)>,
+}
+
+impl Shortage {
+    /// Begins or continues a review. Returns `false` if the last one is still valid with `used` bytes of memory.
+    pub(crate) fn begin_review(&mut self, used: u64) -> bool {
+        self.is_stale |= self.used != used;
+        if self.is_interrupted {
+            return true;
+        }
+        if !self.is_stale {
+            return false;
+        }
+        *self = Self { used, ..Self::default() };
+        true
+    }
+
+    pub(crate) fn interrupt_review(&mut self, used: u64) {
+        self.used = used;
+        self.is_interrupted = true;
+    }
+
+    /// Returns `true` if another review is needed.
+    pub(crate) fn end_review(&mut self, used: u64) -> bool {
+        self.used = used;
+        self.is_interrupted = false;
+        self.is_stale
+    }
 }
 
 #[derive(Debug, Default)]
@@ -57,9 +93,8 @@ pub(crate) struct Admission {
     last_number: u64,
     /// Send requests that are blocked until memory is available.
     for_memory: BlockedSends,
-    /// The cached result of the last attempt to admit the sends in `for_memory`, or `None` if the sends must
-    /// be checked again.
-    shortage: Option<Shortage>,
+    /// Why the sends in `for_memory` are still blocked.
+    shortage: Shortage,
     /// Sends waiting for space in the store, and any later sends from the same producers.
     for_store: BlockedSends,
     /// The reason that the store gave for being full, or `None` if the store is accepting appends.
@@ -114,9 +149,9 @@ impl Admission {
 
     /// Returns the arrival number of the send that [`Self::pop_store_waiter`] would take.
     pub(crate) fn next_store_waiter(&self) -> Option<u64> {
-        let ready =
-            self.for_store.fronts().filter(|(_, lane)| self.store_full.is_none() || **lane != Lane::Store);
-        ready.map(|(number, _)| number).min()
+        let mut fronts = self.for_store.fronts(0);
+        let (blocked, _) = fronts.find(|(_, lane)| self.store_full.is_none() || *lane != Lane::Store)?;
+        Some(blocked.request.number)
     }
 
     pub(crate) fn blocked_sends(&self) -> impl Iterator<Item = &BlockedSend> {
@@ -131,28 +166,34 @@ impl Admission {
         &self.for_memory
     }
 
-    pub(crate) fn shortage(&mut self) -> Option<&mut Shortage> {
-        self.shortage.as_mut()
-    }
-
-    pub(crate) fn set_shortage(&mut self, shortage: Shortage) {
-        self.shortage = Some(shortage);
+    pub(crate) fn shortage(&mut self) -> &mut Shortage {
+        &mut self.shortage
     }
 
     /// Schedules another attempt to admit the blocked sends. Call this when space may have become available.
     pub(crate) fn recheck(&mut self) {
-        self.shortage = None;
+        self.shortage.is_stale = true;
+    }
+
+    fn on_waiters_removed(&mut self) {
+        if self.for_memory.is_empty() {
+            self.shortage = Shortage::default();
+        }
+        self.recheck();
     }
 
     /// Removes `request` and all later sends of the same producer from the memory wait queue, and returns the
     /// removed sends.
     pub(crate) fn take_memory_waiters_from(&mut self, request: &SendRequest) -> Vec<BlockedSend> {
-        self.for_memory.remove_from(request)
+        let removed = self.for_memory.remove_from(request);
+        self.on_waiters_removed();
+        removed
     }
 
     pub(crate) fn remove(&mut self, number: u64) -> Option<BlockedSend> {
-        self.recheck();
-        self.for_memory.remove(number).or_else(|| self.for_store.remove(number))
+        let removed = self.for_memory.remove(number).or_else(|| self.for_store.remove(number));
+        self.on_waiters_removed();
+        removed
     }
 
     /// Returns the sequence numbers (`SendRequest::number`) of a connection's blocked sends.

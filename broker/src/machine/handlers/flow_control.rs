@@ -6,7 +6,8 @@ use corriere_core::Message;
 use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 
 use crate::internal::public_name;
-use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest, Shortage};
+use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
+use crate::machine::budget::ADMISSION_COST;
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, TransactionKey};
 use crate::machine::state::Machine;
@@ -48,7 +49,7 @@ impl Machine {
         {
             return true;
         }
-        let is_memory_claimed = self.admission.shortage().is_some_and(|it| it.is_memory_claimed);
+        let is_memory_claimed = self.admission.shortage().is_memory_claimed;
         self.reached_limit(&demand, is_memory_claimed).is_some_and(|limit| !self.evict_for(&demand, limit))
     }
 
@@ -120,22 +121,28 @@ impl Machine {
         }
     }
 
-    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each wait
-    /// queue (`Lane`) is considered. If no send fits, records the reasons in a [`Shortage`] and returns
-    /// `None`.
+    /// Removes and returns the oldest blocked send that now fits in memory. Only the first send in each [`Lane`] is
+    /// considered. Records in the `Shortage` why the older ones do not fit.
     fn pop_memory_waiter(&mut self) -> Option<BlockedSend> {
         if self.admission.memory_waiters().is_empty()
-            || self.admission.shortage().is_some_and(|shortage| shortage.used == self.cache.used())
+            || self.timers.is_postponed(Timer::ResumeAdmission)
+            || !self.admission.shortage().begin_review(self.cache.used())
         {
             return None;
         }
-        let mut fronts: Vec<_> = self.admission.memory_waiters().fronts().map(|(number, _)| number).collect();
-        fronts.sort_unstable();
-        let mut shortage = Shortage::default();
-        for number in fronts {
-            let (blocked, lane) = self.admission.memory_waiters().get(number).expected()?;
-            let (demand, claims_memory) = (blocked.demand.clone(), matches!(lane, Lane::Destination(..)));
-            let Some(limit) = self.reached_limit(&demand, shortage.is_memory_claimed) else {
+        loop {
+            let next = self.admission.shortage().next;
+            let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else { break };
+            let (number, demand) = (blocked.request.number, blocked.demand.clone());
+            let claims_memory = matches!(lane, Lane::Destination(..));
+            if self.context.budget().is_spent() {
+                self.admission.shortage().interrupt_review(self.cache.used());
+                self.timers.postpone(Timer::ResumeAdmission);
+                return None;
+            }
+            self.context.budget().charge(ADMISSION_COST);
+            let is_memory_claimed = self.admission.shortage().is_memory_claimed;
+            let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
                 // An older send that is leaving the store's wait queue goes first.
                 if self.admission.next_store_waiter().is_some_and(|older| older < number) {
                     self.admission.recheck();
@@ -143,13 +150,18 @@ impl Machine {
                 }
                 return self.admission.remove(number);
             };
+            let shortage = self.admission.shortage();
             if limit == Limit::BrokerMemory {
                 shortage.is_memory_claimed |= claims_memory;
                 shortage.bytes_needed = shortage.bytes_needed.max(Some(demand.size));
             }
-            shortage.sends.push((number, limit));
+            shortage.sends.push_back((number, limit));
+            shortage.next = number + 1;
         }
-        self.admission.set_shortage(Shortage { used: self.cache.used(), ..shortage });
+        // The next review waits for a later step, so that the findings of this one are acted on first.
+        if self.admission.shortage().end_review(self.cache.used()) {
+            self.timers.postpone(Timer::ResumeAdmission);
+        }
         None
     }
 
@@ -190,6 +202,7 @@ impl Machine {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
+        self.context.budget().charge(ADMISSION_COST);
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
     }

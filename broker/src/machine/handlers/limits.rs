@@ -18,8 +18,9 @@ use corriere_core::{Destination, DiscardReason};
 use super::transaction::rolled_back;
 use crate::internal::public_name;
 use crate::machine::admission::{Demand, Limit};
+use crate::machine::budget::ADMISSION_COST;
 use crate::machine::cache::{ENTRY_BYTES, HEADER_BYTES, ReleasePlan, RoutedMessage};
-use crate::machine::errors::{Expected, invalid_destination};
+use crate::machine::errors::invalid_destination;
 use crate::machine::ids::{ConnectionKey, EntryKey, QueueKey, Target};
 use crate::machine::io::FlowWarning;
 use crate::machine::queue::{Overflow, Queue};
@@ -39,7 +40,9 @@ impl Machine {
     /// destination with the strictest `FullPolicy` decides. Otherwise, the destination that uses the most
     /// memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
-        let deciding = self.split_demand(demand).into_iter().max_by_key(|part| {
+        let parts = self.split_demand(demand);
+        self.context.budget().charge(ADMISSION_COST * parts.len() as u64);
+        let deciding = parts.into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
             let strictness = match self.destinations.limits(&part.destination, Some(target)).full_policy {
                 FullPolicy::DropOldest => 0,
@@ -208,9 +211,9 @@ impl Machine {
     ///
     /// Returns `true` if the caller should try again to admit the blocked sends.
     pub(super) fn apply_full_policies(&mut self) -> bool {
-        let Some(shortage) = self.admission.shortage() else { return false };
-        for (number, limit) in std::mem::take(&mut shortage.sends) {
-            let Some((blocked, _)) = self.admission.memory_waiters().get(number).expected() else { continue };
+        while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
+            // While a review is interrupted, its findings outlive the sends that are cancelled.
+            let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
             let whole = blocked.demand.clone();
             let demand = self.deciding_demand(&whole);
             match self.due_policy(&demand, limit) {

@@ -41,7 +41,7 @@ impl Machine {
             self.add_candidate(at);
         }
         while self.cache.exceeds_paging_threshold() && self.page_out_one() {}
-        let needed = self.admission.shortage().and_then(|shortage| shortage.bytes_needed);
+        let needed = self.admission.shortage().bytes_needed;
         if let Some(size) = needed {
             self.page_out_for(size);
         }
@@ -156,7 +156,7 @@ impl Machine {
     /// Returns the transactions that wait for the memory limit of a destination, which their own earlier sends
     /// may be using.
     pub(super) fn transactions_at_destination_limit(&mut self) -> Vec<TransactionKey> {
-        let Some(shortage) = self.admission.shortage() else { return Vec::new() };
+        let shortage = self.admission.shortage();
         let sends = shortage.sends.iter().filter(|(_, limit)| matches!(limit, Limit::DestinationMemory(_)));
         let numbers: Vec<u64> = sends.map(|(number, _)| *number).collect();
         let waiters = self.admission.memory_waiters();

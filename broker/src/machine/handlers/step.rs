@@ -147,8 +147,12 @@ impl Machine {
     }
 
     fn fire_timer(&mut self, timer: Timer) {
-        self.admission.recheck();
+        if timer != Timer::ResumeAdmission {
+            self.admission.recheck();
+        }
         match timer {
+            // The caller admits blocked sends after every timer.
+            Timer::ResumeAdmission => {}
             Timer::SendTimeout(number) => self.fail_blocked_send(number),
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) => self.on_redelivery_due(at),
@@ -167,8 +171,8 @@ impl Machine {
     }
 
     fn handle_input(&mut self, input: Input) {
-        // A new send frees nothing, and it needs the current shortage to keep its place in line.
-        if !matches!(input, Input::Command { command: Command::Send(_), .. }) {
+        // A new send frees nothing. Nor does a tick, which would otherwise repeat a long review without end.
+        if !matches!(input, Input::Tick | Input::Command { command: Command::Send(_), .. }) {
             self.admission.recheck();
         }
         match input {
