@@ -2,26 +2,19 @@
 
 use std::fs::{self, File};
 use std::net::SocketAddr;
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::eventually;
 use corriere_tests::free_port;
+use corriere_tests::http_client::agent;
+use corriere_tests::process::KillOnDrop;
 use serde_json::{Value, json};
 
 const USERS: &str = "
 users.sender = { password = 'secret' }
 users.prometheus = { password = 'secret', groups = ['monitors'] }
 ";
-
-struct Prometheus(Child);
-
-impl Drop for Prometheus {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
-}
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Prometheus"]
@@ -48,11 +41,11 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
     let mut command = Command::new("prometheus");
     command.args(["--config.file=config.yml", "--storage.tsdb.path=data", "--log.level=error"]);
     command.arg(format!("--web.listen-address={address}")).current_dir(directory.path());
-    let _server = Prometheus(command.stdin(Stdio::null()).spawn().unwrap());
+    let _server = KillOnDrop(command.stdin(Stdio::null()).spawn().unwrap());
 
     let query = "corriere_destination_pending_messages and on(destination) \
                  corriere_destination_stalled{reason='no_consumer'}";
-    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let agent = agent();
     eventually("Prometheus has the series", || {
         let response = agent.get(format!("http://{address}/api/v1/query")).query("query", query).call();
         let body: Value =

@@ -1,9 +1,9 @@
 //! Tests how Java clients that use the failover transport handle a graceful broker restart.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
 
 use corriere::core::{Message, MessageId};
+use corriere_tests::client_helpers::eventually;
 use corriere_tests::free_port;
 
 use crate::java::run;
@@ -40,11 +40,10 @@ impl RestartableBroker {
     async fn restart(&self, mut broker: TestBroker, times: u32, count: fn(&TestBroker) -> u64) -> TestBroker {
         for _ in 0..times {
             let target = count(&broker) + COUNT / u64::from(times + 2);
-            let deadline = Instant::now() + Duration::from_secs(60);
-            while count(&broker) < target {
-                assert!(Instant::now() < deadline, "client made no progress: {:?}", broker.stats(QUEUE));
-                tokio::time::sleep(Duration::from_millis(2)).await;
-            }
+            eventually("the client to make progress", || {
+                if count(&broker) >= target { Ok(()) } else { Err(format!("{:?}", broker.stats(QUEUE))) }
+            })
+            .await;
             broker.stop_now().await;
             broker = self.start().await;
         }

@@ -1,8 +1,8 @@
 //! Tests request/reply with Spring and Jackson. Spring calls a transacted Rust listener, which in turn calls
 //! a Spring listener, so requests and replies with type ids travel in both directions.
 
-use corriere::config::Document;
 use corriere::prelude::*;
+use corriere_tests::application_helpers::application_builder;
 use corriere_tests::java::ActiveMq;
 
 use crate::java::run;
@@ -45,8 +45,7 @@ async fn add_shipping(order: Order, template: Bean<JmsTemplate>) -> Invoice {
 async fn exchange_requests(url: &str) {
     for reply_queue in ["", "reply_destination = \"replies\""] {
         let text = format!("{CONFIG}{reply_queue}\n[connection_factories.main]\nurl = \"{url}\"");
-        let document = Document::from_text("config.toml", &text).unwrap();
-        let app = Application::from_document(document).listeners([add_shipping::DEF]).start().await.unwrap();
+        let app = application_builder(&text).listeners([add_shipping::DEF]).start().await.unwrap();
         assert_eq!(run("JacksonApp", &[url]).await.expect_success(), "total 849\n", "{reply_queue}");
         app.stop().await;
     }

@@ -3,7 +3,7 @@
 use std::fs;
 use std::io::{BufRead, BufReader};
 use std::net::{SocketAddr, TcpStream};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -13,6 +13,8 @@ use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::certificates::Certificates;
 use corriere_tests::client_helpers::{HANG_TIMEOUT, wait_until};
 use corriere_tests::free_port;
+use corriere_tests::http_client::agent;
+use corriere_tests::process::CloseStdinOnDrop;
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -54,19 +56,9 @@ objectClass: groupOfNames
 member: cn=Eve,o=test
 ";
 
-/// A server that ends when its standard input closes, so that it cannot outlive the test.
-struct Process(Child);
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        drop(self.0.stdin.take());
-        _ = self.0.wait();
-    }
-}
-
 /// An OpenLDAP server that, like Active Directory, accepts a bind with an empty password as anonymous.
 struct Directory {
-    _process: Process,
+    _process: CloseStdinOnDrop,
     url: String,
     _data: TempDir,
 }
@@ -93,8 +85,9 @@ impl Directory {
             let url = format!("ldap://{address}");
             let script = r#"exec 3<&0; (read -r _ <&3; kill $$) & exec /usr/sbin/slapd -d 0 -f "$0" -h "$1""#;
             let mut command = Command::new("sh");
-            let mut process =
-                Process(command.args(["-c", script, &config, &url]).stdin(Stdio::piped()).spawn().unwrap());
+            let mut process = CloseStdinOnDrop(
+                command.args(["-c", script, &config, &url]).stdin(Stdio::piped()).spawn().unwrap(),
+            );
             let deadline = std::time::Instant::now() + HANG_TIMEOUT;
             while process.0.try_wait().unwrap().is_none() && std::time::Instant::now() < deadline {
                 if TcpStream::connect(address).is_ok() {
@@ -131,17 +124,17 @@ impl Directory {
 }
 
 /// Starts the npm package `oidc-provider`, and returns its URL.
-fn start_provider() -> (Process, String) {
+fn start_provider() -> (CloseStdinOnDrop, String) {
     let mut command = Command::new("node");
     command.arg("interop/node/oidc-provider.mjs").current_dir(env!("CARGO_MANIFEST_DIR"));
-    let mut process = Process(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let mut process = CloseStdinOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
     let lines = BufReader::new(process.0.stdout.as_mut().unwrap()).lines();
     let issuer = lines.map_while(Result::ok).find(|line| line.starts_with("http://"));
     (process, issuer.expect("the provider did not start; run `cargo xtask interop` to install it"))
 }
 
 fn token(issuer: &str, resource: &str) -> String {
-    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let agent = agent();
     let request = agent.post(format!("{}/token", issuer.replace("://", "://shop:secret@")));
     let mut response =
         request.send_form([("grant_type", "client_credentials"), ("resource", resource)]).unwrap();

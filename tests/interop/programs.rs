@@ -1,9 +1,8 @@
 //! Checks that typical Java programs and Rust code exchange messages with all headers and properties intact.
 
-use std::time::Duration;
-
 use corriere::core::message::{MapBody, StreamBody};
 use corriere::core::{Body, DeliveryMode, Destination, Message, Value};
+use corriere_tests::client_helpers::wait_until;
 
 use crate::java::run;
 use crate::test_broker::TestBroker;
@@ -255,9 +254,7 @@ async fn java_client_is_notified_when_the_broker_stops() {
     let url = broker.url().to_owned();
     let stopping = async {
         broker.template().convert_and_send_to("work", "the first of two").await.unwrap();
-        while broker.stats("work").acknowledged == 0 {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
+        wait_until("the first message is acknowledged", || broker.stats("work").acknowledged > 0).await;
         broker.stop().await;
     };
     let arguments = [url.as_str(), "work", "2"];

@@ -1,13 +1,10 @@
 //! Test fixture that starts a Corriere broker from an application configuration.
 
-use std::time::{Duration, Instant};
-
 use corriere::broker::DestinationStats;
-use corriere::config::Document;
 use corriere::core::{Destination, Message};
 use corriere::prelude::*;
-
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(60);
+use corriere_tests::application_helpers::start_application;
+use corriere_tests::broker_helpers::wait_for_stats;
 
 /// An application that runs only a broker and its acceptor.
 #[derive(Debug)]
@@ -27,8 +24,7 @@ impl TestBroker {
             "[broker]\nname = \"{name}\"\nlisten = [\"tcp://127.0.0.1:{port}\"]\n{extra_config}\n[message_converters.text]\ntype = \"text\"\n\
              [templates.any]\nmessage_converter = \"text\"\nreceive_timeout = \"60s\""
         );
-        let document = Document::from_text("config.toml", &text).unwrap();
-        let app = Application::from_document(document).listeners([]).start().await.unwrap();
+        let app = start_application(&text).await;
         let [url] = app.listen_urls().try_into().unwrap();
         Self { app, url }
     }
@@ -60,17 +56,12 @@ impl TestBroker {
     /// balance.
     pub(crate) async fn stop(self) {
         let broker = self.app.broker().unwrap();
-        let deadline = Instant::now() + DRAIN_TIMEOUT;
         for destination in broker.destinations() {
-            loop {
-                let stats = broker.counts(&destination).unwrap_or_default();
+            wait_for_stats(broker, &destination, |stats| {
                 assert!(stats.are_conserved(), "{destination}: {stats:?}");
-                if stats.in_flight == 0 {
-                    break;
-                }
-                assert!(Instant::now() < deadline, "{destination} still has messages in flight: {stats:?}");
-                tokio::time::sleep(Duration::from_millis(5)).await;
-            }
+                stats.in_flight == 0
+            })
+            .await;
         }
         self.app.stop().await;
     }

@@ -2,26 +2,16 @@
 //! `java/BitronixRecovery.java`.
 
 use std::io::{BufRead, BufReader, Write};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 
 use corriere_tests::java::command;
+use corriere_tests::process::KillOnDrop;
 
-/// A process that is killed with SIGKILL on drop.
-struct Process(Child);
-
-impl Process {
-    fn start(command: &mut Command) -> (Self, impl Iterator<Item = String> + use<>) {
-        let mut process = Self(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
-        let output = BufReader::new(process.0.stdout.take().unwrap());
-        (process, output.lines().map(Result::unwrap))
-    }
-}
-
-impl Drop for Process {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
+/// Starts `command`, and returns the process and the lines of its output.
+fn spawn(command: &mut Command) -> (KillOnDrop, impl Iterator<Item = String> + use<>) {
+    let mut process = KillOnDrop(command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap());
+    let output = BufReader::new(process.0.stdout.take().unwrap());
+    (process, output.lines().map(Result::unwrap))
 }
 
 /// Runs `BitronixRecovery`, restarting the broker on request, and asserts that no branch stays in doubt. The
@@ -29,12 +19,12 @@ impl Drop for Process {
 fn assert_recovers(mut broker: Command) {
     let directory = tempfile::tempdir().unwrap();
     broker.arg(directory.path().join("broker"));
-    let (mut manager, lines) = Process::start(&mut command("BitronixRecovery", &[directory.path()]));
+    let (mut manager, lines) = spawn(&mut command("BitronixRecovery", &[directory.path()]));
     let (mut running, mut results) = (None, Vec::new());
     for line in lines {
         if line == "restart" {
             drop(running.take());
-            let (_, output) = running.insert(Process::start(&mut broker));
+            let (_, output) = running.insert(spawn(&mut broker));
             writeln!(manager.0.stdin.as_mut().unwrap(), "{}", output.next().unwrap()).unwrap();
         } else {
             results.push(line);

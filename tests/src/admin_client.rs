@@ -6,20 +6,19 @@
 
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use corriere::config::Document;
 use corriere::{Application, ApplicationBuilder};
 use serde_json::{Value, json};
 use ureq::http::{Request, Response};
 
-use crate::client_helpers::HANG_TIMEOUT;
+use crate::application_helpers::application_builder;
+use crate::http_client;
 
 /// Returns a builder for an application that has no listeners. Its embedded broker has a unique name and
 /// serves the admin API. `config` is TOML that is appended to the `[broker]` table.
 pub fn admin_application(config: &str) -> ApplicationBuilder {
     static NEXT_ID: AtomicU64 = AtomicU64::new(1);
     let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
-    let text = format!("[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}");
-    Application::from_document(Document::from_text("config.toml", &text).unwrap()).listeners([])
+    application_builder(&format!("[broker]\nname = 'admin-{id}'\nadmin = '127.0.0.1:0'\n{config}"))
 }
 
 /// A blocking HTTP client for the admin API. Its methods take a request line of the form `METHOD PATH`.
@@ -49,8 +48,7 @@ impl AdminClient {
         let prefix = if path.starts_with('/') { "" } else { "/api/v1/" };
         let request = Request::builder().method(method).uri(format!("{}{prefix}{path}", self.url));
         let request = headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let config = ureq::Agent::config_builder().http_status_as_error(false).proxy(None);
-        let agent = config.timeout_global(Some(HANG_TIMEOUT)).build().new_agent();
+        let agent = http_client::agent();
         let response = match method {
             "GET" | "DELETE" => agent.run(request.body(()).unwrap()),
             _ => agent.run(request.body(body).unwrap()),

@@ -13,7 +13,7 @@ use corriere_core::{
     Timestamp,
 };
 
-use crate::client_helpers::{DeliverySummary, eventually, or_timeout, send_text};
+use crate::client_helpers::{DeliverySummary, eventually, receive_available, send_text};
 
 /// Returns the default broker configuration for tests. A failed message is redelivered immediately, at most
 /// twice.
@@ -97,9 +97,14 @@ impl TestBroker {
 
     /// Starts an in-memory broker with `config`.
     pub fn with_config(config: BrokerConfig) -> Self {
-        let clock = Clock::manual(Timestamp(1_700_000_000_000));
-        let broker = start_unique_broker(config, Arc::new(MemoryStore), clock.clone());
-        Self { broker, clock, is_checked_on_drop: true }
+        let mut broker = Self::unchecked(config, Arc::new(MemoryStore));
+        broker.is_checked_on_drop = true;
+        broker
+    }
+
+    /// Starts a broker on `store`. Its counters are not checked on drop.
+    pub fn unchecked(config: BrokerConfig, store: Arc<dyn MessageStore>) -> Self {
+        Self::crashable(config, store, Clock::manual(Timestamp(1_700_000_000_000)))
     }
 
     /// Starts a broker on a store that the test may crash or corrupt. Its counters are not checked on drop.
@@ -158,10 +163,7 @@ impl TestBroker {
     pub async fn drain(&self, destination: &Destination) -> Vec<DeliverySummary> {
         let session = self.session(AcknowledgeMode::Auto).await;
         let consumer = session.create_consumer(destination).await.unwrap();
-        let mut seen = Vec::new();
-        while let Some(delivery) = or_timeout(consumer.receive_no_wait()).await.unwrap() {
-            seen.push(DeliverySummary::of(&delivery));
-        }
+        let seen = receive_available(&consumer).await.iter().map(DeliverySummary::of).collect();
         consumer.close().await.unwrap();
         seen
     }

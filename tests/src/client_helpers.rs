@@ -90,10 +90,25 @@ pub async fn receive_summaries(consumer: &Consumer, count: usize) -> Vec<Deliver
     summaries
 }
 
+/// Receives the messages that are available without waiting. Panics on timeout.
+pub async fn receive_available(consumer: &Consumer) -> Vec<Delivery> {
+    let mut deliveries = Vec::new();
+    while let Some(delivery) = or_timeout(consumer.receive_no_wait()).await.unwrap() {
+        deliveries.push(delivery);
+    }
+    deliveries
+}
+
 /// Awaits `future`, and panics if it does not complete within [`HANG_TIMEOUT`].
 pub fn or_timeout<F: Future>(future: F) -> impl Future<Output = F::Output> {
-    let future = Box::pin(future);
-    async { tokio::time::timeout(HANG_TIMEOUT, future).await.expect("test timed out") }
+    with_timeout("an operation", Box::pin(future))
+}
+
+/// Like [`or_timeout`], but the panic message includes `description`.
+pub async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output {
+    tokio::time::timeout(HANG_TIMEOUT, future)
+        .await
+        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
 }
 
 /// Polls `check` until it succeeds. On timeout, panics with the last error that `check` returned.

@@ -14,6 +14,8 @@ use std::sync::OnceLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use crate::process::KillOnDrop;
+
 /// Debian packages required by the Java programs.
 const PACKAGES: &str = "default-jdk-headless libactivemq-java libspring-jms-java libspring-context-java \
                         libspring-messaging-java libslf4j-java libjackson2-databind-java libbtm-java \
@@ -95,7 +97,7 @@ pub fn wait(child: &mut Child, timeout: Duration) -> Option<ExitStatus> {
 #[derive(Debug)]
 pub struct ActiveMq {
     /// The broker process. This handle keeps its stdin open, because the process exits when stdin closes.
-    process: Child,
+    _process: KillOnDrop,
     url: String,
 }
 
@@ -123,7 +125,7 @@ impl ActiveMq {
         });
         let url = url
             .unwrap_or_else(|| panic!("ActiveMQ failed to start, see the output above; {}", install_hint()));
-        Self { process, url }
+        Self { _process: KillOnDrop(process), url }
     }
 
     /// Returns the broker URL.
@@ -135,14 +137,6 @@ impl ActiveMq {
     /// Kills the broker to simulate a crash.
     pub fn kill(self) {
         drop(self);
-    }
-}
-
-impl Drop for ActiveMq {
-    fn drop(&mut self) {
-        // The broker has no state to flush. Ignore errors: it may have exited already.
-        let _ = self.process.kill();
-        let _ = self.process.wait();
     }
 }
 

@@ -1,17 +1,20 @@
 //! Fixtures and the reference model shared by the integration tests.
 
 pub mod admin_client;
+pub mod application_helpers;
 pub mod broker_helpers;
 pub mod certificates;
 pub mod client_helpers;
 #[cfg(unix)]
 pub mod databases;
 pub mod fault_proxy;
+pub mod http_client;
 pub mod interceptor;
 pub mod isolated_runtime;
 pub mod java;
 pub mod log_capture;
 pub mod model;
+pub mod process;
 pub mod rabbitmq;
 pub mod random;
 

@@ -1,7 +1,5 @@
 //! Tests that a prefetched message's delivery count is not incremented until the message reaches a handler.
 
-use std::time::Duration;
-
 use corriere::prelude::*;
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
@@ -80,8 +78,8 @@ async fn idle_container_stops_cleanly_regardless_of_the_prefetch_size() {
     for prefetch in [0, 1, 10] {
         let fixture = Fixture::new().await;
         let container = fixture.start_with(gated::DEF, |settings| settings.prefetch = Some(prefetch)).await;
-        let stopped = tokio::time::timeout(Duration::from_secs(120), container.stop()).await;
-        assert!(stopped.unwrap().is_clean(), "prefetch {prefetch}");
+        let stopped = with_timeout("the stop", container.stop()).await;
+        assert!(stopped.is_clean(), "prefetch {prefetch}");
         fixture.send("b", "later").await;
         assert_eq!(
             fixture.drain_texts("b").await.len(),

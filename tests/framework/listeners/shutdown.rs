@@ -8,7 +8,7 @@ use corriere::listener_container::{ContainerState, DeliveryOutcome, ListenerCont
 use corriere::prelude::*;
 use tokio::sync::OnceCell;
 
-use crate::listeners::support::{Fixture, Log, TEST_TIMEOUT, wait_until, with_timeout};
+use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
 #[jms_listener(queue = "a", concurrency = "1")]
 async fn gated(text: String, log: Bean<Log>) {
@@ -344,6 +344,6 @@ async fn message_stays_unacknowledged_if_the_broker_stops_while_the_handler_runs
     let reports = fixture.reports.wait_for(1).await;
     assert_eq!(reports[0].outcome, DeliveryOutcome::Unsettled, "ack cannot reach a stopped broker");
     assert!(reports[0].failure.is_some());
-    let stopped = tokio::time::timeout(TEST_TIMEOUT, container.stop()).await.unwrap();
+    let stopped = with_timeout("the stop", container.stop()).await;
     assert!(stopped.is_clean());
 }

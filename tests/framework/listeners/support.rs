@@ -1,5 +1,6 @@
 //! Test fixture: an in-memory broker with a manual clock, and helpers for starting containers.
 
+use std::ops::Deref;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -7,7 +8,7 @@ use corriere::Bean;
 use corriere::beans::Beans;
 use corriere::core::{
     AcknowledgeMode, Clock, ConnectionFactory, Delivery, Destination, Message, Properties, SendOptions,
-    Session, Timestamp,
+    Session,
 };
 use corriere::listener::{Concurrency, ListenerDef};
 use corriere::listener_container::{ContainerSettings, DeliveryOutcome, ListenerContainer};
@@ -15,26 +16,27 @@ use corriere_broker::store::MemoryStore;
 use corriere_broker::{Broker, BrokerConfig, DestinationStats};
 use corriere_container::listener_container::{DeliveryObserver, DeliveryReport};
 use corriere_templates::{JsonConverter, MessageConverter};
+use corriere_tests::client_helpers::receive_available;
 use tokio::sync::{Semaphore, watch};
 
 pub(crate) use corriere_tests::broker_helpers::*;
-pub(crate) use corriere_tests::client_helpers::{HANG_TIMEOUT as TEST_TIMEOUT, queue, wait_until};
+pub(crate) use corriere_tests::client_helpers::{queue, wait_until, with_timeout};
 
-/// Awaits `future`. On timeout, panics with a message that includes `description`.
-pub(crate) async fn with_timeout<F: Future>(description: &str, future: F) -> F::Output {
-    tokio::time::timeout(TEST_TIMEOUT, future)
-        .await
-        .unwrap_or_else(|_| panic!("timed out waiting for {description}"))
-}
-
-/// A broker, a session for sending and receiving, and the recorded delivery reports.
+/// A [`TestBroker`], a session for sending and receiving, and the recorded delivery reports.
 pub(crate) struct Fixture {
-    pub(crate) broker: Broker,
-    pub(crate) clock: Clock,
+    test_broker: TestBroker,
     pub(crate) factory: ConnectionFactory,
     pub(crate) session: Session,
     pub(crate) log: Bean<Log>,
     pub(crate) reports: Arc<ReportLog>,
+}
+
+impl Deref for Fixture {
+    type Target = TestBroker;
+
+    fn deref(&self) -> &TestBroker {
+        &self.test_broker
+    }
 }
 
 impl Fixture {
@@ -43,13 +45,12 @@ impl Fixture {
     }
 
     pub(crate) async fn with_config(settings: BrokerConfig) -> Self {
-        let clock = Clock::manual(Timestamp(1_000_000));
-        let broker = start_unique_broker(settings, Arc::new(MemoryStore), clock.clone());
-        let factory = vm_factory(&broker, "");
+        let test_broker = TestBroker::unchecked(settings, Arc::new(MemoryStore));
+        let factory = test_broker.factory("");
         let connection = factory.create_connection().await.unwrap();
         connection.start().unwrap();
         let session = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
-        Self { broker, clock, factory, session, log: Bean::new(Log::default()), reports: Arc::default() }
+        Self { test_broker, factory, session, log: Bean::new(Log::default()), reports: Arc::default() }
     }
 
     pub(crate) fn settings(&self, listener: &ListenerDef) -> ContainerSettings {
@@ -102,22 +103,18 @@ impl Fixture {
     }
 
     pub(crate) fn counts(&self, name: &str) -> DestinationStats {
-        self.broker.counts(&queue(name)).unwrap_or_default()
+        self.stats(&queue(name))
     }
 
     pub(crate) async fn wait_until_empty(&self, name: &str) {
-        wait_until("the queue is empty", || self.counts(name).pending == 0).await;
+        self.wait_until(&queue(name), |stats| stats.pending == 0).await;
         assert!(self.counts(name).are_conserved());
     }
 
     /// Receives all available messages from a queue.
     pub(crate) async fn drain(&self, name: &str) -> Vec<Delivery> {
         let consumer = self.session.create_consumer(&queue(name)).await.unwrap();
-        let mut all = Vec::new();
-        while let Some(delivery) = consumer.receive_no_wait().await.unwrap() {
-            all.push(delivery);
-        }
-        all
+        receive_available(&consumer).await
     }
 
     /// Drains a queue and returns the text and delivery count of each message.

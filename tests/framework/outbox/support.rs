@@ -8,7 +8,7 @@ use corriere::broker::Broker;
 use corriere::core::Clock;
 use corriere::prelude::*;
 use corriere_broker::store::MemoryStore;
-use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory};
+use corriere_tests::broker_helpers::{broker_config, start_unique_broker, vm_factory, wait_for_stats};
 use corriere_tests::client_helpers::{or_timeout, queue};
 use sqlx::{AnyConnection, AnyPool, AssertSqlSafe, Executor};
 
@@ -71,8 +71,7 @@ impl Fixture {
     }
 
     pub(crate) async fn wait_until_consumed(&self, name: &str) {
-        let is_empty = || self.broker.counts(&queue(name)).is_none_or(|stats| stats.pending == 0);
-        corriere_tests::client_helpers::wait_until("the queue is empty", is_empty).await;
+        wait_for_stats(&self.broker, &queue(name), |stats| stats.pending == 0).await;
     }
 
     /// Receives all messages that are currently in the queue `name`, and returns their bodies as integers.

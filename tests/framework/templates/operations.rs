@@ -1,9 +1,9 @@
 //! Tests of typed destinations, browsing, producer callbacks and configured templates.
 
-use corriere::config::Document;
 use corriere::prelude::*;
 use corriere_core::{Destination, Priority, SendOptions};
 use corriere_templates::{MessageConverter, XmlConverter};
+use corriere_tests::application_helpers::start_application;
 use corriere_tests::client_helpers::text;
 
 use crate::templates::support::*;
@@ -73,8 +73,7 @@ async fn configured_composite_converter_delegates_to_named_converters() {
         mixed = { type = "composite", converters = ["binary", "xml"] }
         binary = { type = "msgpack", type_id_property = "kind", type_id_mappings = { Order = "acme.Order" } }
     "#;
-    let document = Document::from_text("config.toml", config).unwrap();
-    let app = Application::from_document(document).listeners([]).start().await.unwrap();
+    let app = start_application(config).await;
     let template: JmsTemplate = app.bean("orders").unwrap();
     let (converter, order) = (template.message_converter(), Order { id: 1 });
     let message = converter.encode(&order).unwrap();

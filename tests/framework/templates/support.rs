@@ -1,20 +1,29 @@
 //! Fixtures and helpers for the template tests.
 
+use std::ops::Deref;
 use std::sync::Arc;
 
+use corriere_broker::DestinationStats;
 use corriere_broker::store::{MemoryStore, MessageStore};
-use corriere_broker::{Broker, DestinationStats};
-use corriere_core::{Clock, ConnectionFactory, Destination, Timestamp};
+use corriere_core::ConnectionFactory;
 use corriere_templates::{JmsTemplate, JmsTemplateBuilder, ReceiveTimeout};
+use corriere_tests::client_helpers::queue;
 
 pub(crate) use corriere_tests::broker_helpers::*;
 pub(crate) use corriere_tests::client_helpers::{or_timeout, run_other_tasks, wait_until};
 
-/// An embedded broker with a manual clock.
+/// A [`TestBroker`] and the connection factory of the templates, which uses the broker's clock.
 pub(crate) struct Fixture {
-    pub(crate) broker: Broker,
-    pub(crate) clock: Clock,
+    test_broker: TestBroker,
     pub(crate) factory: ConnectionFactory,
+}
+
+impl Deref for Fixture {
+    type Target = TestBroker;
+
+    fn deref(&self) -> &TestBroker {
+        &self.test_broker
+    }
 }
 
 impl Fixture {
@@ -24,10 +33,9 @@ impl Fixture {
     }
 
     pub(crate) fn with_store(store: Arc<dyn MessageStore>) -> Self {
-        let clock = Clock::manual(Timestamp(1_000_000));
-        let broker = start_unique_broker(broker_config(), store, clock.clone());
-        let factory = vm_factory(&broker, "").with_clock(clock.clone());
-        Self { broker, clock, factory }
+        let test_broker = TestBroker::unchecked(broker_config(), store);
+        let factory = test_broker.factory("").with_clock(test_broker.clock.clone());
+        Self { test_broker, factory }
     }
 
     /// Returns a template builder with `orders` as the default queue and a no-wait receive timeout.
@@ -43,10 +51,10 @@ impl Fixture {
 
     /// Returns a second connection factory for the fixture's broker.
     pub(crate) fn other_factory(&self) -> ConnectionFactory {
-        vm_factory(&self.broker, "")
+        self.test_broker.factory("")
     }
 
-    pub(crate) fn stats(&self, queue: &str) -> DestinationStats {
-        self.broker.counts(&Destination::queue(queue).unwrap()).unwrap_or_default()
+    pub(crate) fn stats(&self, name: &str) -> DestinationStats {
+        self.test_broker.stats(&queue(name))
     }
 }

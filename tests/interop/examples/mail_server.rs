@@ -3,15 +3,15 @@
 use std::fs;
 use std::io::{BufRead, BufReader, Write};
 use std::path::{Path, PathBuf};
-use std::process::{Child, ChildStdin, ChildStdout, Command, Stdio};
+use std::process::{ChildStdout, Command, Stdio};
 
+use corriere_tests::process::CloseStdinOnDrop;
 use serde::Deserialize;
 use tempfile::TempDir;
 
 /// An SMTP server on a free loopback port. It stops when dropped.
 pub(crate) struct MailServer {
-    child: Child,
-    stdin: Option<ChildStdin>,
+    process: CloseStdinOnDrop,
     stdout: BufReader<ChildStdout>,
     port: u16,
     directory: TempDir,
@@ -46,9 +46,8 @@ impl MailServer {
             .stdout(Stdio::piped())
             .spawn()
             .unwrap();
-        let stdin = child.stdin.take();
         let stdout = BufReader::new(child.stdout.take().unwrap());
-        let mut server = Self { child, stdin, stdout, port: 0, directory };
+        let mut server = Self { process: CloseStdinOnDrop(child), stdout, port: 0, directory };
         server.port = server.read_line().parse().unwrap();
         server
     }
@@ -63,7 +62,7 @@ impl MailServer {
 
     /// Sets how the server responds to clients. The valid values of `mode` are listed in `mail_server.py`.
     pub(crate) fn set_mode(&mut self, mode: &str) {
-        writeln!(self.stdin.as_mut().unwrap(), "{mode}").unwrap();
+        writeln!(self.process.0.stdin.as_mut().unwrap(), "{mode}").unwrap();
         assert_eq!(self.read_line(), "ok");
     }
 
@@ -79,14 +78,6 @@ impl MailServer {
         let mut line = String::new();
         self.stdout.read_line(&mut line).unwrap();
         line.trim_end().to_owned()
-    }
-}
-
-impl Drop for MailServer {
-    fn drop(&mut self) {
-        // Closing stdin stops the server.
-        drop(self.stdin.take());
-        let _ = self.child.wait();
     }
 }
 

@@ -8,12 +8,12 @@ use std::ops::Range;
 use std::sync::Arc;
 use std::time::Duration;
 
-use corriere::config::Document;
 use corriere::observability::HealthStatus;
 use corriere::prelude::*;
 use corriere_core::provider::{Command, DeliverySink, Dispatch, Event, ProviderError};
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Consumer, Destination};
 use corriere_tests::admin_client::{AdminClient, admin_application};
+use corriere_tests::application_helpers::start_application;
 use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
 use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
 use corriere_tests::java::ActiveMq;
@@ -164,17 +164,13 @@ async fn bridge_and_broker_failures_cause_no_message_loss_or_forwarding_loops() 
     }
 }
 
-async fn application(config: &str) -> Application {
-    let document = Document::from_text("config.toml", config).unwrap();
-    Application::from_document(document).listeners([]).start().await.unwrap()
-}
-
 #[tokio::test(flavor = "multi_thread")]
 async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation() {
-    let target = application("[broker]\nname = 'depot'\nlisten = ['tcp://127.0.0.1:0']").await;
+    let target = start_application("[broker]\nname = 'depot'\nlisten = ['tcp://127.0.0.1:0']").await;
     let proxy = FaultProxy::start(&target.listen_urls()[0]).await;
     let bridge = format!("url = '{}'\ndestinations = []\nstatic_destinations = ['work']", proxy.url());
-    let source = application(&format!("[broker]\nname = 'branch'\n[broker.bridges.depot]\n{bridge}")).await;
+    let source =
+        start_application(&format!("[broker]\nname = 'branch'\n[broker.bridges.depot]\n{bridge}")).await;
     let pending =
         |app: &Application| app.broker().unwrap().counts(&queue("work")).unwrap_or_default().pending;
     let template = source.template().unwrap();
@@ -193,7 +189,7 @@ async fn forwarded_message_is_stored_once_if_the_bridge_loses_its_confirmation()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn admin_port_has_the_metrics_of_a_bridge() {
-    let target = application("[broker]\nname = 'counted'\nlisten = ['tcp://127.0.0.1:0']").await;
+    let target = start_application("[broker]\nname = 'counted'\nlisten = ['tcp://127.0.0.1:0']").await;
     let bridge = format!(
         "bridges.counted = {{ url = '{}', static_destinations = ['work'] }}",
         target.listen_urls()[0]
@@ -245,7 +241,7 @@ async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a
                 config.push_str("listen = ['tcp://127.0.0.1:0']\n");
                 config.push_str("users.link = { password = 'secret-of-the-link', groups = ['admins'] }");
             }
-            application(&config).await
+            start_application(&config).await
         };
         let subscriber = async || {
             session("vm://far?jms.clientID=trader")
@@ -291,11 +287,12 @@ async fn durable_subscriber_loses_nothing_when_it_is_offline_the_link_fails_or_a
 async fn static_topic_reaches_a_subscription_of_which_the_bridge_has_not_learned() {
     let (topic, proxy) =
         (Destination::topic("audit").unwrap(), FaultProxy::with_target(BrokerAddress::default()).await);
-    let far = application("[broker]\nname = 'archive'\nlisten = ['tcp://127.0.0.1:0']").await;
+    let far = start_application("[broker]\nname = 'archive'\nlisten = ['tcp://127.0.0.1:0']").await;
     let auditor = session("vm://archive?jms.clientID=auditor").await;
     let subscriber = auditor.create_durable_consumer(&topic, "audit").await.unwrap();
     let bridge = format!("url = '{}'\nstatic_destinations = ['topic://audit']", proxy.url());
-    let near = application(&format!("[broker]\nname = 'till'\n[broker.bridges.archive]\n{bridge}")).await;
+    let near =
+        start_application(&format!("[broker]\nname = 'till'\n[broker.bridges.archive]\n{bridge}")).await;
     assert_eq!(near.broker().unwrap().durable_subscriptions().len(), 1);
     let publisher = session("vm://till").await;
     publish(&publisher, &topic, 0..10).await;
@@ -312,7 +309,7 @@ async fn static_topic_reaches_a_subscription_of_which_the_bridge_has_not_learned
 #[tokio::test(flavor = "multi_thread")]
 async fn remote_broker_lists_all_subscriptions_but_only_for_a_user_who_may_read_consumer_advisories() {
     const SUBSCRIPTIONS: usize = 1_100;
-    let far = application(
+    let far = start_application(
         "[broker]\nname = 'crowded'\nlisten = ['tcp://127.0.0.1:0']
          users.link = { password = 'secret-of-the-link', groups = ['links'] }
          users.guest.password = 'secret-of-the-link'
@@ -326,7 +323,8 @@ async fn remote_broker_lists_all_subscriptions_but_only_for_a_user_who_may_read_
     }
     let url = |user| format!("{}?jms.userName={user}&jms.password=secret-of-the-link", far.listen_urls()[0]);
     let near =
-        application(&format!("[broker]\nname = 'quiet'\nbridges.crowded.url = '{}'", url("link"))).await;
+        start_application(&format!("[broker]\nname = 'quiet'\nbridges.crowded.url = '{}'", url("link")))
+            .await;
     wait_for_bridges(&near).await;
     assert_eq!(near.broker().unwrap().durable_subscriptions().len(), SUBSCRIPTIONS);
 
@@ -353,7 +351,8 @@ async fn durable_subscriptions_create_lasting_demand_to_and_from_activemq() {
     let address = activemq.url().replace("localhost", "127.0.0.1");
     let proxy = FaultProxy::with_target(BrokerAddress::default()).await;
     let bridge = format!("url = '{}'\ndirection = 'both'", proxy.url());
-    let app = application(&format!("[broker]\nname = 'modern'\n[broker.bridges.classic]\n{bridge}")).await;
+    let app =
+        start_application(&format!("[broker]\nname = 'modern'\n[broker.bridges.classic]\n{bridge}")).await;
     let classic = session(&format!("{}?jms.clientID=trader", activemq.url())).await;
     let modern = session("vm://modern?jms.clientID=trader").await;
     let directions = [("outbound", &modern, &classic), ("inbound", &classic, &modern)];
@@ -393,7 +392,8 @@ async fn queue_on_activemq_gets_a_message_once_if_the_bridge_loses_its_confirmat
     let (activemq, work) = (ActiveMq::start(), queue("work"));
     let proxy = FaultProxy::start(&activemq.url().replace("localhost", "127.0.0.1")).await;
     let bridge = format!("url = '{}'\ndestinations = []\nstatic_destinations = ['work']", proxy.url());
-    let app = application(&format!("[broker]\nname = 'sender'\n[broker.bridges.classic]\n{bridge}")).await;
+    let app =
+        start_application(&format!("[broker]\nname = 'sender'\n[broker.bridges.classic]\n{bridge}")).await;
     let is_forwarded = || app.broker().unwrap().counts(&work).unwrap_or_default().pending == 0;
     let (sender, classic) = (session("vm://sender").await, session(activemq.url()).await);
     let consumer = classic.create_consumer(&work).await.unwrap();
@@ -418,7 +418,8 @@ async fn virtual_topic_message_reaches_each_consumer_on_activemq_once() {
     let subscriber = classic.create_durable_consumer(&topic, "orders").await.unwrap();
     let consumer = classic.create_consumer(&billing).await.unwrap();
     let bridge = format!("url = '{}'\ndirection = 'both'", activemq.url());
-    let app = application(&format!("[broker]\nname = 'outlet'\n[broker.bridges.classic]\n{bridge}")).await;
+    let app =
+        start_application(&format!("[broker]\nname = 'outlet'\n[broker.bridges.classic]\n{bridge}")).await;
     wait_for_bridges(&app).await;
 
     let shop = session("vm://outlet").await;
@@ -452,7 +453,7 @@ async fn typed_virtual_topic_message_reaches_a_queue_on_activemq_once_or_with_a_
         let consumer = classic.create_consumer(&billing).await.unwrap();
         let bridge = format!("url = '{}'\n{filter}", activemq.url());
         let config = format!("[broker]\nname = '{name}'\n[broker.bridges.classic]\n{bridge}");
-        let app = application(&config).await;
+        let app = start_application(&config).await;
         wait_for_bridges(&app).await;
 
         let shop = session(&format!("vm://{name}")).await;
@@ -488,7 +489,8 @@ async fn topic_message_that_is_repeated_to_activemq_keeps_its_original_id() {
     let subscriber = classic.create_durable_consumer(&topic, "prices").await.unwrap();
     let (client_proxy, bridge_proxy) = (FaultProxy::start(&address).await, FaultProxy::start(&address).await);
     let bridge = format!("url = '{}'\nstatic_destinations = ['topic://prices']", bridge_proxy.url());
-    let app = application(&format!("[broker]\nname = 'ticker'\n[broker.bridges.classic]\n{bridge}")).await;
+    let app =
+        start_application(&format!("[broker]\nname = 'ticker'\n[broker.bridges.classic]\n{bridge}")).await;
     wait_for_bridges(&app).await;
 
     let failover = format!("failover:({})?maxReconnectDelay=50", client_proxy.url());
@@ -522,7 +524,7 @@ async fn bridge_forwards_queue_topic_and_reply_messages_to_and_from_activemq() {
         format!("url = '{}'\ndirection = 'both'\nstatic_destinations = ['topic://audit']", activemq.url());
     let (old, existing) = (session(activemq.url()).await, queue("existing"));
     let existing_consumer = old.create_consumer(&existing).await.unwrap();
-    let app = application(&format!("[broker]\nname = 'new'\n[broker.bridges.old]\n{bridge}")).await;
+    let app = start_application(&format!("[broker]\nname = 'new'\n[broker.bridges.old]\n{bridge}")).await;
     let new = session("vm://new").await;
     send_text(&new, &existing, "found").await;
     assert_eq!(text(&*next(&existing_consumer).await), "found");

@@ -5,11 +5,12 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use corriere_tests::process::KillOnDrop;
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -59,16 +60,6 @@ pub(crate) fn workspace() -> &'static Path {
 pub(crate) struct Program {
     child: KillOnDrop,
     directory: TempDir,
-}
-
-/// RAII guard that kills a child process on drop, so that a failed test does not leave the process running.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
 }
 
 /// The exit code and output of a finished example.

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use corriere_tests::fault_proxy::{BrokerAddress, FaultProxy};
+use corriere_tests::http_client::get;
 use corriere_tests::java;
 use tempfile::TempDir;
 use tokio::runtime::Runtime;
@@ -135,11 +136,4 @@ fn standby_broker_fails_the_readiness_check_until_it_becomes_the_master() {
     master.signal("TERM");
     standby.wait_for_line(MASTER_MARKER);
     assert_eq!(get(&address, "/health/ready").0, 200);
-}
-
-fn get(address: &str, path: &str) -> (u16, String) {
-    let request =
-        ureq::get(format!("http://{address}{path}")).config().proxy(None).http_status_as_error(false);
-    let mut response = request.build().call().unwrap();
-    (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
 }

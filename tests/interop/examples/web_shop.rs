@@ -5,6 +5,7 @@ use std::net::TcpStream;
 use std::sync::mpsc;
 
 use bytes::Bytes;
+use corriere_tests::http_client::{agent, get};
 use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
@@ -51,15 +52,6 @@ impl Shop {
         assert_eq!(output.code, Some(0), "{output:?}");
         output
     }
-}
-
-fn agent() -> ureq::Agent {
-    ureq::Agent::config_builder().proxy(None).http_status_as_error(false).build().into()
-}
-
-fn get(address: &str, path: &str) -> (u16, String) {
-    let mut response = agent().get(format!("http://{address}{path}")).call().unwrap();
-    (response.status().as_u16(), response.body_mut().read_to_string().unwrap())
 }
 
 fn attribute<'a>(attributes: &'a [KeyValue], key: &str) -> &'a str {

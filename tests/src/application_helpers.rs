@@ -1,0 +1,16 @@
+//! Helpers for starting applications from a TOML configuration.
+
+#![allow(clippy::unwrap_used, reason = "test helpers: a panic fails the calling test")]
+
+use corriere::config::Document;
+use corriere::{Application, ApplicationBuilder};
+
+/// Returns a builder for an application that has the configuration `config` and no listeners.
+pub fn application_builder(config: &str) -> ApplicationBuilder {
+    Application::from_document(Document::from_text("config.toml", config).unwrap()).listeners([])
+}
+
+/// Starts an application that has the configuration `config` and no listeners.
+pub async fn start_application(config: &str) -> Application {
+    application_builder(config).start().await.unwrap()
+}
