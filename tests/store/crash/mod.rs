@@ -8,13 +8,13 @@
 //! tests try every crash point in a few short sequences. They also try random crash points in 50 long
 //! sequences.
 
+mod buggy_store;
 mod clients;
 mod coverage;
 mod crashes;
 mod describe;
 mod disk;
 mod drain;
-mod fake_store;
 mod faults;
 mod harness;
 mod history;

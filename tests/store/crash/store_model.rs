@@ -307,7 +307,7 @@ impl ModelMessage {
     }
 }
 
-/// Methods that `FakeStore` uses to emulate a store and to inject bugs.
+/// Methods that `BuggyStore` uses to emulate a store and to inject bugs.
 impl StoreModel {
     /// Returns the model's contents as the `Recovered` state that `MessageStore::open` would return.
     pub(crate) fn recovered(&self) -> Recovered {

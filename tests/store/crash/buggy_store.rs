@@ -1,4 +1,6 @@
 //! An in-memory store into which bugs can be injected, to verify that the test oracles detect each bug.
+//!
+//! Unlike `corriere_broker::store::FakeStore`, it simulates a disk that crashes and recovers.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -15,7 +17,7 @@ use crate::crash::store_model::StoreModel;
 use corriere_tests::model::appended_copies;
 use corriere_tests::random::Random;
 
-/// A bug to inject into the fake store.
+/// A bug to inject into a [`BuggyStore`].
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum StoreBug {
     None,
@@ -75,10 +77,10 @@ pub(crate) const STORE_BUGS: &[StoreBug] = &[
     StoreBug::ForgetsSelectors,
 ];
 
-/// An in-memory fake with a deliberate bug. It implements both the message store and the [`Disk`] that the
+/// An in-memory store with a deliberate bug. It implements both the message store and the [`Disk`] that the
 /// store is opened from.
 #[derive(Clone, Debug)]
-pub(crate) struct FakeStore {
+pub(crate) struct BuggyStore {
     bug: StoreBug,
     state: Arc<Mutex<State>>,
 }
@@ -103,7 +105,7 @@ impl std::fmt::Debug for State {
     }
 }
 
-impl FakeStore {
+impl BuggyStore {
     pub(crate) fn new(bug: StoreBug) -> Self {
         Self { bug, state: Arc::default() }
     }
@@ -130,7 +132,7 @@ fn crash_error() -> StoreError {
     StoreError::Io("simulated crash".to_owned())
 }
 
-impl MessageStore for FakeStore {
+impl MessageStore for BuggyStore {
     fn open(&self, _: StoreWatcher) -> Result<OpenedStore, StoreError> {
         let store = self.clone();
         let record = move |slot, attempt| {
@@ -202,7 +204,7 @@ fn truncate(message: &Message) -> Message {
     truncated
 }
 
-impl SteppedStore for FakeStore {
+impl SteppedStore for BuggyStore {
     fn store(&self) -> Arc<dyn MessageStore> {
         Arc::new(self.clone())
     }
@@ -243,7 +245,7 @@ impl SteppedStore for FakeStore {
     }
 }
 
-impl Disk for FakeStore {
+impl Disk for BuggyStore {
     fn open(&self) -> Result<Box<dyn SteppedStore>, String> {
         Ok(Box::new(self.clone()))
     }
@@ -316,7 +318,7 @@ impl Disk for FakeStore {
     }
 }
 
-impl FakeStore {
+impl BuggyStore {
     fn apply_bug(&self, operation: &StoreOperation) -> Option<StoreOperation> {
         let mut persisted = operation.clone();
         match (self.bug, &mut persisted) {
