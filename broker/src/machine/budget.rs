@@ -35,6 +35,9 @@ pub(crate) const CRON_COST: u64 = 50_000;
 #[derive(Debug, Default)]
 pub(crate) struct WorkBudget {
     spent: u64,
+    /// The work of checking sends against their limits. Every change repeats the review of the blocked sends, so it
+    /// would otherwise take the whole budget each time that postponed work is resumed.
+    spent_on_admission: u64,
 }
 
 impl WorkBudget {
@@ -44,6 +47,15 @@ impl WorkBudget {
 
     pub(crate) fn is_spent(&self) -> bool {
         self.spent >= STEP_COST
+    }
+
+    pub(crate) fn charge_admission(&mut self, cost: u64) {
+        self.spent_on_admission += cost;
+    }
+
+    /// Returns whether the remaining blocked sends must wait for a later step.
+    pub(crate) fn is_spent_for_admission(&self) -> bool {
+        self.is_spent() || self.spent_on_admission >= STEP_COST
     }
 
     pub(crate) fn spent(&self) -> u64 {

@@ -469,13 +469,13 @@ fn stored_selector_above_the_limit_still_filters_after_a_restart() {
     assert_eq!(harness.appended(), [2]);
 }
 
-/// Blocks 200 sends to different composites of 60 full queues, and then a send to the full queue `late`. Returns
+/// Blocks `count` sends to different composites of 60 full queues, and then a send to the full queue `late`. Returns
 /// the requests in that order.
-fn block_many_sends(harness: &mut Harness) -> Vec<RequestId> {
+fn block_many_sends(harness: &mut Harness, count: usize) -> Vec<RequestId> {
     let members: Vec<_> = (0..60).map(|n| format!("full{n}")).collect();
     let (filler, members) = (harness.connect(), members.join(","));
     harness.call_ok(filler, send(non_persistent(&queue(&format!("{members},late")), 1), None));
-    let names = (0..200).map(|n| format!("{members},own{n}")).chain(["late".to_owned()]);
+    let names = (0..count).map(|n| format!("{members},own{n}")).chain(["late".to_owned()]);
     let mut sends = Vec::new();
     for name in names {
         let connection = harness.connect();
@@ -493,7 +493,7 @@ fn one_message_per_queue() -> Harness {
 #[test]
 fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
     let mut harness = one_message_per_queue();
-    let sends = block_many_sends(&mut harness);
+    let sends = block_many_sends(&mut harness, 200);
     let bystander = harness.connect();
     let consumer = harness.consumer(bystander, &queue("late"), window(1));
     harness.finish_postponed();
@@ -513,10 +513,23 @@ fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
 #[test]
 fn many_blocked_sends_time_out_over_several_steps() {
     let mut harness = one_message_per_queue();
-    let sends = block_many_sends(&mut harness);
+    let sends = block_many_sends(&mut harness, 200);
     harness.skip_seconds(30);
     harness.step(Input::Tick);
     assert_eq!(harness.outcome(sends[200]), None);
     harness.finish_postponed();
     assert!(sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(_)))));
+}
+
+#[test]
+fn review_of_blocked_sends_leaves_the_budget_for_dispatch() {
+    let mut harness = one_message_per_queue();
+    // The review takes two steps, so it is over whenever postponed dispatch would have its turn.
+    block_many_sends(&mut harness, 50);
+    let bystander = harness.connect();
+    let consumer = harness.consumer(bystander, &queue("other"), window(1));
+    harness.finish_postponed();
+    harness.send(bystander, non_persistent(&queue("other"), 1));
+    assert_eq!(sequences(&harness.received(consumer)), [1]);
+    harness.finish_postponed();
 }

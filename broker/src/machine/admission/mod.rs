@@ -56,8 +56,9 @@ pub(crate) struct Shortage {
     /// newer sends can use only reserved memory.
     pub(crate) is_memory_claimed: bool,
     /// The blocked sends to which the broker has not yet applied the destination's `FullPolicy`. Each entry
-    /// holds the send's arrival sequence number and the limit that blocked the send.
-    pub(crate) sends: VecDeque<(u64, Limit)>,
+    /// holds the send's arrival sequence number, the limit that blocked the send, and whether an older send had
+    /// claimed the memory.
+    pub(crate) sends: VecDeque<(u64, Limit, bool)>,
 }
 
 impl Shortage {

@@ -135,12 +135,12 @@ impl Machine {
             let Some((blocked, lane)) = self.admission.memory_waiters().fronts(next).next() else { break };
             let (number, demand) = (blocked.request.number, blocked.demand.clone());
             let claims_memory = matches!(lane, Lane::Destination(..));
-            if self.context.budget().is_spent() {
+            if self.context.budget().is_spent_for_admission() {
                 self.admission.shortage().interrupt_review(self.cache.used());
                 self.timers.postpone(Timer::ResumeAdmission);
                 return None;
             }
-            self.context.budget().charge(ADMISSION_COST);
+            self.context.budget().charge_admission(ADMISSION_COST);
             let is_memory_claimed = self.admission.shortage().is_memory_claimed;
             let Some(limit) = self.reached_limit(&demand, is_memory_claimed) else {
                 // An older send that is leaving the store's wait queue goes first.
@@ -155,7 +155,7 @@ impl Machine {
                 shortage.is_memory_claimed |= claims_memory;
                 shortage.bytes_needed = shortage.bytes_needed.max(Some(demand.size));
             }
-            shortage.sends.push_back((number, limit));
+            shortage.sends.push_back((number, limit, is_memory_claimed));
             shortage.next = number + 1;
         }
         // The next review waits for a later step, so that the findings of this one are acted on first.
@@ -202,7 +202,7 @@ impl Machine {
         let waits_for_memory = self.admission.memory_waiters().get(number).is_some();
         let resource = if waits_for_memory { Resource::Memory } else { Resource::Store };
         let Some(blocked) = self.admission.remove(number).expected() else { return };
-        self.context.budget().charge(ADMISSION_COST);
+        self.context.budget().charge_admission(ADMISSION_COST);
         self.unblock(&blocked);
         self.reject_full(&blocked, resource);
     }

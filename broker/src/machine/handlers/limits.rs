@@ -41,7 +41,7 @@ impl Machine {
     /// memory decides, and the strictest policy if they hold the same messages.
     pub(super) fn deciding_demand(&mut self, demand: &Demand) -> Demand {
         let parts = self.split_demand(demand);
-        self.context.budget().charge(ADMISSION_COST * parts.len() as u64);
+        self.context.budget().charge_admission(ADMISSION_COST * parts.len() as u64);
         let deciding = parts.into_iter().max_by_key(|part| {
             let target = self.destinations.find(&part.destination)?;
             let strictness = match self.destinations.limits(&part.destination, Some(target)).full_policy {
@@ -211,12 +211,21 @@ impl Machine {
     ///
     /// Returns `true` if the caller should try again to admit the blocked sends.
     pub(super) fn apply_full_policies(&mut self) -> bool {
-        while let Some((number, limit)) = self.admission.shortage().sends.pop_front() {
+        while let Some((number, limit, is_memory_claimed)) = self.admission.shortage().sends.pop_front() {
             // While a review is interrupted, its findings outlive the sends that are cancelled.
             let Some((blocked, _)) = self.admission.memory_waiters().get(number) else { continue };
             let whole = blocked.demand.clone();
             let demand = self.deciding_demand(&whole);
-            match self.due_policy(&demand, limit) {
+            let policy = self.due_policy(&demand, limit);
+            // A postponed review has not seen what was freed since, and nothing may be lost to a limit that is gone.
+            if matches!(policy, Some(FullPolicy::Fail | FullPolicy::DropOldest))
+                && self.timers.is_postponed(Timer::ResumeAdmission)
+                && self.reached_limit(&whole, is_memory_claimed) != Some(limit)
+            {
+                self.admission.recheck();
+                continue;
+            }
+            match policy {
                 None => {}
                 Some(FullPolicy::Fail) => {
                     self.warn_full(&demand.destination, limit, "rejecting sends");

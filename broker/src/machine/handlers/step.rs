@@ -126,7 +126,7 @@ impl Machine {
         while let Some(timer) = self.timers.pop_due(self.context.now()) {
             has_fired = true;
             self.fire_timer(timer);
-            if self.context.budget().is_spent() {
+            if self.context.budget().is_spent_for_admission() {
                 self.timers.pause_message_timers(self.context.now());
             }
         }
