@@ -145,7 +145,11 @@ impl FileSystem for Disk {
             .open(path)?;
         let mut file = try_lock(file)?;
         file.set_len(0)?;
-        file.write_all(holder.as_bytes())?;
+        match file.write_all(holder.as_bytes()) {
+            // The text only improves an error message, so a full disk must not prevent a restart.
+            Err(error) if super::is_full(&error) => {}
+            written => written?,
+        }
         Ok(Box::new(DiskLock(DiskFile::new(file))))
     }
 

@@ -87,7 +87,11 @@ impl AttemptsFile {
             Err(error) if is_full(&error) => return Ok(()),
             written => written?,
         }
-        // A later power cut must not bring back an attempt that the previous run had withdrawn.
+        self.sync()
+    }
+
+    /// Syncs the file, so that a later power cut cannot bring back an attempt that the previous run had withdrawn.
+    pub(super) fn sync(&self) -> io::Result<()> {
         match self.file.sync_data() {
             Err(error) if is_full(&error) => Ok(()),
             synced => synced,

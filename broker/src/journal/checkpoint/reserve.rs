@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use parking_lot::Mutex;
 
-use super::Extent;
+use super::{Checkpoint, Extent};
 use crate::fs::is_full;
 use crate::journal::index::SizeEstimate;
 use crate::journal::index::shared::SharedIndex;
@@ -179,14 +179,7 @@ impl CheckpointReserve {
 
     /// Returns the file length needed for the next two checkpoints.
     fn required_bytes(&self, size: SizeEstimate) -> u64 {
-        let state = self.state.lock();
-        let next = max_page_bytes(state.page_bytes, state.unwritten_bytes + size.unwritten, size.references);
-        let references = next + next.max(state.page_bytes);
-        let other_bytes = max_growth(SizeEstimate {
-            others: size.others.max(state.other_bytes),
-            ..SizeEstimate::default()
-        });
-        BASE_BYTES + references + references / 32 + other_bytes
+        self.state.lock().required_bytes(size)
     }
 
     /// Grows the checkpoint file to at least `target` bytes, and preallocates extra space if possible. If
@@ -219,6 +212,37 @@ impl CheckpointReserve {
             }
         }
     }
+}
+
+impl State {
+    fn required_bytes(&self, size: SizeEstimate) -> u64 {
+        let next = max_page_bytes(self.page_bytes, self.unwritten_bytes + size.unwritten, size.references);
+        let references = next + next.max(self.page_bytes);
+        let other_bytes =
+            max_growth(SizeEstimate { others: size.others.max(self.other_bytes), ..SizeEstimate::default() });
+        BASE_BYTES + references + references / 32 + other_bytes
+    }
+}
+
+/// Grows the checkpoint file during recovery, so that it can hold an index of the given `size`. Returns `false` if
+/// that would take the space that consumers need to drain the store: the reserved segments and half of the `headroom`.
+pub(crate) fn reserve_at_startup(
+    checkpoint: &Checkpoint,
+    segments: &Segments,
+    size: SizeEstimate,
+) -> io::Result<bool> {
+    let page_bytes = checkpoint.measure()?;
+    let state = State { page_bytes, is_measured: true, other_bytes: size.others, unwritten_bytes: 0 };
+    let needed = state.required_bytes(size);
+    while let Err(error) = checkpoint.extent().reserve(needed + headroom(needed) / 2) {
+        if !is_full(&error) {
+            return Err(error);
+        }
+        if !segments.delete_spare(Segments::RESERVED_SPARES)? {
+            return Ok(false);
+        }
+    }
+    Ok(true)
 }
 
 /// Returns the worst-case size of the message reference table after inserting `added` bytes. `page_bytes` is

@@ -16,7 +16,7 @@ mod size_estimate;
 #[cfg(test)]
 mod tests;
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use corriere_core::message::Priority;
@@ -60,6 +60,9 @@ pub(crate) struct Index {
     uncommitted: BTreeMap<StoredId, Reference>,
     producers: Producers,
     pages: Pages,
+    /// Paged messages that were in flight during a crash, and whose flag did not fit in the checkpoint.
+    /// [`Index::scan`] reports them as possibly delivered.
+    flagged_in_memory: BTreeSet<StoredId>,
     /// Number of live records in each segment, keyed by the segment's base LSN.
     segments: BTreeMap<u64, u64>,
     counters: Counters,
@@ -255,6 +258,27 @@ impl Index {
                 self.set_state(stored, DeliveryState { possibly_delivered: true, ..state });
             }
         }
+    }
+
+    /// Returns the size that the index will have once the `dispatched` messages are paged in, or `None` if none of
+    /// them is paged. The size omits the allowance for such messages, which they are about to use.
+    pub(crate) fn size_with_in_flight(&self, dispatched: &BTreeSet<StoredId>) -> Option<SizeEstimate> {
+        let absent = dispatched.iter().filter(|stored| self.find(**stored).is_none()).count();
+        let bytes = self.pages.messages.min(absent as u64) * size_estimate::PAGE_IN_BYTES;
+        if bytes == 0 {
+            return None;
+        }
+        let mut size = self.size;
+        size += SizeEstimate { references: bytes, unwritten: bytes, others: self.producers.size() };
+        Some(size)
+    }
+
+    /// Takes the paged messages out of `dispatched`, and flags them as redelivered without changing the checkpoint.
+    pub(crate) fn flag_in_memory(&mut self, dispatched: &mut BTreeSet<StoredId>) {
+        let (resident, paged): (BTreeSet<_>, BTreeSet<_>) =
+            dispatched.iter().copied().partition(|stored| self.find(*stored).is_some());
+        *dispatched = resident;
+        self.flagged_in_memory = paged;
     }
 
     /// Updates a message's delivery count after a crash interrupted its delivery. Does nothing if the message

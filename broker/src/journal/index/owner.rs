@@ -199,6 +199,11 @@ impl Index {
             found.extend(self.paged(&[key])?.into_iter().filter_map(select));
         }
         found.extend(self.resident(number, range.sequences.clone()).filter_map(select));
+        for message in &mut found {
+            if message.state.failed_deliveries == 0 && self.flagged_in_memory.contains(&message.stored) {
+                message.state.possibly_delivered = true;
+            }
+        }
         found.sort_by_key(|message| message.sequence);
         Ok(found)
     }

@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 use self::scan::{Tail, check_lengths, scan};
 use super::attempts::AttemptsFile;
 use super::checkpoint::checkpointer::write_checkpoint;
-use super::checkpoint::reserve::CheckpointReserve;
+use super::checkpoint::reserve::{CheckpointReserve, reserve_at_startup};
 use super::checkpoint::{Checkpoint, CheckpointError, CheckpointPosition, Scratch};
 use super::dir_lock::DirLock;
 use super::directory::Directory;
@@ -99,8 +99,21 @@ pub(super) fn open(
     );
     verify(&index, &segments, &directory)?;
     let attempts_path = directory.attempts();
-    let (attempts, recorded) =
+    let (attempts, mut recorded) =
         AttemptsFile::open(&**files, &attempts_path).map_err(OpenError::io(&attempts_path))?;
+    // Flagging a paged message adds a checkpoint row, and only a few thousand of those are reserved.
+    let flags_fit = match index.size_with_in_flight(&recorded.dispatched) {
+        Some(size) => reserve_at_startup(&checkpoint, &segments, size)
+            .map_err(OpenError::io(&directory.checkpoint()))?,
+        None => true,
+    };
+    if !flags_fit {
+        tracing::warn!(
+            directory = %directory.root().display(),
+            "disk is full; cannot persist the redelivered flags of some messages in large backlogs"
+        );
+        index.flag_in_memory(&mut recorded.dispatched);
+    }
     index.apply_in_flight(recorded);
     index.check().map_err(|error| match error {
         StoreError::Corrupt { .. } => OpenError::Missing {
@@ -130,7 +143,9 @@ pub(super) fn open(
         if is_full(&error) { OpenError::DiskFull { path, error } } else { OpenError::Io { path, error } }
     })?;
     let pages = checkpoint.measure().map_err(OpenError::io(&checkpoint_path))?;
-    attempts.clear().map_err(OpenError::io(&attempts_path))?;
+    // The next startup needs the marks whose flags are not in the checkpoint. Applying a slot twice is harmless.
+    let settled = if flags_fit { attempts.clear() } else { attempts.sync() };
+    settled.map_err(OpenError::io(&attempts_path))?;
     remove_orphans(&index, &segments).map_err(journal_error())?;
     let index = Arc::new(SharedIndex::new(index, scanned.end, Arc::clone(&segments)));
     let extent = Arc::clone(checkpoint.extent());

@@ -5,6 +5,7 @@ use super::*;
 use crate::fs::{Fault, Operation};
 use crate::journal::index::SizeEstimate;
 use crate::journal::write::writer::WriteClass;
+use crate::store::DispatchMark;
 
 /// Sends messages with consecutive ids, starting at `from`, until the store is full. Returns the ids of the
 /// stored messages.
@@ -107,6 +108,39 @@ fn store_can_write_its_startup_checkpoint_on_a_full_disk() {
     let store = TestStore::with_files(files);
     assert_eq!(stored_ids(&store.store.recover()).len(), 3_000);
     assert!(store.store.core.segments.spares() >= Segments::RESERVED_SPARES);
+}
+
+#[test]
+fn store_restarts_on_a_full_disk_with_a_paged_backlog_in_flight() {
+    let options = JournalOptions { max_file_length: 256 << 10, resident_messages: 1_024, ..options() };
+    let mut store = TestStore::open(SimFileSystem::new(), options.clone()).unwrap();
+    let batches = || (0..300).map(|batch| batch * 200 + 1..=batch * 200 + 200);
+    for ids in batches() {
+        store.ok(ids.map(|id| append_op(id, 1, None, EnqueueReason::Sent)).collect());
+        store.store.core.maintenance.page_out();
+    }
+    store.store.checkpoint().unwrap();
+    store.store.housekeep();
+    // All messages except the last 96 are in flight.
+    for slot in 0..468_u32 {
+        let mark = DispatchMark { first: StoredId(u64::from(slot) * 128 + 1), bits: u128::MAX };
+        store.store.core.attempts.mark(slot, mark);
+    }
+    store.files.fill();
+
+    let range = ScanRange { recipient: queue("orders").into(), priority: None, sequences: 0..=u64::MAX };
+    for restart in 1..=2 {
+        store = TestStore::open(store.files.crash(CrashMode::Process), options.clone()).unwrap();
+        let messages = store.store.core.shared_index.lock_current().index.scan(&range).unwrap();
+        assert_eq!(messages.len(), 60_000);
+        let flagged = messages.iter().filter(|it| it.state.possibly_delivered).map(|it| it.stored.0);
+        assert!(flagged.eq(1..=468 * 128), "restart {restart}");
+    }
+    for ids in batches() {
+        store.ok(ids.flat_map(remove).collect());
+    }
+    store.store.checkpoint().unwrap();
+    assert_eq!(store.segments(), 1);
 }
 
 #[test]
