@@ -14,6 +14,8 @@
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;
+/// The same for blocked sends. It is smaller, because every client's commands can restart their review.
+const ADMISSION_STEP_COST: u64 = STEP_COST / 8;
 /// The most that an operation may cost if it cannot be interrupted.
 pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
 
@@ -55,7 +57,7 @@ impl WorkBudget {
 
     /// Returns whether the remaining blocked sends must wait for a later step.
     pub(crate) fn is_spent_for_admission(&self) -> bool {
-        self.is_spent() || self.spent_on_admission >= STEP_COST
+        self.is_spent() || self.spent_on_admission >= ADMISSION_STEP_COST
     }
 
     pub(crate) fn spent(&self) -> u64 {

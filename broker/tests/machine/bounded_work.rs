@@ -501,7 +501,7 @@ fn many_blocked_sends_are_reviewed_over_several_steps_and_none_starves() {
     assert_eq!(harness.outcome(sends[200]), None, "one step checked 12,000 recipients");
 
     // Each new session is a change that would restart a short review.
-    for _ in 0..20 {
+    for _ in 0..100 {
         harness.session(bystander);
         harness.step(Input::Tick);
     }
@@ -524,7 +524,6 @@ fn many_blocked_sends_time_out_over_several_steps() {
 #[test]
 fn review_of_blocked_sends_leaves_the_budget_for_dispatch() {
     let mut harness = one_message_per_queue();
-    // The review takes two steps, so it is over whenever postponed dispatch would have its turn.
     block_many_sends(&mut harness, 50);
     let bystander = harness.connect();
     let consumer = harness.consumer(bystander, &queue("other"), window(1));
