@@ -48,17 +48,6 @@ impl Harness {
         self.custom_consumer(connection, to, window(1_000), |it| it.selector = selector)
     }
 
-    /// Ticks until no work is postponed, and returns the number of steps.
-    fn finish_postponed(&mut self) -> usize {
-        let mut steps = 0;
-        while self.wake_at == Some(self.now) {
-            self.step(Input::Tick);
-            steps += 1;
-            assert!(steps < 10_000, "postponed work makes no progress");
-        }
-        steps
-    }
-
     /// Fills the queue `mass` with persistent messages that all expire in a millisecond.
     fn prepare_mass_expiry(&mut self, connection: ConnectionKey) {
         for n in 1..=MASS_COUNT {

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use corriere_broker::BrokerConfig;
 use corriere_broker::machine::ConnectionKey;
+use corriere_broker::machine::Input;
 use corriere_core::Destination;
 use corriere_core::provider::{AckKind, Command, Confirmation};
 
@@ -106,7 +107,13 @@ fn blocked_send_resumes_while_a_deleted_subscription_is_still_being_purged() {
     let client = harness.connect_as(Some("c"));
     harness.call_ok(client, unsubscribe("d"));
     assert_eq!((is_admitted(&harness, first), is_admitted(&harness, last)), (true, false));
-    harness.advance(Duration::from_millis(2));
+    for _ in 0..2 {
+        // Admitting so many sends takes several steps.
+        harness.finish_postponed();
+        harness.now = harness.now.saturating_add(Duration::from_millis(1));
+        harness.step(Input::Tick);
+    }
+    harness.finish_postponed();
     assert!(waiting.iter().all(|request_id| is_admitted(&harness, *request_id)));
     assert!(harness.wake_at.is_some(), "the reaper should still be running");
     harness.advance(Duration::from_secs(1));

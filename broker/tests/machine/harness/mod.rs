@@ -309,6 +309,17 @@ impl Harness {
         self.now = end;
     }
 
+    /// Ticks until no work is postponed, and returns the number of steps.
+    pub(crate) fn finish_postponed(&mut self) -> usize {
+        let mut steps = 0;
+        while self.wake_at == Some(self.now) {
+            self.step(Input::Tick);
+            steps += 1;
+            assert!(steps < 10_000, "postponed work makes no progress");
+        }
+        steps
+    }
+
     /// Submits a command without checking its response.
     pub(crate) fn submit(&mut self, connection: ConnectionKey, command: Command) -> RequestId {
         self.last_request_id += 1;
