@@ -237,10 +237,10 @@ impl Peer {
         let session = or_timeout(connection.create_session(AcknowledgeMode::Auto)).await.unwrap();
         let consumer = or_timeout(session.create_consumer_with_prefetch(destination, 0)).await.unwrap();
         let seen = receive_summaries(&consumer, count).await;
-        assert!(
-            or_timeout(consumer.receive_no_wait()).await.unwrap().is_none(),
-            "{destination} has more than {count} messages"
-        );
+        if let Some(surplus) = or_timeout(consumer.receive_no_wait()).await.unwrap() {
+            let surplus = DeliverySummary::of(&surplus);
+            panic!("{destination} has more than {count} messages: {surplus:?} follows {seen:?}");
+        }
         or_timeout(consumer.close()).await.unwrap();
         seen
     }

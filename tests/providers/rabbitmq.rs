@@ -274,6 +274,49 @@ async fn transactions_larger_than_the_prefetch_window_keep_their_order() {
     }
 }
 
+/// RabbitMQ holds a burst of acks back while it replicates the first ones, and discards them if their channel closes.
+#[tokio::test]
+#[ignore = "needs RabbitMQ; run `cargo xtask interop`"]
+async fn burst_of_acks_survives_an_immediate_close() {
+    let peer = Peer::rabbitmq();
+    for (mode, prefetch, remaining, closes_consumer) in [
+        (Transacted, 0, 0, false),
+        (Transacted, 0, 5, true),
+        (Transacted, 2, 10, true),
+        (Client, 200, 5, false),
+        (Client, 200, 5, true),
+    ] {
+        let q = peer.queue(&format!("{mode:?}.{prefetch}.{closes_consumer}"));
+        peer.send_numbered(&q, 100 + remaining).await;
+        let session = peer.session(mode).await;
+        let consumer = or_timeout(session.create_consumer_with_prefetch(&q, prefetch)).await.unwrap();
+        if mode == Transacted {
+            receive_summaries(&consumer, 100).await;
+            or_timeout(session.commit()).await.unwrap();
+        } else {
+            let mut deliveries = Vec::new();
+            for _ in 0..100 {
+                deliveries.push(next_unacked(&consumer).await);
+            }
+            // In reverse order, the acks cannot share a frame.
+            for delivery in deliveries.into_iter().rev() {
+                or_timeout(delivery.acknowledge()).await.unwrap();
+            }
+        }
+        if closes_consumer {
+            or_timeout(consumer.close()).await.unwrap();
+        } else {
+            or_timeout(session.connection().close()).await.unwrap();
+        }
+        let texts: Vec<_> = peer.drain(&q, remaining).await.into_iter().map(|summary| summary.text).collect();
+        assert_eq!(
+            texts,
+            (101..=100 + remaining).map(|number| format!("m{number}")).collect::<Vec<_>>(),
+            "{q}"
+        );
+    }
+}
+
 /// Each added worker enlarges the window with another AMQP consumer, whose acks share a channel with the others.
 #[tokio::test]
 #[ignore = "needs RabbitMQ; run `cargo xtask interop`"]

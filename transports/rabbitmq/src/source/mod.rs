@@ -181,7 +181,9 @@ impl Task {
         let now = Instant::now();
         self.release_at = self.has_surplus().then(|| self.release_at.unwrap_or(now + SURPLUS_LINGER));
         let is_unused = self.dispatcher.subscriptions().next().is_none();
-        if self.release_at.take_if(|due| *due <= now || is_unused).is_some() {
+        let is_due = self.release_at.take_if(|due| *due <= now || is_unused).is_some();
+        // Flushing acks can requeue a message, which must happen before the application opens its next consumer.
+        if is_due || (is_unused && self.reader.may_hold_acks()) {
             self.reader.release(self.dispatcher.take_ready()).await?;
         }
         for subscription in finished {

@@ -99,6 +99,11 @@ impl QueueReader {
         self.window_channel.unacked() + self.pull_channel.unacked() == 0
     }
 
+    /// Returns `true` if RabbitMQ may be holding acks back. [`Self::release`] and [`Self::close`] make it send them.
+    pub(super) fn may_hold_acks(&self) -> bool {
+        self.window_channel.may_hold_acks() || self.pull_channel.may_hold_acks()
+    }
+
     /// Returns the number of messages that the reader has received.
     pub(super) fn received(&self) -> u64 {
         self.received
@@ -222,25 +227,47 @@ impl QueueReader {
 
     /// Ends the prefetch window, and requeues `tags` and the messages in transit in their order of arrival.
     pub(super) async fn release(&mut self, mut tags: Vec<Tag>) -> Result<()> {
-        if tags.len() == self.window_channel.unacked() && !tags.iter().any(|tag| tag.is_pulled) {
-            self.window_channel.close().await?;
-            self.window = Window::default();
-            return Ok(());
+        let deadline = Instant::now() + TRANSIT_TIMEOUT;
+        let is_whole_window =
+            tags.len() == self.window_channel.unacked() && !tags.iter().any(|tag| tag.is_pulled);
+        if is_whole_window && !self.pull_channel.may_hold_acks() {
+            return self.close_window(deadline).await;
         }
         // Closing the channel would requeue messages that the application holds, or put them ahead of pulled
         // messages. A cancel requeues the messages in transit first, so wait for them.
-        let deadline = Instant::now() + TRANSIT_TIMEOUT;
         self.stop_waiting().await?;
         while let Some((tag, _)) = self.next_in_transit(deadline).await? {
             tags.push(tag);
         }
         tags.extend(self.cancel_window().await?.into_iter().map(|(tag, _)| tag));
+        if self.pull_channel.may_hold_acks() {
+            // Any request flushes the acks. After the requeues, it would take the oldest message and put it last.
+            self.wait_for_message().await?;
+            tags.extend(self.next_in_transit(deadline).await?.map(|(tag, _)| tag));
+            self.stop_waiting().await?;
+        }
         for run in tags.chunk_by(|one, other| one.is_pulled == other.is_pulled) {
             let (pulled, prefetched) = split(run);
             self.cancel_served(&pulled).await?;
             self.pull_channel.nack(pulled).await?;
             self.window_channel.nack(prefetched).await?;
         }
+        Ok(())
+    }
+
+    /// Closes the window channel, which requeues its messages in order.
+    async fn close_window(&mut self, deadline: Instant) -> Result<()> {
+        if self.window_channel.may_hold_acks() && self.window.prefetch > 0 {
+            // Let the acks refill the window first, so that flushing them cannot take a message out of order.
+            self.stop_waiting().await?;
+            while self.next_in_transit(deadline).await?.is_some() {}
+            if self.is_full() && self.window.start == 0 {
+                // Only a processed ack makes room for a message, and the channel has had no other consumers.
+                self.window_channel.confirm_acks();
+            }
+        }
+        self.window_channel.close().await?;
+        self.window = Window::default();
         Ok(())
     }
 
@@ -271,6 +298,8 @@ impl QueueReader {
 
     /// Closes the channels, which requeues the unacknowledged messages.
     pub(super) async fn close(&mut self) -> Result<()> {
+        // After the window's requeue, this would take the oldest message and put it last.
+        self.pull_channel.flush_acks().await;
         self.window_channel.close().await?;
         self.pull_channel.close().await
     }
