@@ -103,7 +103,8 @@ impl Subscriptions {
                 is_private,
                 expires: matches!(kind, SubscriptionKind::Shared(_)),
             };
-            Source::start(config, QueueReader::new(&self.topology.connection, &queue))
+            let is_exclusive = is_private || destination.is_temporary();
+            Source::start(config, QueueReader::new(&self.topology.connection, &queue, is_exclusive))
         };
         let route = Route {
             session: *session,

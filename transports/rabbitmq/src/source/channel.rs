@@ -61,6 +61,8 @@ impl AckBacklog {
 pub(super) struct QueueChannel {
     connection: Arc<Connection>,
     pub(super) queue: ShortString,
+    /// Whether the queue is exclusive to the connection. Such a queue is not replicated, so no acks are held back.
+    is_exclusive: bool,
     channel: Option<Channel>,
     /// The unsettled delivery tags up to `last_tag`, including those of deliveries that have not been read yet.
     unacked: BTreeSet<u64>,
@@ -72,10 +74,11 @@ pub(super) struct QueueChannel {
 }
 
 impl QueueChannel {
-    pub(super) fn new(connection: Arc<Connection>, queue: ShortString) -> Self {
+    pub(super) fn new(connection: Arc<Connection>, queue: ShortString, is_exclusive: bool) -> Self {
         Self {
             connection,
             queue,
+            is_exclusive,
             channel: None,
             unacked: BTreeSet::new(),
             last_tag: 0,
@@ -178,7 +181,7 @@ impl QueueChannel {
 
     /// Returns `true` if RabbitMQ may be holding acks back, which closing the channel would discard.
     pub(super) fn may_hold_acks(&self) -> bool {
-        self.backlog.may_be_held
+        self.backlog.may_be_held && !self.is_exclusive
     }
 
     /// Records that the queue is known to have processed every ack.

@@ -72,11 +72,11 @@ struct Window {
 }
 
 impl QueueReader {
-    pub(crate) fn new(connection: &Arc<Connection>, queue: &ShortString) -> Self {
+    pub(crate) fn new(connection: &Arc<Connection>, queue: &ShortString, is_exclusive: bool) -> Self {
         Self {
-            window_channel: QueueChannel::new(Arc::clone(connection), queue.clone()),
+            window_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             window: Window::default(),
-            pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone()),
+            pull_channel: QueueChannel::new(Arc::clone(connection), queue.clone(), is_exclusive),
             waiting: None,
             served: HashMap::new(),
             is_single_active: false,
