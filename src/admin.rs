@@ -7,7 +7,8 @@ pub mod model {
         ConsumerInfo, Counts, DeadLetterGroup, DeadLetterSummary, DestinationInfo, DestinationQuery,
         EXPORT_VERSION, ErrorResponse, Health, ImportResult, InvalidMessage, ListenerInfo, MessageData,
         MessageFilter, MessageState, MoveRequest, OperationResult, Overview, QuotaInfo, Rates,
-        ReceiveRequest, ReceiveResponse, Record, Sample, ScheduleInfo, SendRequest, SendResponse, Stall,
-        StallReason, SubscriptionDefinition, SubscriptionInfo, TransactionInfo, TypedValue,
+        ReceiveRequest, ReceiveResponse, Record, SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary,
+        Sample, ScheduleInfo, SendRequest, SendResponse, Stall, StallReason, SubscriptionDefinition,
+        SubscriptionInfo, TransactionInfo, TypedValue,
     };
 }

@@ -35,6 +35,7 @@
 //! | Configure, start and stop | [`Application`], [`config`], [`listener_container`] |
 //! | Test a listener | [`test`](macro@test), `testing` (feature `testing`) |
 //! | Send in a database transaction | `sql` (feature `postgres`, `mysql` or `sqlite`) |
+//! | Run a business process across several messages | [`saga`] |
 //! | Check health, inspect queues and retry dead letters | [`observability`], `broker` |
 //! | Use connections, sessions and consumers, as in JMS | [`core`] |
 
@@ -68,4 +69,4 @@ pub mod testing;
 pub use corriere_container::__private;
 pub use corriere_container::application::{Application, ApplicationBuilder, Error};
 pub use corriere_container::beans::Bean;
-pub use corriere_macros::{bean, jms_listener, jms_listeners, main, test};
+pub use corriere_macros::{bean, jms_listener, jms_listeners, main, saga, test};

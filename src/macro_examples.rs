@@ -15,6 +15,10 @@ mod main {}
 #[doc = include_str!("../macros/src/examples/repeated_listener.md")]
 mod repeated_listener {}
 
+#[cfg(feature = "sql")]
+#[doc = include_str!("../macros/src/examples/saga.md")]
+mod saga {}
+
 #[cfg(feature = "testing")]
 #[doc = include_str!("../macros/src/examples/test.md")]
 mod test {}

@@ -10,6 +10,8 @@ pub use corriere_container::listener::{
     Batch, Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, OrListenerError, Payload,
     Reply, secs,
 };
+#[cfg(feature = "sql")]
+pub use corriere_container::saga::Saga;
 #[cfg(feature = "testing")]
 pub use corriere_container::testing::TestApp;
 pub use corriere_core::{Delivery, Headers, Message, Properties, Schedule, Selector, Session};

@@ -10,6 +10,7 @@ import { connectionListPage, connectionPage, consumerListPage, listenerListPage,
 import { deadLetterGroupPage, deadLetterPage } from "./pages/dead-letters.js";
 import { destinationListPage, destinationPage } from "./pages/destinations.js";
 import { overviewPage } from "./pages/overview.js";
+import { sagaListPage, sagaPage } from "./pages/sagas.js";
 import { scheduledListPage, scheduledPage } from "./pages/scheduled.js";
 import { subscriptionListPage, subscriptionPage } from "./pages/subscriptions.js";
 import { transactionListPage } from "./pages/transactions.js";
@@ -29,6 +30,7 @@ const SECTIONS = [
   { id: "quotas", title: "Quotas", list: quotaListPage, isShown: (it) => it.is_monitor },
   { id: "transactions", title: "Transactions", list: transactionListPage, isShown: (it) => it.is_monitor },
   { id: "listeners", title: "Listeners", list: listenerListPage, isShown: (it) => it.listeners > 0 },
+  { id: "sagas", title: "Sagas", list: sagaListPage, detail: sagaPage, isShown: (it) => it.sagas > 0 },
 ];
 
 const element = (id) => document.getElementById(id);

@@ -16,7 +16,7 @@ use corriere_net::{Client, Network};
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
-use crate::application::ManagedApplication;
+use crate::application::{ManagedApplication, ManagedSaga};
 use crate::audit::AuditDetails;
 use crate::connection::CallerConnection;
 use crate::error::{ApiError, ApiResult};
@@ -178,6 +178,13 @@ impl Caller {
     pub(crate) fn listeners(&self) -> Vec<ListenerInfo> {
         let application = self.context.application.as_ref().filter(|_| self.principal.is_monitor());
         application.map(|it| it.listeners()).unwrap_or_default()
+    }
+
+    pub(crate) fn sagas(&self) -> Vec<Arc<dyn ManagedSaga>> {
+        match &self.context.application {
+            Some(application) if self.principal.is_monitor() => application.sagas(),
+            _ => Vec::new(),
+        }
     }
 
     /// Resolves a destination name from a request path and checks that the user has `permissions` on the

@@ -33,6 +33,6 @@ mod slots;
 mod turns;
 
 pub use address::AdminAddress;
-pub use application::{BridgeMetrics, ManagedApplication};
+pub use application::{BridgeMetrics, ManagedApplication, ManagedSaga};
 pub use error::StartError;
 pub use server::{AdminOptions, AdminServer};

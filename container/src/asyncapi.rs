@@ -1,7 +1,7 @@
 //! Generates an [AsyncAPI](https://www.asyncapi.com) 3.0 document from the listeners of an application.
 
 use corriere_core::{Destination, Message, Properties};
-use corriere_templates::MessageConverter;
+use corriere_templates::{DestinationRef, MessageConverter};
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
@@ -10,7 +10,8 @@ use crate::application::PlannedListener;
 use crate::listener::PayloadType;
 
 /// Returns an AsyncAPI document with a channel for each destination and a `receive` operation for each
-/// listener. `title` and `version` identify the application's API.
+/// listener. A saga also has a `send` operation for each destination constant that it passes to `Saga::send`.
+/// `title` and `version` identify the application's API.
 ///
 /// The document includes a schema for each payload type that implements `schemars::JsonSchema`. If a
 /// listener's converter is a bean, the content type is included only once the application has started,
@@ -28,8 +29,11 @@ pub fn document(title: &str, version: &str, listeners: &[PlannedListener]) -> Va
     let settings =
         SchemaSettings::draft07().with(|settings| settings.definitions_path = "/components/schemas".into());
     let mut builder = Builder { channels: Map::new(), schemas: settings.into_generator() };
-    let operations: Map<_, _> =
-        listeners.iter().map(|planned| (key(planned.listener.id), builder.operation(planned))).collect();
+    let mut operations = Map::new();
+    for planned in listeners {
+        operations.insert(key(planned.listener.id), builder.operation(planned));
+        operations.extend(builder.saga_sends(planned));
+    }
     json!({
         "asyncapi": "3.0.0",
         "info": { "title": title, "version": version },
@@ -52,6 +56,9 @@ impl Builder {
         let content_type = content_type(&*settings.converter);
         let mut operation = self.add_channel(channel(&settings.destination), &types.received, content_type);
         operation["action"] = json!("receive");
+        if let Some(saga) = listener.saga {
+            operation["x-saga"] = json!(saga);
+        }
         if let Some(selector) = &settings.selector {
             operation["x-selector"] = json!(selector.to_string());
         }
@@ -69,6 +76,26 @@ impl Builder {
             }
         }
         operation
+    }
+
+    /// Returns the ids and the definitions of a saga's `send` operations.
+    fn saga_sends(&mut self, planned: &PlannedListener) -> Vec<(String, Value)> {
+        let PlannedListener { listener, settings, .. } = planned;
+        let Some(saga) = listener.saga else { return Vec::new() };
+        let mut operations = Vec::new();
+        for (destination, payload) in (listener.payload_types)().sent {
+            // An unknown name fails the send, so it is not a part of the application's API.
+            let Ok(resolved) = destination.resolve(&*settings.destination_resolver) else { continue };
+            let types =
+                if matches!(destination, DestinationRef::Typed(..)) { vec![payload] } else { Vec::new() };
+            let channel = channel(&resolved);
+            let id = format!("{}.send.{}", key(saga), channel.0);
+            let mut operation = self.add_channel(channel, &types, content_type(&*settings.converter));
+            operation["action"] = json!("send");
+            operation["x-saga"] = json!(saga);
+            operations.push((id, operation));
+        }
+        operations
     }
 
     /// Adds a message definition to the channel for each payload type, creating the channel if necessary.

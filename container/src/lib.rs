@@ -9,6 +9,8 @@ pub mod listener;
 pub mod listener_container;
 pub mod middleware;
 pub mod observability;
+#[cfg(feature = "sql")]
+pub mod saga;
 #[cfg(feature = "testing")]
 pub mod testing;
 
@@ -19,7 +21,7 @@ use corriere_rabbitmq as _;
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]
 pub mod __private {
-    pub use corriere_templates::MessageConverter;
+    pub use corriere_templates::{DestinationRef, MessageConverter};
     pub use inventory;
 
     pub use crate::application::runtime::run_main;
@@ -32,10 +34,15 @@ pub mod __private {
     pub use crate::listener::payload_types::{PayloadProbe, PayloadTypes, PlainPayload};
     pub use crate::listener::{
         ArgumentKind, BoxFuture, DestinationConstant, FromDelivery, FromHeader, Handler, HandlerFn,
-        IntoOutcome, Invocation, ListenerDef, ListenerRegistration, NoBody, NoContext, Outcome, PlainReturn,
-        Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking, reject_type_id,
+        IntoOutcome, Invocation, ListenerDef, ListenerError, ListenerRegistration, NoBody, NoContext,
+        Outcome, PlainReturn, Probe, ReturnKind, Returns, SelectReturn, SelectVia, call_blocking,
+        reject_type_id,
     };
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
+    #[cfg(feature = "sql")]
+    pub use crate::saga::{
+        SagaCall, SagaMethod, SagaRole, SagaState, SagaTimeout, StartOutput, upgrade_state,
+    };
     #[cfg(feature = "testing")]
     pub use crate::testing::run_test;
 }

@@ -75,8 +75,11 @@ impl Mailer {
 #[corriere::main]
 async fn main() -> anyhow::Result<()> {
     let mailer = Mailer { directory: "target/web_shop/emails".into() };
-    let app = Application::from_config(CONFIG)?.bean(mailer).start().await?;
-    sqlx::query(CREATE_TABLE).execute(&app.bean::<AnyPool>("shop")?).await?;
+    let builder = Application::from_config(CONFIG)?.bean(mailer).before_listeners(async |beans| {
+        sqlx::query(CREATE_TABLE).execute(&*beans.get::<AnyPool>()?).await?;
+        Ok(())
+    });
+    let app = builder.start().await?;
     let router = http::router(&app)?;
     let address = std::env::args().nth(1).unwrap_or_else(|| "127.0.0.1:3000".to_owned());
     let socket = TcpListener::bind(&address).await.with_context(|| format!("cannot bind {address}"))?;

@@ -89,6 +89,37 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
     listener::methods::expand(&arguments.into(), &item.into()).into()
 }
 
+/// Declares a saga: a business process whose state is stored in a database between its messages. Requires the feature
+/// `sqlite`, `postgres` or `mysql`.
+///
+#[cfg_attr(not(doctest), doc = include_str!("examples/saga.md"))]
+///
+/// The type of the `impl` block is the state, and must implement `Serialize` and `Deserialize`. One transaction
+/// stores the new state together with the method's sends and timeouts.
+///
+/// | Key | Description |
+/// | --- | --- |
+/// | `key` or `header` | The field of each payload, such as `order_id` or `order.id`, or the name of the header that identifies the instance. |
+/// | `name` | The name under which instances are stored, and the prefix of the listener ids. Default: the type's name in snake case. |
+/// | `data_source` | The `[data_sources.NAME]` table, if there are several. Without any, the saga uses a SQLite file. |
+/// | `upgrades_from` | The former types of the state, oldest first, such as `[CheckoutV1]`. Each must implement `Into<Self>`. |
+///
+/// | Method | Description |
+/// | --- | --- |
+/// | `#[start(queue = …)]` | Creates an instance. It has no `self`, and returns `Self` or `Result<Self, E>`. |
+/// | `#[on(queue = …)]` | Processes a message of a running instance. With `after_completion`, also of a completed one. |
+/// | `#[timeout]` | Runs when the timeout that has the method's name in upper case is due. |
+///
+/// Each method is an async [listener](macro@jms_listener), and its attribute accepts the same keys. It can also have
+/// its own `key` or `header`. With `key`, the payload must be the first argument after `self`. An argument of type
+/// `&mut Saga<Self>` sends messages, sets timeouts and completes the instance.
+///
+/// The constant `DEFS` lists the saga's listeners.
+#[proc_macro_attribute]
+pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
+    listener::saga::expand(arguments.into(), &item.into()).into()
+}
+
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.
 ///
 /// Apply the attribute to an `impl` block with a `new` constructor, or to a function that returns the bean.

@@ -1,9 +1,11 @@
-//! SQL message store, transactional outbox and inbox for Corriere.
+//! SQL message store, transactional outbox, inbox and saga store for Corriere.
 
 mod data_source;
 mod dialect;
 mod error;
 mod outbox;
+#[doc(hidden)]
+pub mod saga;
 mod schema;
 pub mod store;
 

@@ -5,6 +5,8 @@ pub mod converter;
 #[doc(hidden)]
 pub mod outboxes;
 #[doc(hidden)]
+pub mod requests;
+#[doc(hidden)]
 pub mod telemetry;
 mod template;
 

@@ -10,4 +10,6 @@ mod admin;
 mod docs;
 mod listeners;
 mod outbox;
+mod responders;
+mod sagas;
 mod templates;

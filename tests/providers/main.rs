@@ -37,6 +37,7 @@ mod reconnect;
 mod redelivery;
 mod redelivery_policy;
 mod routing;
+mod sagas;
 mod scheduling;
 mod selection;
 mod spi;

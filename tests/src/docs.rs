@@ -66,6 +66,9 @@ mod transactions {}
 #[doc = include_str!("../../docs/guide/outbox.md")]
 mod outbox {}
 
+#[doc = include_str!("../../docs/guide/sagas.md")]
+mod sagas {}
+
 #[doc = include_str!("../../docs/guide/configuration.md")]
 mod configuration {}
 

@@ -60,7 +60,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
         "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[]),
-        "corriere-examples" | "web_shop" => (&[FACADE], &[]),
+        "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {
             (&[CORE, MACROS, BROKER, TEMPLATES, NET, OPENWIRE, ADMIN, CONTAINER, FACADE], &[])

@@ -67,6 +67,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         scheduled: caller.schedules().iter().map(|it| it.messages).sum(),
         connections: status.connections,
         listeners: listeners.len(),
+        sagas: caller.sagas().len(),
         ..Overview::default()
     };
     if overview.is_monitor {

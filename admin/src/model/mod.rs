@@ -6,6 +6,7 @@
 mod backup;
 mod message;
 mod operations;
+mod saga;
 mod status;
 mod transaction;
 mod value;
@@ -13,6 +14,7 @@ mod value;
 pub use backup::*;
 pub use message::*;
 pub use operations::*;
+pub use saga::*;
 pub use status::*;
 pub use transaction::*;
 pub use value::*;

@@ -46,6 +46,9 @@ pub struct Overview {
     pub consumers: usize,
     /// The number of listeners in the application.
     pub listeners: usize,
+    /// The number of saga types in the application.
+    #[serde(default)]
+    pub sagas: usize,
     /// The number of messages in all destinations, including dead letters.
     pub pending: u64,
     /// The number of pending messages that have been dispatched to a consumer.

@@ -9,6 +9,7 @@ mod options;
 mod outbox;
 mod programs;
 mod rabbitmq;
+mod saga;
 mod scaling;
 mod scheduled;
 mod server;
@@ -60,6 +61,8 @@ pub(crate) enum Workload {
     Fsync(Shape),
     /// Fill an outbox on PostgreSQL, then drain it with the relay.
     Outbox(Shape),
+    /// Measure the steps of a saga on PostgreSQL.
+    Saga(saga::Steps),
     /// Measure peak memory use while a backlog builds up, then measure how long a graceful restart takes.
     Backlog { messages: u32 },
     /// Measure peak memory use with many scheduled messages, and the rate at which overdue ones are delivered.
@@ -127,6 +130,7 @@ impl Workload {
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))
             }
             Self::Outbox(shape) => outbox::measure(&shape, directory).await,
+            Self::Saga(steps) => saga::measure(&steps, directory).await,
             Self::Backlog { messages } => backlog::memory_and_restart(directory, messages).await,
             Self::Scheduled { messages } => scheduled::measure(directory, messages).await,
             Self::Scaling { small } => scaling::measure(directory, small).await,

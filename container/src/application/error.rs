@@ -108,6 +108,10 @@ pub enum Error {
     /// The shutdown signal handlers could not be installed.
     #[error("cannot install shutdown signal handlers: {0}")]
     Signals(#[source] std::io::Error),
+    /// A function passed to [`ApplicationBuilder::before_listeners`](super::ApplicationBuilder::before_listeners)
+    /// failed.
+    #[error("a `before_listeners` hook failed: {0}")]
+    StartupHook(#[source] Box<dyn StdError + Send + Sync>),
     /// The service passed to [`Application::run_with`](super::Application::run_with) failed.
     #[error("the service failed: {0}")]
     Service(#[source] Box<dyn StdError + Send + Sync>),

@@ -20,5 +20,7 @@ pub(crate) use lifecycle::runtime;
 pub use lifecycle::{Application, ApplicationBuilder, ListenerRegistrar, ShutdownSignal};
 pub use plan::check::{PlannedBean, PlannedFactory, ValidationReport};
 #[cfg(feature = "testing")]
+pub(crate) use plan::defaults::{SAGA_DATABASE_KEY, saga_database_url};
+#[cfg(feature = "testing")]
 pub(crate) use plan::factories::TEST_SCHEME;
 pub use plan::{ConfigNotice, PlannedListener};

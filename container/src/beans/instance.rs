@@ -89,7 +89,7 @@ impl BeanInstance {
 
     /// Returns a clone of the bean's value, or a shared handle if `T` is `Bean<_>`. Returns `None` if the
     /// bean has a different type.
-    pub(super) fn cloned<T: Clone + 'static>(&self) -> Option<T> {
+    pub(crate) fn cloned<T: Clone + 'static>(&self) -> Option<T> {
         let shared = self.handles.iter().find_map(|handle| handle.bean.downcast_ref::<T>());
         let mut values = self.handles.iter().filter_map(|handle| (handle.value)(&*handle.bean));
         shared.or_else(|| values.find_map(|value| value.downcast_ref::<T>())).cloned()

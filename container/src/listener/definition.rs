@@ -37,6 +37,8 @@ pub struct ListenerDef {
     pub blocking: bool,
     /// Whether the handler has a [`Batch`](super::Batch) argument.
     pub batch: bool,
+    /// The name of the saga that the handler is a method of.
+    pub saga: Option<&'static str>,
     /// A function that returns the listener's payload and reply types. It returns no types if the handler is
     /// a closure.
     #[doc(hidden)]
@@ -75,6 +77,7 @@ impl ListenerDef {
             replies: H::replies(),
             blocking: false,
             batch: H::IS_BATCH,
+            saga: None,
             payload_types: PayloadTypes::default,
             handler: handler.into_handler(),
         }

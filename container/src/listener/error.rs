@@ -71,6 +71,22 @@ impl ListenerError {
         Self::new(Disposition::DeadLetter, source)
     }
 
+    /// Creates a permanent error whose text is meant for the sender. The message is dead-lettered immediately. If it
+    /// is a template's request, the call fails with [`TemplateError::ResponderFailed`] and this `reason`.
+    ///
+    /// A caller never learns the text of any other error.
+    #[must_use]
+    pub fn reject(reason: impl Into<String>) -> Self {
+        Self::dead_letter(Rejection(reason.into()))
+    }
+
+    /// Returns the text that was passed to [`reject`](Self::reject), if this error or one of its causes came from there.
+    pub(crate) fn rejection(&self) -> Option<String> {
+        let first: &(dyn StdError + 'static) = self.source();
+        let mut causes = std::iter::successors(Some(first), |error| (*error).source());
+        causes.find_map(|error| error.downcast_ref::<Rejection>()).map(|rejection| rejection.0.clone())
+    }
+
     /// Creates an error that causes the message to be acknowledged and dropped.
     #[must_use]
     pub fn discard(source: impl Into<Self>) -> Self {
@@ -101,6 +117,10 @@ impl ListenerError {
         chain(self.source())
     }
 }
+
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Rejection(String);
 
 fn chain(error: &dyn StdError) -> String {
     let mut text = error.to_string();

@@ -1,71 +1,147 @@
 //! The [`Inbox`] handler argument, and the database transaction that the container commits for it.
 
+use std::any::Any;
 use std::time::Duration;
 
-use corriere_core::Delivery;
-use corriere_core::DiscardReason;
 use corriere_core::client::SendCapture;
+use corriere_core::{Delivery, DiscardReason, Session};
 use corriere_sql::sqlx::Pool;
-use corriere_sql::{Driver, Inbox, InboxError, InboxTransaction, Outbox};
+use corriere_sql::{Dialect, Driver, Inbox, InboxError, InboxTransaction, Outbox};
+use corriere_templates::requests;
+use parking_lot::Mutex;
 
 use super::{Disposition, FromDelivery, Invocation, ListenerDef, ListenerError, Outcome};
 use crate::beans::{Bean, BeanArgument, BeanRequest};
 
 /// The disposition for errors that are not the message's fault, such as a database outage. The attempt does
 /// not count towards the redelivery limit, so an outage cannot dead-letter messages.
-const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
+pub(crate) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay: Duration::from_secs(1) };
+
+/// The session of each handler that holds the write lock of a SQLite database.
+static SQLITE_WRITERS: Mutex<Vec<(Session, Bean<Outbox>)>> = Mutex::new(Vec::new());
 
 /// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
 /// back the transaction and discards the messages.
 #[derive(Debug)]
 pub(super) struct UnitOfWork {
-    transaction: Box<dyn InboxTransaction>,
+    /// `None` while a saga's method runs, because its `SagaCall` still changes the transaction.
+    transaction: Option<Box<dyn InboxTransaction>>,
     sends: SendCapture,
     outbox: Bean<Outbox>,
     /// The value of `Session::redelivery_requests` when the transaction began. A change means that the
     /// handler has released a message, so the transaction must not commit.
     redelivery_requests: u64,
+    _writer: Option<SqliteWriter>,
+}
+
+/// Lists a session in [`SQLITE_WRITERS`] until it is dropped.
+#[derive(Debug)]
+struct SqliteWriter(Session);
+
+impl Drop for SqliteWriter {
+    fn drop(&mut self) {
+        let _entry = SQLITE_WRITERS.lock().extract_if(.., |(session, _)| session.is_same(&self.0)).next();
+    }
 }
 
 impl<DB: Driver> FromDelivery for Inbox<DB> {
     const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<Pool<DB>>(), BeanRequest::of::<Outbox>()];
 
     async fn from_delivery(invocation: &mut Invocation) -> Result<Self, ListenerError> {
-        if invocation.unit_of_work.is_some() {
-            return Err(ListenerError::new(
-                WAIT_FOR_DATABASE,
-                "a handler can have only one `Inbox` argument",
-            ));
-        }
         let (pool, outbox) = (invocation.bean::<Pool<DB>>()?, invocation.bean::<Outbox>()?);
-        let session = invocation.session().clone();
-        if !outbox.connection_factory().is_same(session.connection().factory()) {
-            let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
+        if let Some(work) = &invocation.unit_of_work {
+            // A saga's method shares the transaction of its step.
+            if let Some(saga) = &mut invocation.saga
+                && std::ptr::eq(&*work.outbox, &*outbox)
+                && let Some(inbox) =
+                    (saga.inbox.get_mut() as &mut dyn Any).downcast_mut().and_then(Option::<Self>::take)
+            {
+                return Ok(inbox);
+            }
+            let reason = "a handler can have only one `Inbox` argument, and in a saga it must use the saga's data source";
             return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
+        invocation.check_outbox(&outbox)?;
         let messages = invocation.deliveries().iter().map(Delivery::message).collect();
-        let begun = Self::begin(&pool, invocation.listener(), messages).await;
-        let (inbox, transaction) = begun.map_err(|error| match error {
-            InboxError::MissingKey => ListenerError::dead_letter(error),
-            _ => ListenerError::new(WAIT_FOR_DATABASE, error),
-        })?;
-        let (sends, redelivery_requests) = (session.capture_sends(), session.redelivery_requests());
-        invocation.unit_of_work = Some(UnitOfWork { transaction, sends, outbox, redelivery_requests });
+        let (inbox, transaction) =
+            Self::begin(&pool, invocation.listener(), messages).await.map_err(begin_error)?;
+        invocation.begin_unit_of_work(outbox);
+        invocation.set_transaction(transaction);
         Ok(inbox)
     }
 }
 
+/// Chooses the disposition for a transaction that could not begin.
+pub(crate) fn begin_error(error: InboxError) -> ListenerError {
+    match error {
+        InboxError::MissingKey => ListenerError::dead_letter(error),
+        _ => ListenerError::new(WAIT_FOR_DATABASE, error),
+    }
+}
+
 impl ListenerDef {
-    /// Returns the handler's [`Inbox`] arguments, which are identified by their dependency on an `Outbox`
-    /// bean.
+    /// Returns the arguments that each need a database transaction, which are identified by their dependency on an
+    /// `Outbox` bean. A saga's step is such an argument, and a plain `Inbox` shares its transaction.
     pub(crate) fn inbox_arguments(&self) -> impl Iterator<Item = &'static BeanArgument> {
-        self.beans.iter().filter(|argument| argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()))
+        self.beans.iter().filter(|argument| {
+            let is_shared = self.saga.is_some() && argument.requests == <Inbox as FromDelivery>::BEANS;
+            argument.requests.get(1) == Some(&BeanRequest::of::<Outbox>()) && !is_shared
+        })
     }
 }
 
 impl Invocation {
+    /// Checks that this handler can begin a transaction in the database of `outbox`.
+    pub(crate) fn check_outbox(&self, outbox: &Outbox) -> Result<(), ListenerError> {
+        if !outbox.connection_factory().is_same(self.session().connection().factory()) {
+            let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
+            return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
+        }
+        if outbox.dialect() != Dialect::Sqlite || !requests::is_request(self.message()) {
+            return Ok(());
+        }
+        let id = self.message().headers().correlation_id.as_ref();
+        let Some(caller) = requests::awaited(|request| Some(&request.correlation_id) == id).pop() else {
+            return Ok(());
+        };
+        let is_caller = |(session, locked): &(Session, Bean<Outbox>)| {
+            session.is_same(&caller.session) && std::ptr::eq(&**locked, outbox)
+        };
+        if !SQLITE_WRITERS.lock().iter().any(is_caller) {
+            return Ok(());
+        }
+        Err(ListenerError::reject(format!(
+            "listener `{}` needs the write lock of the SQLite database, which its caller's `Inbox` transaction holds \
+             while it waits for the reply; send a message instead of a request, or use PostgreSQL or MariaDB",
+            self.listener()
+        )))
+    }
+
+    /// Starts to collect the handler's sends for `outbox`. Call this once the transaction has begun.
+    pub(crate) fn begin_unit_of_work(&mut self, outbox: Bean<Outbox>) {
+        let session = self.session();
+        let mut writer = None;
+        if outbox.dialect() == Dialect::Sqlite {
+            SQLITE_WRITERS.lock().push((session.clone(), outbox.clone()));
+            writer = Some(SqliteWriter(session.clone()));
+        }
+        let (sends, redelivery_requests) = (session.capture_sends(), session.redelivery_requests());
+        self.unit_of_work =
+            Some(UnitOfWork { transaction: None, sends, outbox, redelivery_requests, _writer: writer });
+    }
+
+    /// Sets the transaction that the container commits if the handler succeeds.
+    pub(crate) fn set_transaction(&mut self, transaction: Box<dyn InboxTransaction>) {
+        if let Some(work) = &mut self.unit_of_work {
+            work.transaction = Some(transaction);
+        }
+    }
+
     pub(crate) fn roll_back_inbox(&mut self) {
         self.unit_of_work = None;
+        if let Some(saga) = &mut self.saga {
+            *saga.inbox.get_mut() = None;
+        }
     }
 
     /// Rolls back the database transaction if the handler failed. This must happen before middleware can turn
@@ -92,11 +168,15 @@ impl Invocation {
         &mut self,
         result: Result<(), ListenerError>,
     ) -> Result<(), ListenerError> {
-        let Some(UnitOfWork { transaction, sends, outbox, redelivery_requests }) = self.unit_of_work.take()
+        let Some(UnitOfWork { transaction, sends, outbox, redelivery_requests, .. }) =
+            self.unit_of_work.take()
         else {
             return result;
         };
+        // Middleware may have cancelled a saga's method and still returned `Ok`.
+        self.roll_back_inbox();
         result?;
+        let Some(transaction) = transaction else { return Ok(()) };
         // A handler can release a message and still return `Ok`. The rest of its batch must not be acknowledged.
         if self.session().redelivery_requests() != redelivery_requests {
             return Err(ListenerError::redeliver(

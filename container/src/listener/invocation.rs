@@ -23,6 +23,9 @@ pub struct Invocation {
     /// The open database transaction, if the handler has an `Inbox` argument.
     #[cfg(feature = "sql")]
     pub(super) unit_of_work: Option<super::inbox::UnitOfWork>,
+    /// Set if the handler is a method of a saga.
+    #[cfg(feature = "sql")]
+    pub(crate) saga: Option<Box<crate::saga::SagaContext>>,
     converter: Arc<dyn MessageConverter>,
     beans: Arc<Beans>,
     thread: Option<Arc<ListenerThread>>,
@@ -48,6 +51,8 @@ impl Invocation {
             holds_key_locks: false,
             #[cfg(feature = "sql")]
             unit_of_work: None,
+            #[cfg(feature = "sql")]
+            saga: None,
             converter,
             beans,
             thread: None,

@@ -14,7 +14,7 @@ mod from_delivery;
 mod handler;
 mod header;
 #[cfg(feature = "sql")]
-mod inbox;
+pub(crate) mod inbox;
 mod invocation;
 mod outcome;
 pub(crate) mod payload_types;

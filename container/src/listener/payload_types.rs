@@ -3,6 +3,8 @@
 use std::any::type_name;
 use std::marker::PhantomData;
 
+use corriere_templates::{DestinationRef, Queue, Topic};
+
 use super::{Batch, Payload, Reply};
 
 /// The payload types that a listener receives and replies with. A listener with several `#[jms_handler]`
@@ -13,6 +15,8 @@ pub struct PayloadTypes {
     pub received: Vec<PayloadType>,
     /// The types that the handlers reply with.
     pub replies: Vec<PayloadType>,
+    /// The destination constants that a saga sends to. The type is meaningful only for a typed destination.
+    pub sent: Vec<(DestinationRef, PayloadType)>,
 }
 
 impl PayloadTypes {
@@ -24,7 +28,15 @@ impl PayloadTypes {
         let select = |types: &[(bool, PayloadType)]| {
             types.iter().filter_map(|&(applies, found)| applies.then_some(found)).collect()
         };
-        Self { received: select(arguments), replies: select(returned) }
+        Self { received: select(arguments), replies: select(returned), sent: Vec::new() }
+    }
+
+    /// Adds a destination that a saga sends to.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn sending(mut self, destination: impl Into<DestinationRef>, payload: PayloadType) -> Self {
+        self.sent.push((destination.into(), payload));
+        self
     }
 }
 
@@ -44,6 +56,14 @@ pub struct PayloadType {
 #[derive(Debug)]
 pub struct PayloadProbe<T>(pub PhantomData<T>);
 
+impl<T> PayloadProbe<T> {
+    /// Returns the probe for the type of `_value`.
+    #[must_use]
+    pub fn of(_value: &T) -> Self {
+        Self(PhantomData)
+    }
+}
+
 macro_rules! wrapper {
     ($wrapper:ty $(, $parameter:ident)?) => {
         impl<T $(, $parameter)?> PayloadProbe<$wrapper> {
@@ -61,6 +81,8 @@ wrapper!(Option<T>);
 wrapper!(Reply<T>);
 wrapper!(Payload<T>);
 wrapper!(Batch<T>);
+wrapper!(Queue<T, R>, R);
+wrapper!(Topic<T, R>, R);
 #[cfg(feature = "validation")]
 wrapper!(super::Valid<T>);
 

@@ -50,13 +50,6 @@ impl ListenerContainer {
             checked.map_err(|source| ContainerError::Bean { listener: id(), source })?;
         }
         let runtime = Handle::try_current().map_err(|_| ContainerError::NoRuntime { listener: id() })?;
-        if listener.replies && settings.send_to.is_none() {
-            tracing::info!(
-                listener = listener.id,
-                "listener returns replies but has no `send_to`; replies to requests without \
-                 JMSReplyTo will be dropped"
-            );
-        }
         if settings.acknowledge == AckMode::Transacted
             && settings.factory.provider().is_ok_and(|provider| !provider.has_atomic_transactions())
         {
@@ -142,6 +135,14 @@ impl ListenerContainer {
     pub(crate) fn is_receiving(&self) -> bool {
         let shared = self.shared();
         shared.state() == ContainerState::Running && shared.chain().pause(&shared.settings.clock).is_none()
+    }
+
+    /// Returns the destination of each request that a running handler is waiting for, at most one per handler.
+    #[cfg(feature = "testing")]
+    pub(crate) fn awaited_requests(&self) -> Vec<corriere_core::Destination> {
+        let sessions = self.shared().pool().busy_sessions();
+        let awaited = |session| corriere_templates::requests::awaited(|it| it.session.is_same(session)).pop();
+        sessions.iter().filter_map(awaited).map(|request| request.destination).collect()
     }
 
     /// Returns the listener definition.

@@ -96,6 +96,10 @@ pub(super) async fn handle(
     let mut invocation =
         Invocation::new(shared.listener.id, first.clone(), converter, Arc::clone(&chain.beans))
             .on_thread(busy.thread.clone());
+    #[cfg(feature = "sql")]
+    if shared.listener.saga.is_some() {
+        invocation.saga = Some(Box::new(crate::saga::SagaContext::new(&shared.settings)));
+    }
     let progress = {
         let pipeline = settler.map(|settler| &settler.pipeline);
         // Pinning the future keeps each wrapper from storing and copying it.
@@ -199,6 +203,8 @@ async fn call_and_settle(
         (Ok(()), _) => succeed(shared, session, deliveries, invocation).await,
         (Err(error), [delivery]) => {
             let failure = Box::pin(Failure::resolve(error, invocation, chain.error_handler.as_deref())).await;
+            #[cfg(feature = "sql")]
+            Box::pin(invocation.record_saga_failure(failure.disposition, &failure.text)).await;
             Box::pin(fail(shared, session, delivery, failure)).await
         }
         (Err(error), _) => {
@@ -311,7 +317,10 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
         (Ok(()), DeliveryOutcome::FailedAfterSettling)
     };
     let (outcome, session_state) = match released {
-        Ok(()) => (outcome, SessionState::Usable),
+        Ok(()) => {
+            failure.fail_caller(&shared.settings, delivery).await;
+            (outcome, SessionState::Usable)
+        }
         Err(error) => {
             tracing::warn!(%error, "cannot report the handler failure to the broker; the message will be redelivered");
             shared.report_error(&error);

@@ -1,13 +1,18 @@
 //! Classifies and logs the failures of a handler.
 
-use corriere_core::Error;
+use std::time::Duration;
+
 use corriere_core::panic::{catch_panic, catch_panic_sync};
 use corriere_core::provider::CauseKind;
-use corriere_templates::TemplateError;
+use corriere_core::{AcknowledgeMode, Delivery, Error, SendOptions};
+use corriere_templates::{TemplateError, requests};
 
-use super::{DeliveryOutcome, DeliveryReport};
+use super::{ContainerSettings, DeliveryOutcome, DeliveryReport};
 use crate::listener::{Disposition, Invocation, ListenerError};
 use crate::middleware::{ErrorHandler, HandlerPanic};
+
+/// How long a full reply queue can delay a worker that reports a failure.
+const FAILURE_REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
 #[derive(Debug, thiserror::Error)]
 #[error("cannot send reply: {0}")]
@@ -18,6 +23,8 @@ pub(super) struct ReplyError(#[source] pub(super) Error);
 pub(super) struct Failure {
     pub(super) kind: CauseKind,
     pub(super) text: String,
+    /// The reason that the sender of a request may see.
+    pub(super) rejection: Option<String>,
     pub(super) disposition: Disposition,
     pub(super) panicked: bool,
 }
@@ -28,6 +35,7 @@ impl Failure {
         let disposition = error.disposition();
         let is_panic = error.source().is::<HandlerPanic>();
         let kind = catch_panic_sync(|| classify(error.source())).unwrap_or(CauseKind::Failure);
+        let rejection = catch_panic_sync(|| error.rejection()).unwrap_or(None);
         let text = catch_panic_sync(|| error.chain())
             .map_err(|panic| format!("listener failed, and formatting its error panicked: {panic}"));
         let dropped = catch_panic_sync(|| drop(error))
@@ -35,7 +43,7 @@ impl Failure {
         let panicked = is_panic || text.is_err() || dropped.is_err();
         // If dropping the error panicked, still report the handler's error message, which is more useful than
         // the panic message.
-        Self { kind, text: text.unwrap_or_else(|panic| panic), disposition, panicked }
+        Self { kind, text: text.unwrap_or_else(|panic| panic), rejection, disposition, panicked }
     }
 
     /// Builds a `Failure` from a listener error. If an error handler is configured, it is called first and
@@ -54,6 +62,39 @@ impl Failure {
             }
         }
         Self::from_error(error)
+    }
+
+    /// Tells the template that sent the request `delivery` that no reply will come, unless it will be redelivered.
+    pub(super) async fn fail_caller(&self, settings: &ContainerSettings, delivery: &Delivery) {
+        let is_final = match self.disposition {
+            Disposition::DeadLetter | Disposition::Discard => true,
+            Disposition::Postpone { .. } => false,
+            // Only the broker knows a limit that the listener does not set itself.
+            Disposition::Redeliver { .. } => {
+                let limit = settings.options.redelivery.maximum_redeliveries.flatten();
+                self.kind != CauseKind::Resource
+                    && limit.is_some_and(|limit| delivery.delivery_count() > limit)
+            }
+        };
+        if !is_final {
+            return;
+        }
+        let reason = self
+            .rejection
+            .as_deref()
+            .unwrap_or("the request could not be processed; see the responder's log");
+        let reply = requests::failure_reply(delivery.message(), reason);
+        let (Some(reply), Some(destination)) = (reply, &delivery.headers().reply_to) else { return };
+        let options = SendOptions { timeout: Some(FAILURE_REPLY_TIMEOUT), ..settings.reply_options.clone() };
+        // The worker's session may be transacted, and its transaction has been rolled back.
+        let send = async {
+            let session = delivery.session().connection().create_session(AcknowledgeMode::Auto).await?;
+            let sent = session.send_owned(destination, reply, &options).await;
+            session.close().await.and(sent)
+        };
+        if let Err(error) = send.await {
+            tracing::warn!(%destination, %error, "cannot report the failure to the sender of the request");
+        }
     }
 }
 

@@ -88,6 +88,13 @@ impl Pool {
         }
     }
 
+    /// Returns the sessions of the workers that are running the handler.
+    #[cfg(feature = "testing")]
+    pub(super) fn busy_sessions(&self) -> Vec<corriere_core::Session> {
+        let invocations = self.workers.values().filter_map(|worker| worker.invocation.as_ref());
+        invocations.map(|invocation| invocation.delivery.session().clone()).collect()
+    }
+
     /// Adds a worker if the pool is below its minimum size, and returns the new worker's id.
     pub(super) fn add_missing(&mut self) -> Option<u64> {
         if self.workers.len() >= self.concurrency.lower() {

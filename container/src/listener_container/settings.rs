@@ -108,6 +108,9 @@ impl ContainerSettings {
             1 if is_manual => {
                 return Some(("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode"));
             }
+            2.. if listener.saga.is_some() => {
+                return Some(("a saga's method with an `Inbox` for one kind of database", "a plain `Inbox`"));
+            }
             2.. => return Some(("a listener with several `Inbox` arguments", "only one `Inbox` argument")),
             _ => {}
         }

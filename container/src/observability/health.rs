@@ -53,6 +53,12 @@ pub(crate) struct Components {
     /// The outbox of each data source, with its bean name.
     #[cfg(feature = "sql")]
     pub(crate) outboxes: Vec<(String, crate::beans::Bean<corriere_sql::Outbox>)>,
+    #[cfg(feature = "sql")]
+    #[cfg_attr(
+        not(any(feature = "admin", feature = "metrics")),
+        expect(dead_code, reason = "only the console and the metrics show sagas")
+    )]
+    pub(crate) saga_stores: Vec<crate::beans::Bean<corriere_sql::saga::SagaStore>>,
     #[cfg(feature = "embedded")]
     pub(crate) broker: Option<corriere_broker::Broker>,
     /// The bridges of the embedded broker, with their component names.
@@ -83,6 +89,13 @@ impl Health {
     pub(crate) fn bridges(&self) -> Vec<(String, corriere_bridge::BridgeStatus)> {
         let Phase::Running(components) = self.phase() else { return Vec::new() };
         components.bridges.clone()
+    }
+
+    /// Returns the application's sagas, or nothing unless the application is running.
+    #[cfg(all(feature = "admin", feature = "sql"))]
+    pub(crate) fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
+        let Phase::Running(components) = self.phase() else { return Vec::new() };
+        crate::saga::managed_sagas(&components.saga_stores)
     }
 
     /// Checks whether the application can continue without a restart. This method does no I/O.

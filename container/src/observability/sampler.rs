@@ -64,6 +64,14 @@ impl Sampler {
         for (data_source, outbox) in &components.outboxes {
             sample_outbox(data_source, outbox.last_status());
         }
+        #[cfg(feature = "sql")]
+        for (saga, failing) in components.saga_stores.iter().flat_map(|store| store.sagas()) {
+            describe_gauge!(
+                "corriere_saga_failing_instances",
+                "Instances with a message that they failed to process."
+            );
+            gauge!("corriere_saga_failing_instances", "saga" => saga).set(failing as f64);
+        }
         #[cfg(feature = "bridge")]
         for (component, bridge) in &components.bridges {
             let name = component.strip_prefix("bridges.").unwrap_or(component).to_owned();

@@ -33,6 +33,14 @@ impl RunningTestApp {
                     self.wait_until_idle(&container).await;
                 }
                 #[cfg(feature = "sql")]
+                for store in
+                    self.application().beans().all::<corriere_sql::saga::SagaStore>().collect::<Vec<_>>()
+                {
+                    while store.release_due().await.unwrap_or(true) {
+                        tokio::time::sleep(POLL_INTERVAL).await;
+                    }
+                }
+                #[cfg(feature = "sql")]
                 for outbox in self.application().beans().all::<corriere_sql::Outbox>().collect::<Vec<_>>() {
                     while !outbox.is_idle().await.unwrap_or(false) {
                         outbox.wake();
@@ -48,7 +56,8 @@ impl RunningTestApp {
             let containers = self.application().listener_registry().all();
             let statuses: Vec<_> =
                 containers.iter().map(|container| (container.listener().id, container.status())).collect();
-            panic!("the listeners did not become idle within {WAIT_TIMEOUT:?}: {statuses:#?}")
+            let waits: String = containers.iter().map(describe_waits).collect();
+            panic!("the listeners did not become idle within {WAIT_TIMEOUT:?}{waits}: {statuses:#?}")
         })
     }
 
@@ -57,7 +66,8 @@ impl RunningTestApp {
     /// A listener is idle when it has settled every message that can currently be delivered. This method does
     /// not wait for messages whose redelivery delay has not elapsed, or for messages that are queued behind
     /// them. A listener that is stopped, paused, rate limited or behind an open circuit breaker is idle as soon
-    /// as its handlers have returned.
+    /// as its handlers have returned. A handler also counts as idle while it awaits the reply to a request that no
+    /// listener can take, so that the test can answer the request or advance the clock.
     ///
     /// Before returning, this method waits for pending store writes to complete, so that the listener's acks
     /// survive a simulated crash.
@@ -70,9 +80,10 @@ impl RunningTestApp {
         let wait = self.wait_until_idle(&container);
         let Ok((counts, delayed)) = tokio::time::timeout(WAIT_TIMEOUT, wait).await else {
             panic!(
-                "listener `{}` did not become idle within {WAIT_TIMEOUT:?}: {destination}: {:?}, \
+                "listener `{}` did not become idle within {WAIT_TIMEOUT:?}{}: {destination}: {:?}, \
                  container: {:?}",
                 listener.id,
+                describe_waits(&container),
                 self.instance.broker.counts(&destination).unwrap_or_default(),
                 container.status()
             );
@@ -99,11 +110,15 @@ impl RunningTestApp {
             let is_firing = broker.fire_scheduled(destination);
             let counts = broker.counts(destination).unwrap_or_default();
             let delayed = broker.delayed(destination);
-            let (is_receiving, status) = (container.is_receiving(), container.status());
+            let status = container.status();
+            let waiting =
+                container.awaited_requests().iter().filter(|queue| self.is_unanswered(queue)).count();
+            // The messages that a waiting worker has prefetched cannot be processed either.
+            let is_receiving = container.is_receiving() && waiting == 0;
             let has_work =
                 is_receiving && (counts.in_flight > 0 || status.subscribed < status.workers.max(1));
             // Wait for pending writes, which a crash would otherwise lose.
-            let is_idle = !has_work && !is_firing && status.busy == 0 && broker.pending_writes() == 0;
+            let is_idle = !has_work && !is_firing && status.busy == waiting && broker.pending_writes() == 0;
             if is_idle
                 && (counts.pending == delayed || self.has_no_match(selector.as_ref(), destination).await)
                 && broker.counts(destination).unwrap_or_default() == counts
@@ -119,6 +134,17 @@ impl RunningTestApp {
             previous = (counts, delayed);
             tokio::time::sleep(POLL_INTERVAL).await;
         }
+    }
+
+    /// Returns whether `queue` holds requests that stay there until the test acts.
+    fn is_unanswered(&self, queue: &Destination) -> bool {
+        let pending = self.broker().counts(queue).unwrap_or_default().pending;
+        let consumes = |container: &ListenerContainer| {
+            container.is_receiving() && container.settings().destination.includes(queue)
+        };
+        let has_responder = self.application().listener_registry().all().iter().any(consumes);
+        let is_taken = self.broker().counts(queue).unwrap_or_default().in_flight > 0;
+        pending > 0 && (pending == self.broker().delayed(queue) || !(has_responder || is_taken))
     }
 
     /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
@@ -141,4 +167,11 @@ impl RunningTestApp {
             panic!("listener `{}` was not started; add it with `.listeners([…])`", listener.id)
         })
     }
+}
+
+/// Names the replies that the handlers of `container` are waiting for.
+fn describe_waits(container: &ListenerContainer) -> String {
+    let id = container.listener().id;
+    let describe = |destination| format!("; listener `{id}` is waiting for a reply from {destination}");
+    container.awaited_requests().into_iter().map(describe).collect()
 }

@@ -11,6 +11,8 @@ mod idle;
 mod observer;
 mod restart;
 mod running_app;
+#[cfg(feature = "sql")]
+mod sagas;
 mod setup;
 mod stats;
 
@@ -150,12 +152,16 @@ fn use_temporary_databases(document: &mut Document) -> Option<TempDir> {
     if keys.is_empty() {
         return None;
     }
-    let directory = TempDir::with_prefix("corriere-test-")
-        .unwrap_or_else(|error| panic!("cannot create a directory for the test databases: {error}"));
+    let directory = database_directory();
     for (index, key) in keys.into_iter().enumerate() {
         document.set(key, format!("sqlite:{}", directory.path().join(format!("{index}.db")).display()));
     }
     Some(directory)
+}
+
+fn database_directory() -> TempDir {
+    TempDir::with_prefix("corriere-test-")
+        .unwrap_or_else(|error| panic!("cannot create a directory for the test databases: {error}"))
 }
 
 /// Runs a `#[corriere::test]` function on its own runtime.

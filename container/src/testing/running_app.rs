@@ -7,7 +7,7 @@ use std::time::Duration;
 use corriere_broker::Broker;
 use corriere_broker::fs::SimFileSystem;
 use corriere_core::{Clock, ConnectionFactory, Destination, Message};
-use corriere_templates::{JmsTemplate, ReceiveTimeout};
+use corriere_templates::{Carries, DestinationRef, JmsTemplate, ReceiveTimeout};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 
@@ -41,10 +41,11 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if the send fails.
-    pub async fn send<T: Serialize + Sync + ?Sized>(&self, destination: &str, value: &T) {
+    pub async fn send<T: Serialize + Sync + ?Sized>(&self, destination: impl Carries<T>, value: &T) {
+        let destination: DestinationRef = destination.into();
         with_timeout(
             &format!("the send to `{destination}`"),
-            self.template.convert_and_send_to(destination, value),
+            self.template.convert_and_send_to(destination.clone(), value),
         )
         .await
         .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
@@ -54,10 +55,14 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if the send fails.
-    pub async fn send_message(&self, destination: &str, message: &Message) {
-        with_timeout(&format!("the send to `{destination}`"), self.template.to(destination).send(message))
-            .await
-            .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
+    pub async fn send_message(&self, destination: impl Into<DestinationRef>, message: &Message) {
+        let destination = destination.into();
+        with_timeout(
+            &format!("the send to `{destination}`"),
+            self.template.to(destination.clone()).send(message),
+        )
+        .await
+        .unwrap_or_else(|error| panic!("sending to `{destination}`: {error}"));
     }
 
     /// Injects a failure into the application's next send to `destination`. Call this method repeatedly to
@@ -68,8 +73,8 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if the destination name is unknown.
-    pub fn fail_next_send(&self, destination: &str) {
-        self.instance.faults.fail_next_send(self.resolve(destination));
+    pub fn fail_next_send(&self, destination: impl Into<DestinationRef>) {
+        self.instance.faults.fail_next_send(self.resolve(&destination.into()));
     }
 
     /// Drops all of the application's connections, like a network failure. The broker rolls back their
@@ -82,8 +87,9 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if no message arrives within 30 s or it cannot be decoded as `T`.
-    pub async fn take_one<T: DeserializeOwned + Send>(&self, destination: &str) -> T {
-        let message = self.take_message(destination).await;
+    pub async fn take_one<T: DeserializeOwned + Send>(&self, destination: impl Carries<T>) -> T {
+        let destination: DestinationRef = destination.into();
+        let message = self.take_message(destination.clone()).await;
         self.template
             .message_converter()
             .decode(&message)
@@ -94,12 +100,15 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if no message arrives within 30 s.
-    pub async fn take_message(&self, destination: &str) -> Message {
+    pub async fn take_message(&self, destination: impl Into<DestinationRef>) -> Message {
+        let destination = destination.into();
         // A receive timeout would use the manual clock and never expire.
         let template = self.template.with_receive_timeout(ReceiveTimeout::Indefinite);
-        let received =
-            with_timeout(&format!("a message from `{destination}`"), template.from(destination).receive())
-                .await;
+        let received = with_timeout(
+            &format!("a message from `{destination}`"),
+            template.from(destination.clone()).receive(),
+        )
+        .await;
         received
             .unwrap_or_else(|error| panic!("receiving from `{destination}`: {error}"))
             .unwrap_or_else(|| panic!("broker stopped while waiting for a message from `{destination}`"))
@@ -110,8 +119,9 @@ impl RunningTestApp {
     /// # Panics
     /// Panics if the destination is not empty.
     #[track_caller]
-    pub fn is_empty(&self, destination: &str) -> &Self {
-        let pending = self.instance.broker.counts(&self.resolve(destination)).unwrap_or_default().pending;
+    pub fn is_empty(&self, destination: impl Into<DestinationRef>) -> &Self {
+        let destination = destination.into();
+        let pending = self.instance.broker.counts(&self.resolve(&destination)).unwrap_or_default().pending;
         assert!(pending == 0, "`{destination}` should be empty, but holds {pending} messages");
         self
     }
@@ -120,8 +130,8 @@ impl RunningTestApp {
     ///
     /// # Panics
     /// Panics if receiving fails.
-    pub async fn dead_letters(&self, destination: &str) -> Vec<Message> {
-        let source = self.resolve(destination);
+    pub async fn dead_letters(&self, destination: impl Into<DestinationRef>) -> Vec<Message> {
+        let source = self.resolve(&destination.into());
         let Some(name) = self.instance.config.dead_letter_queue(&source) else { return Vec::new() };
         let template = self.template.with_receive_timeout(ReceiveTimeout::NoWait);
         let mut messages = Vec::new();
@@ -197,11 +207,9 @@ impl RunningTestApp {
         self.instance.application
     }
 
-    fn resolve(&self, destination: &str) -> Destination {
-        self.instance
-            .application
-            .destinations()
-            .resolve(destination)
+    fn resolve(&self, destination: &DestinationRef) -> Destination {
+        destination
+            .resolve(self.instance.application.destinations())
             .unwrap_or_else(|error| panic!("{error}"))
     }
 }

@@ -12,7 +12,9 @@ use tempfile::TempDir;
 
 use super::faults::FaultProvider;
 use super::observer::OutcomeRecorder;
-use crate::application::{Application, ApplicationBuilder, broker_settings, journal_options};
+use crate::application::{
+    Application, ApplicationBuilder, SAGA_DATABASE_KEY, broker_settings, journal_options, saga_database_url,
+};
 use crate::config::Document;
 use crate::listener::ListenerDef;
 
@@ -51,7 +53,7 @@ pub(super) struct Instance {
 impl Setup {
     /// Starts a broker on the simulated file system `files`, and then starts the application. If startup
     /// fails, the panic message includes `context`, such as " after the crash".
-    pub(super) async fn start(self, files: SimFileSystem, context: &str) -> Instance {
+    pub(super) async fn start(mut self, files: SimFileSystem, context: &str) -> Instance {
         static NEXT_ID: AtomicU64 = AtomicU64::new(1);
 
         let ids: Vec<&str> = self.listeners.iter().map(|listener| listener.id).collect();
@@ -78,6 +80,10 @@ impl Setup {
             .listeners(self.listeners.clone());
         for customize in &self.customizers {
             builder = customize(builder);
+        }
+        if builder.needs_saga_database() {
+            let directory = self.databases.get_or_insert_with(super::database_directory);
+            builder = builder.set(SAGA_DATABASE_KEY, saga_database_url(directory.path()));
         }
         let hint = if self.databases.is_some() { DATABASE_HINT } else { "" };
         let application = builder

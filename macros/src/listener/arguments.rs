@@ -136,7 +136,7 @@ impl Listener {
     }
 
     /// Parses one attribute's arguments, reporting all errors together.
-    fn parse(arguments: TokenStream) -> Result<Self> {
+    pub(super) fn parse(arguments: TokenStream) -> Result<Self> {
         let items = NestedMeta::parse_meta_list(arguments)?;
         let mut listener = Self { id: None, settings: Vec::new() };
         let mut errors = Error::accumulator();
@@ -150,6 +150,15 @@ impl Listener {
 
     pub(super) fn get(&self, key: &str) -> Option<&Setting> {
         self.settings.iter().find(|setting| setting.key == key)
+    }
+
+    /// Adds a setting that the attribute does not have.
+    pub(super) fn set(&mut self, key: &str, text: String) {
+        self.settings.push(Setting {
+            key: key.to_owned(),
+            value: Value::Text(text),
+            span: Span::call_site(),
+        });
     }
 
     fn add_all(&mut self, prefix: &str, items: &[NestedMeta]) -> Result<()> {

@@ -18,6 +18,17 @@ pub(super) struct Handler<'a> {
     pub(super) functions: Vec<&'a Function>,
     /// The generated `HandlerFn` expression that calls the handler.
     pub(super) invoke: TokenStream,
+    pub(super) saga: Option<SagaParts<'a>>,
+}
+
+/// What the definition of a saga's listener has in addition.
+#[derive(Clone, Copy)]
+pub(super) struct SagaParts<'a> {
+    pub(super) name: &'a str,
+    /// The `BeanArgument` that selects the saga's data source.
+    pub(super) beans: &'a TokenStream,
+    /// The destination constants that the saga sends to.
+    pub(super) sent: &'a [TokenStream],
 }
 
 impl<'a> Handler<'a> {
@@ -26,6 +37,7 @@ impl<'a> Handler<'a> {
             default_id: function.name.unraw().to_string(),
             functions: vec![function],
             invoke: invoke::function(function),
+            saga: None,
         }
     }
 }
@@ -84,6 +96,10 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
     let returned = functions.iter().map(|function| &function.returned.ty);
     let extractors = functions.iter().flat_map(|function| function.extractors());
     let payload_types = payload_types(functions);
+    let (saga, step, sent) = match handler.saga {
+        Some(SagaParts { name, beans, sent }) => (quote!(Some(#name)), quote!(#beans,), sent),
+        None => (quote!(None), TokenStream::new(), &[][..]),
+    };
     let blocking = functions.iter().any(|function| function.blocking);
     quote! {
         #private::ListenerDef {
@@ -91,11 +107,13 @@ fn definition(handler: &Handler<'_>, listener: &Listener) -> TokenStream {
             module: ::core::module_path!(),
             location: ::core::concat!(::core::file!(), ":", ::core::line!(), ":", ::core::column!()),
             settings: ::std::borrow::Cow::Borrowed(&[#(#settings),*]),
-            beans: &[#(#arguments),*],
+            beans: &[#step #(#arguments),*],
             replies: #(#private::Returns::<#returned>::REPLIES)||*,
             blocking: #blocking,
             batch: false #(|| #private::Probe::<#extractors>::IS_BATCH)*,
-            payload_types: #payload_types,
+            saga: ::core::option::Option::#saga,
+            payload_types: #payload_types
+                #(.sending(#sent, #private::PayloadProbe::of(&#sent).strip_wrapper().payload_type()))*,
             handler: #private::Handler::Function(__CORRIERE_HANDLER),
         }
     }

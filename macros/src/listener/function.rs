@@ -83,7 +83,7 @@ impl Function {
 }
 
 /// Replaces `Self` with `owner`, because the generated code is outside the `impl` block.
-fn replace_self(tokens: TokenStream, owner: &Type) -> TokenStream {
+pub(super) fn replace_self(tokens: TokenStream, owner: &Type) -> TokenStream {
     let replace = |token| match token {
         TokenTree::Ident(name) if name == "Self" => owner.to_token_stream(),
         TokenTree::Group(group) => {

@@ -1,7 +1,7 @@
 //! Generates the code that checks a handler's signature and calls the handler.
 
 use proc_macro2::{Span, TokenStream};
-use quote::{format_ident, quote, quote_spanned};
+use quote::{quote, quote_spanned};
 use syn::spanned::Spanned;
 use syn::{Ident, LitStr, Type};
 
@@ -19,20 +19,42 @@ pub(super) fn metadata(argument: &Argument) -> TokenStream {
 /// argument or return type.
 pub(super) fn function(function: &Function) -> TokenStream {
     let private = quote!(::corriere::__private);
-    let Function { path, arguments, returned, .. } = function;
-    // Mixed-site hygiene avoids clashes with user identifiers.
-    let local = |name: &str| Ident::new(name, Span::mixed_site());
-    let (invocation, converter, extracted, error) =
-        (local("invocation"), local("converter"), local("extracted"), local("error"));
-    let values: Vec<Ident> = (0..arguments.len())
-        .map(|index| format_ident!("argument_{index}", span = Span::mixed_site()))
-        .collect();
+    let Function { path, arguments, .. } = function;
+    let (invocation, converter) = (local("invocation"), local("converter"));
+    let values = argument_names(function);
     let passed = arguments.iter().zip(&values).map(|((_, source), value)| match source {
         Source::Receiver => quote!(&*#value),
         Source::Extractor | Source::Header(_) => quote!(#value),
     });
     let call = quote!(#path(#(#passed),*));
-    let arguments = arguments.iter().zip(&values).map(|((argument, source), value)| {
+    let arguments = extract_arguments(function, &invocation, &values);
+    let called = if function.blocking {
+        let outcome = into_outcome(function, &call, &quote!(#converter));
+        quote!(#private::call_blocking(#invocation, move |#converter| #outcome).await)
+    } else {
+        into_outcome(function, &quote!(#call.await), &quote!(&**#invocation.converter()))
+    };
+    handler_fn(function, &invocation, &quote!(#(#arguments)* #called))
+}
+
+/// Returns the name of a local variable. Mixed-site hygiene avoids clashes with user identifiers.
+pub(super) fn local(name: &str) -> Ident {
+    Ident::new(name, Span::mixed_site())
+}
+
+pub(super) fn argument_names(function: &Function) -> Vec<Ident> {
+    (0..function.arguments.len()).map(|index| local(&format!("argument_{index}"))).collect()
+}
+
+/// Generates one statement per argument, which extracts it into the corresponding variable of `values`.
+pub(super) fn extract_arguments(
+    function: &Function,
+    invocation: &Ident,
+    values: &[Ident],
+) -> Vec<TokenStream> {
+    let private = quote!(::corriere::__private);
+    let (extracted, error) = (local("extracted"), local("error"));
+    let statements = function.arguments.iter().zip(values).map(|((argument, source), value)| {
         let (ty, span) = (&argument.ty, argument.ty.span());
         let result = if let Source::Header(name) = source {
             quote_spanned!(span=> <#ty as #private::FromHeader>::from_header(#invocation.message(), #name))
@@ -47,26 +69,26 @@ pub(super) fn function(function: &Function) -> TokenStream {
             };
         }
     });
-    let ty = &returned.ty;
-    let into_outcome = |call: TokenStream, converter: TokenStream| {
-        let kind = quote_spanned!(returned.span=> <#private::ReturnKind<{ #private::Returns::<#ty>::IS_RESULT }> as #private::SelectReturn>::Of<_>);
-        quote_spanned!(returned.span=> <#ty as #private::IntoOutcome<#kind>>::into_outcome(#call, #converter))
-    };
-    let called = if function.blocking {
-        let outcome = into_outcome(call, quote!(#converter));
-        quote!(#private::call_blocking(#invocation, move |#converter| #outcome).await)
-    } else {
-        into_outcome(quote!(#call.await), quote!(&**#invocation.converter()))
-    };
+    statements.collect()
+}
+
+/// Generates the expression that converts `call`, the handler's result, to an `Outcome`.
+pub(super) fn into_outcome(function: &Function, call: &TokenStream, converter: &TokenStream) -> TokenStream {
+    let private = quote!(::corriere::__private);
+    let (ty, span) = (&function.returned.ty, function.returned.span);
+    let kind = quote_spanned!(span=> <#private::ReturnKind<{ #private::Returns::<#ty>::IS_RESULT }> as #private::SelectReturn>::Of<_>);
+    quote_spanned!(span=> <#ty as #private::IntoOutcome<#kind>>::into_outcome(#call, #converter))
+}
+
+/// Generates the checks of the handler's signature, and a `HandlerFn` whose async body is `body`.
+pub(super) fn handler_fn(function: &Function, invocation: &Ident, body: &TokenStream) -> TokenStream {
+    let (private, path) = (quote!(::corriere::__private), &function.path);
     let checks = [check_arguments(function), check_return_type(function)];
     quote! {{
         #(#checks)*
 
         fn __corriere_invoke(#invocation: &mut #private::Invocation) -> #private::BoxFuture<'_, #private::Outcome> {
-            ::std::boxed::Box::pin(async move {
-                #(#arguments)*
-                #called
-            })
+            ::std::boxed::Box::pin(async move { #body })
         }
 
         // Using the handler as a value stops clippy from suggesting changes to its signature.

@@ -10,6 +10,7 @@ mod invoke;
 pub(crate) mod methods;
 #[cfg(test)]
 mod parity_tests;
+pub(crate) mod saga;
 mod type_dispatch;
 
 use darling::{Error, Result};

@@ -42,6 +42,7 @@ pub(super) fn expand(arguments: TokenStream, block: &mut ItemImpl) -> Result<Tok
         default_id: default_id(&block.self_ty),
         functions: methods.iter().map(|(_, function)| function).collect(),
         invoke: dispatcher(&methods),
+        saga: None,
     };
     Ok(emit::listeners(&block.self_ty, "DEF", &handler, &listeners))
 }
@@ -146,7 +147,7 @@ fn check_payload(function: &Function, earlier: &[(Route, Function)]) -> TokenStr
 
 /// Returns the default listener id, which is the type name in snake case: `OrderEvents` becomes
 /// `order_events`.
-fn default_id(owner: &Type) -> String {
+pub(super) fn default_id(owner: &Type) -> String {
     let segment = if let Type::Path(ty) = owner { ty.path.segments.last() } else { None };
     let name =
         segment.map_or_else(|| owner.to_token_stream().to_string(), |segment| segment.ident.to_string());

@@ -20,16 +20,21 @@ pub trait BeginWrite<DB: Driver> {
 
 impl<DB: Driver> BeginWrite<DB> for Pool<DB> {
     async fn begin_write(&self) -> sqlx::Result<Transaction<'static, DB>> {
-        let pool = self.clone();
-        // If it were cancelled, the MySQL driver would return a connection with an open transaction to the pool.
-        let begin = tokio::spawn(async move {
-            let connection = pool.acquire().await?;
-            let statement = match DB::dialect(&connection) {
-                Dialect::Sqlite => Some(Dialect::Sqlite.sql("BEGIN IMMEDIATE")),
-                Dialect::Postgres | Dialect::MySql => None,
-            };
-            Transaction::begin(connection, statement).await
-        });
-        begin.await.map_err(|_| sqlx::Error::WorkerCrashed)?
+        begin(self, |dialect| (dialect == Dialect::Sqlite).then_some("BEGIN IMMEDIATE")).await
     }
+}
+
+/// Begins a transaction with the statement that `statement` returns, or with the driver's default. Cancel safe.
+pub(crate) async fn begin<DB: Driver>(
+    pool: &Pool<DB>,
+    statement: fn(Dialect) -> Option<&'static str>,
+) -> sqlx::Result<Transaction<'static, DB>> {
+    let pool = pool.clone();
+    // If it were cancelled, the MySQL driver would return a connection with an open transaction to the pool.
+    let begin = tokio::spawn(async move {
+        let connection = pool.acquire().await?;
+        let dialect = DB::dialect(&connection);
+        Transaction::begin(connection, statement(dialect).map(|statement| dialect.sql(statement))).await
+    });
+    begin.await.map_err(|_| sqlx::Error::WorkerCrashed)?
 }

@@ -26,7 +26,7 @@ use super::{keys, send};
 /// `DB` is the `sqlx` driver, such as `Postgres`. The default, `Any`, works with every database but supports
 /// only basic column types.
 #[derive(Debug)]
-pub struct Inbox<DB: Driver = Any>(OwnedMutexGuard<Transaction<'static, DB>>);
+pub struct Inbox<DB: Driver = Any>(pub(crate) OwnedMutexGuard<Transaction<'static, DB>>);
 
 impl<DB: Driver> Deref for Inbox<DB> {
     type Target = DB::Connection;
@@ -91,14 +91,7 @@ impl<DB: Driver> Inbox<DB> {
         let listener = keys::bounded(listener.to_owned());
         let mut transaction = pool.begin_write().await?;
         for key in &keys {
-            let insert =
-                "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
-            match DB::execute(&mut transaction, insert, &[&listener, key], None).await {
-                Err(sqlx::Error::Database(error)) if error.is_unique_violation() => {
-                    return Err(InboxError::Duplicate);
-                }
-                result => result?,
-            };
+            insert_key::<DB>(&mut transaction, &listener, key).await?;
         }
         let transaction = Arc::new(Mutex::new(transaction));
         let inbox = Self(Arc::clone(&transaction).lock_owned().await);
@@ -118,15 +111,39 @@ impl<DB: Driver> InboxTransaction for OpenTransaction<DB> {
         let Self { transaction, listener, key } = *self;
         Box::pin(async move {
             let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
-            // `COMMIT` reports success even if the database has aborted the transaction. This statement does not.
-            let verify = "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
-            if DB::execute(&mut transaction, verify, &[&listener, &key], None).await? == 0 {
-                return Err(InboxError::RolledBack);
-            }
+            verify_open::<DB>(&mut transaction, &listener, &key).await?;
             for message in sends {
                 send::insert::<DB>(&mut transaction, Arc::unwrap_or_clone(message)).await?;
             }
             Ok(transaction.commit().await?)
         })
+    }
+}
+
+/// Records that `listener` has processed the message with the deduplication key `key`.
+pub(crate) async fn insert_key<DB: Driver>(
+    connection: &mut DB::Connection,
+    listener: &str,
+    key: &str,
+) -> Result<(), InboxError> {
+    let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
+    match DB::execute(connection, insert, &[listener, key], None).await {
+        Ok(_) => Ok(()),
+        Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Err(InboxError::Duplicate),
+        Err(error) => Err(error.into()),
+    }
+}
+
+/// Fails if the transaction that inserted `key` has been aborted, in which case `COMMIT` would still report success.
+pub(crate) async fn verify_open<DB: Driver>(
+    connection: &mut DB::Connection,
+    listener: &str,
+    key: &str,
+) -> Result<(), InboxError> {
+    let verify =
+        "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
+    match DB::execute(connection, verify, &[listener, key], None).await? {
+        0 => Err(InboxError::RolledBack),
+        _ => Ok(()),
     }
 }

@@ -13,7 +13,12 @@ const MAX_KEY_BYTES: usize = 255;
 /// Returns the deduplication key of `message`. The key combines the destination with the `MESSAGE_KEY`
 /// property, or with `Message::original_id` if that property is not set.
 pub(super) fn inbox_key(message: &Message) -> Option<String> {
-    property(message, MESSAGE_KEY).or_else(|| message.original_id()).map(|key| scoped(message, &key))
+    message_key(message).map(|key| scoped(message, &key))
+}
+
+/// Returns the part of the deduplication key that does not depend on the destination.
+pub(crate) fn message_key(message: &Message) -> Option<String> {
+    property(message, MESSAGE_KEY).or_else(|| message.original_id())
 }
 
 /// Returns the key that identifies the message's group (`JMSXGroupID`), or an empty string if the message has
@@ -28,7 +33,7 @@ pub(super) fn destination(message: &Message) -> String {
 
 /// Returns `text` unchanged if it can be stored in a key column. Returns its SHA-256 hash if it is too long
 /// or contains a NUL character.
-pub(super) fn bounded(text: String) -> String {
+pub(crate) fn bounded(text: String) -> String {
     if text.len() <= MAX_KEY_BYTES && !text.contains('\0') {
         return text;
     }

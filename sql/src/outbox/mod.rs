@@ -1,12 +1,12 @@
 //! The transactional outbox and the deduplicating inbox.
 
-mod begin;
+pub(crate) mod begin;
 mod driver;
-mod inbox;
-mod keys;
+pub(crate) mod inbox;
+pub(crate) mod keys;
 mod publish;
 mod relay;
-mod send;
+pub(crate) mod send;
 mod tables;
 mod withdraw;
 
@@ -32,6 +32,7 @@ pub use self::send::SendInTransaction;
 pub use self::tables::OutboxStatus;
 use self::tables::{SCHEMA, Tables};
 use crate::data_source::DataSource;
+use crate::dialect::Dialect;
 use crate::error::SqlError;
 
 /// Publishes the messages that committed transactions have written to a database.
@@ -86,6 +87,13 @@ impl Outbox {
     #[must_use]
     pub fn connection_factory(&self) -> &ConnectionFactory {
         &self.relay.factory
+    }
+
+    /// Returns the kind of database.
+    #[doc(hidden)]
+    #[must_use]
+    pub fn dialect(&self) -> Dialect {
+        self.relay.tables.dialect
     }
 
     /// Makes the relay check for rows now. Call this method after a commit to avoid waiting for the next poll.

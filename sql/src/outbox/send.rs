@@ -3,8 +3,8 @@
 use corriere_broker::journal::encode_message;
 use corriere_core::message::MAX_HEADER_BYTES;
 use corriere_core::schedule::ORIGINAL_JOB_ID;
-use corriere_core::{Message, MessageError, MessageId, Schedule};
-use corriere_templates::{Carries, SendBuilder, TemplateError};
+use corriere_core::{Message, MessageError, MessageId, Schedule, Value};
+use corriere_templates::{Carries, DestinationRef, JmsTemplate, SendBuilder, TemplateError};
 use serde::Serialize;
 use sqlx::Transaction;
 
@@ -80,6 +80,25 @@ impl<D> SendInTransaction<D> for SendBuilder<'_, D> {
     }
 }
 
+/// Sends to the template's default destination.
+impl SendInTransaction<DestinationRef> for &JmsTemplate {
+    fn send_in<DB: Driver>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        message: &Message,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
+        self.send_builder().send_in(transaction, message)
+    }
+
+    fn convert_and_send_in<DB: Driver, T: Serialize + ?Sized>(
+        self,
+        transaction: &mut Transaction<'_, DB>,
+        value: &T,
+    ) -> impl Future<Output = Result<MessageId, TemplateError>> + Send {
+        self.send_builder().convert_and_send_in(transaction, value)
+    }
+}
+
 async fn store<DB: Driver>(
     connection: &mut DB::Connection,
     staged: Result<(MessageId, Message), TemplateError>,
@@ -90,7 +109,7 @@ async fn store<DB: Driver>(
 }
 
 /// Inserts `message` into the outbox table. The caller must already have set its headers.
-pub(super) async fn insert<DB: Driver>(
+pub(crate) async fn insert<DB: Driver>(
     connection: &mut DB::Connection,
     mut message: Message,
 ) -> sqlx::Result<()> {
@@ -112,17 +131,23 @@ pub(super) async fn insert<DB: Driver>(
     }
     // All firings of a recurring schedule would share the key, so the inbox would process only the first.
     let stable_key = if schedule.is_some_and(|schedule| schedule.is_recurring()) { "" } else { key.as_str() };
-    message.set_property(MESSAGE_KEY, stable_key).map_err(|error| sqlx::Error::Encode(error.into()))?;
+    let encoded = encode(&mut message, stable_key)?;
+    let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+                     VALUES ({now}, ?, ?, ?, ?)";
+    let (destination, group) = (keys::bounded(keys::destination(&message)), keys::group_key(&message));
+    DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+}
+
+/// Sets the deduplication key of `message`, and returns the value of an outbox row's `message` column.
+pub(crate) fn encode(message: &mut Message, key: &str) -> sqlx::Result<Vec<u8>> {
+    message.properties_mut_unchecked().set_unchecked(MESSAGE_KEY, Value::String(key.into()));
     let size = message.header_size();
     if size > MAX_ROW_HEADER_BYTES {
         let error = MessageError::HeadersTooLarge { size, limit: MAX_ROW_HEADER_BYTES };
         return Err(sqlx::Error::Encode(error.into()));
     }
     let mut encoded = Vec::new();
-    encode_message(&mut encoded, &message)
+    encode_message(&mut encoded, message)
         .ok_or_else(|| sqlx::Error::Encode("the message is too large".into()))?;
-    let statement = "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
-                     VALUES ({now}, ?, ?, ?, ?)";
-    let (destination, group) = (keys::bounded(keys::destination(&message)), keys::group_key(&message));
-    DB::execute(connection, statement, &[&key, &destination, &group], Some(encoded)).await.map(drop)
+    Ok(encoded)
 }

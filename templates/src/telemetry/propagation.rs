@@ -41,6 +41,14 @@ pub(super) fn inject(span: &Span, message: &mut Message) {
     TraceContextPropagator::new().inject_context(&span.context(), &mut PropertyInjector(message));
 }
 
+/// Returns the `traceparent` that makes other spans children of `span`, or `None` if traces are not exported.
+#[must_use]
+pub fn traceparent(span: &Span) -> Option<String> {
+    let mut carrier = std::collections::HashMap::<String, String>::new();
+    TraceContextPropagator::new().inject_context(&span.context(), &mut carrier);
+    carrier.remove("traceparent")
+}
+
 fn extract<'a>(header: impl Fn(&str) -> Option<&'a str>) -> Option<Context> {
     let headers = TraceHeaders(["traceparent", "tracestate"].map(|name| (name, header(name))));
     let context = TraceContextPropagator::new().extract_with_context(&Context::new(), &headers);

@@ -43,6 +43,15 @@ pub enum TemplateError {
         /// The reply timeout that elapsed.
         timeout: Duration,
     },
+    /// The listener that received the request has failed permanently, and will not reply.
+    #[error("the responder on {destination} failed: {reason}")]
+    ResponderFailed {
+        /// The destination of the request.
+        destination: Destination,
+        /// The text that the responder passed to `ListenerError::reject`. For any other error, this is a fixed text
+        /// that reveals nothing about the responder.
+        reason: String,
+    },
     /// The temporary reply queue was lost after the request was sent. The responder may still process the
     /// request. The next request creates a new queue.
     #[error("the temporary reply queue was lost before the reply arrived: {0}")]

@@ -8,6 +8,7 @@ use tokio::time::Instant;
 use super::send::transmit;
 use super::session_pool::Purpose;
 use super::{Carries, JmsTemplate, Propagation, RepliesWith, SendBuilder, TemplateError};
+use crate::requests::{AwaitGuard, failure_reason};
 
 impl JmsTemplate {
     /// Sends a copy of `request` to the default destination and waits for the reply.
@@ -27,7 +28,7 @@ impl JmsTemplate {
     /// # Errors
     /// Returns [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout)
     /// elapses, or [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is
-    /// lost. See also [`JmsTemplate::send`].
+    /// lost. Returns [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request. See also [`JmsTemplate::send`].
     pub async fn send_and_receive(&self, request: &Message) -> Result<Message, TemplateError> {
         self.send_builder().send_and_receive(request).await
     }
@@ -113,6 +114,7 @@ impl<D> SendBuilder<'_, D> {
         let headers = request.headers_mut();
         headers.reply_to = Some(queue);
         let caller_id = headers.correlation_id.replace(registration.correlation_id());
+        let _awaited = AwaitGuard::register(&destination, &request);
         let exchange = async {
             let lease = sessions.lease(Purpose::Send, Propagation::Detached).await?;
             let outcome = transmit(lease.session(), &destination, request, &options).await;
@@ -130,6 +132,9 @@ impl<D> SendBuilder<'_, D> {
             error = closed => return Err(TemplateError::Client(error)),
             () = clock.sleep_until(deadline) => return Err(timed_out()),
         };
+        if let Some(reason) = failure_reason(&reply) {
+            return Err(TemplateError::ResponderFailed { destination, reason: reason.to_owned() });
+        }
         if caller_id.is_some() {
             reply.headers_mut().correlation_id = caller_id;
         }

@@ -10,6 +10,8 @@ use corriere_core::{ConnectionId, DiscardReason, Message, MessageId};
 use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
+use crate::requests::CORRELATION_PREFIX;
+
 /// Registry of a template's request/reply calls that are waiting for a reply. Each call is identified by a
 /// sequence number.
 pub(super) struct Waiters {
@@ -41,7 +43,7 @@ pub(super) struct Registration<'a> {
 impl Waiters {
     pub(super) fn new() -> Self {
         // JMS reserves correlation ids that start with `ID:` for message ids.
-        let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", "request:", 1);
+        let prefix = format!("{}:", ConnectionId::unique()).replacen("ID:", CORRELATION_PREFIX, 1);
         Self { prefix, state: Mutex::default() }
     }
 

@@ -6,6 +6,7 @@ mod expected;
 mod mail_server;
 mod program;
 
+mod checkout;
 mod failures;
 mod mails;
 mod network;

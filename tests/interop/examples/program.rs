@@ -35,6 +35,7 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
             "--quiet",
             "--workspace",
             "--examples",
+            "--bin=checkout",
             "--bin=web_shop",
             "--bin=corriere",
             "--profile",
@@ -113,8 +114,8 @@ impl Program {
         arguments: impl IntoIterator<Item = A>,
         environment: &[(&str, &str)],
     ) -> Self {
-        // The web shop and the server are packages, so their binaries are next to the directory of the examples.
-        let path = if matches!(name, "web_shop" | "corriere") {
+        // These programs are packages, so their binaries are next to the directory of the examples.
+        let path = if matches!(name, "checkout" | "web_shop" | "corriere") {
             EXAMPLES_DIR.with_file_name(name)
         } else {
             EXAMPLES_DIR.join(name)

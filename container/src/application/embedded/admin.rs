@@ -106,6 +106,11 @@ impl ManagedApplication for ApplicationView {
             .collect()
     }
 
+    #[cfg(feature = "sql")]
+    fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
+        self.0.get().map(|(_, health)| health.sagas()).unwrap_or_default()
+    }
+
     fn is_live(&self) -> bool {
         self.0.get().is_none_or(|(_, health)| !health.liveness().is_down())
     }

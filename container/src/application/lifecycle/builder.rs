@@ -1,12 +1,15 @@
 //! Builds and starts an application.
 
 use std::any::type_name;
+use std::error::Error as StdError;
+use std::fmt;
 use std::io::Write;
 use std::path::Path;
 use std::sync::Arc;
 
 use corriere_core::{Clock, ConnectionFactory};
 use corriere_templates::MessageConverter;
+use parking_lot::Mutex;
 use tokio_util::sync::CancellationToken;
 
 use super::registrar::Launcher;
@@ -20,7 +23,7 @@ use crate::application::standby::Standby;
 use crate::application::{ConfigNotice, Error, ValidationReport, embedded};
 use crate::beans::{Bean, BeanInstance, Beans, Upcast, default_bean_name};
 use crate::config::{ConfigError, ConfigErrors, Configuration, Document};
-use crate::listener::ListenerDef;
+use crate::listener::{BoxFuture, ListenerDef};
 use crate::listener_container::{ContainerSet, DeliveryObserver};
 use crate::middleware::{ApplicationMiddleware, DEFAULT_ERROR_HANDLER, ErrorHandler, KeyStore, Middleware};
 use crate::observability::{Components, Monitor, logging};
@@ -64,6 +67,20 @@ pub struct ApplicationBuilder {
     /// Overrides the URL of every configured connection factory.
     url: Option<String>,
     observer: Option<Arc<dyn DeliveryObserver>>,
+    hooks: StartupHooks,
+}
+
+type HookResult = Result<(), Box<dyn StdError + Send + Sync>>;
+type Hook = Box<dyn FnOnce(Arc<Beans>) -> BoxFuture<'static, HookResult> + Send>;
+
+/// The functions passed to [`ApplicationBuilder::before_listeners`]. The mutex only makes the builder `Sync`.
+#[derive(Default)]
+struct StartupHooks(Mutex<Vec<Hook>>);
+
+impl fmt::Debug for StartupHooks {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("StartupHooks").finish_non_exhaustive()
+    }
 }
 
 impl ApplicationBuilder {
@@ -77,6 +94,7 @@ impl ApplicationBuilder {
             clock: Clock::system(),
             url: None,
             observer: None,
+            hooks: StartupHooks::default(),
         }
     }
 
@@ -195,6 +213,28 @@ impl ApplicationBuilder {
     /// [`listeners`](Self::listeners).
     pub fn add_listener(mut self, listener: ListenerDef) -> Self {
         self.added_listeners.push(listener);
+        self
+    }
+
+    /// Runs `hook` after the beans have been created and before any listener starts, for example to migrate a
+    /// database. Hooks run in the order in which they were added. An error fails startup with [`Error::StartupHook`].
+    ///
+    /// ```
+    /// use corriere::prelude::*;
+    ///
+    /// # #[corriere::main] async fn main() -> Result<(), Error> {
+    /// let builder = Application::builder().before_listeners(async |beans| {
+    ///     beans.get::<JmsTemplate>()?.convert_and_send_to("audit", "starting").await?;
+    ///     Ok(())
+    /// });
+    /// # builder.listeners([]).start().await?; Ok(()) }
+    /// ```
+    pub fn before_listeners<F, R>(mut self, hook: F) -> Self
+    where
+        F: FnOnce(Arc<Beans>) -> R + Send + 'static,
+        R: Future<Output = Result<(), Box<dyn StdError + Send + Sync>>> + Send + 'static,
+    {
+        self.hooks.0.get_mut().push(Box::new(|beans| Box::pin(hook(beans))));
         self
     }
 
@@ -334,6 +374,12 @@ impl ApplicationBuilder {
         let close_timeout = longest_shutdown_timeout(&listeners);
         let beans = Arc::new(beans.instantiate(close_timeout).await?);
         report_asynchronous_failures(&factories, &beans);
+        for hook in std::mem::take(self.hooks.0.get_mut()) {
+            if let Err(error) = hook(Arc::clone(&beans)).await {
+                beans.close(close_timeout).await;
+                return Err(Error::StartupHook(error));
+            }
+        }
         let launcher = Arc::new(Launcher {
             containers: ContainerSet::default(),
             document: self.document.clone(),
@@ -370,6 +416,8 @@ impl ApplicationBuilder {
                 .instances()
                 .filter_map(|(name, bean)| Some((name.to_owned(), bean.downcast()?)))
                 .collect(),
+            #[cfg(feature = "sql")]
+            saga_stores: app.beans.all().collect(),
             #[cfg(feature = "embedded")]
             broker: app.broker().ok().cloned(),
             #[cfg(feature = "bridge")]
@@ -406,6 +454,12 @@ impl ApplicationBuilder {
         listeners
     }
 
+    /// Returns whether the application has sagas but no data source.
+    pub(crate) fn needs_saga_database(&self) -> bool {
+        self.selected_listeners().iter().any(|listener| listener.saga.is_some())
+            && !self.document.contains(&["data_sources"])
+    }
+
     /// Returns the listener ids that may be used in a `[listeners.ID]` table.
     fn listener_ids(&self) -> Vec<&'static str> {
         let explicit = self.listeners.iter().flatten().chain(&self.added_listeners);
@@ -414,7 +468,15 @@ impl ApplicationBuilder {
 
     fn plan(&self) -> Result<(Configuration, Plan), ConfigError> {
         let listeners = &self.selected_listeners();
-        let document = self.document.with_listeners(listeners);
+        let mut document = self.document.with_listeners(listeners);
+        let mut default_database = None;
+        if self.needs_saga_database() {
+            let broker = document.read_partial(&self.listener_ids()).0.broker;
+            let directory = broker.and_then(|broker| broker.data_directory).map(|directory| directory.value);
+            let url = defaults::saga_database_url(&directory.unwrap_or_default());
+            document.set(defaults::SAGA_DATABASE_KEY, url.clone());
+            default_database = Some(ConfigNotice::DefaultSagaDatabase { url });
+        }
         let (mut configuration, mut all_errors) = document.read_partial(&self.listener_ids());
         let mut problems = ConfigErrors::default();
         let inputs = PlanInputs {
@@ -427,6 +489,7 @@ impl ApplicationBuilder {
         let is_in_memory = defaults::add_broker(&mut configuration, &inputs);
         let mut plan = Plan::new(&configuration, &inputs, &mut problems);
         plan.notices.extend(is_in_memory.then_some(ConfigNotice::InMemoryBroker));
+        plan.notices.extend(default_database);
         if self.url.is_none() {
             factories::check_reachable(&configuration, &plan.factories, &mut problems);
         }

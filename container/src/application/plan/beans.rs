@@ -171,10 +171,12 @@ impl BeanPlan {
         name: &str,
         table: &DataSourceConfig,
         factory: Option<ConnectionFactory>,
+        #[cfg_attr(not(feature = "sql"), expect(unused_variables, reason = "this build has no databases"))]
+        inputs: &super::PlanInputs<'_>,
         problems: &mut ConfigErrors,
     ) {
         #[cfg(feature = "sql")]
-        let definition = factory.map(|factory| super::data_source::define(table, factory));
+        let definition = factory.map(|factory| super::data_source::define(name, table, factory, inputs));
         #[cfg(not(feature = "sql"))]
         let definition = factory.map(|_| {
             let reason =

@@ -1,5 +1,6 @@
 //! Auto-configuration: the components that an application gets if it does not define its own.
 
+use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
@@ -9,6 +10,15 @@ use super::beans::{PlannedConverter, PlannedTemplate};
 use super::{PlanInputs, Planner};
 use crate::beans::BeanRequest;
 use crate::config::{Configuration, DEFAULT_TEMPLATE, EmbeddedBrokerConfig, Location};
+
+/// The URL of the data source that an application gets if it has sagas but no data source.
+pub(crate) const SAGA_DATABASE_KEY: &str = "data_sources.sagas.url";
+
+/// Returns the default value of [`SAGA_DATABASE_KEY`], for a database in `directory`.
+pub(crate) fn saga_database_url(directory: &Path) -> String {
+    let path = directory.join("sagas.db").display().to_string();
+    format!("sqlite:{}", path.replace('%', "%25").replace('?', "%3F").replace('#', "%23"))
+}
 
 /// Adds an in-memory broker if the application has neither a broker nor a connection factory. Returns whether
 /// the broker was added.

@@ -176,7 +176,8 @@ impl Planner<'_> {
             let (dependent, key) =
                 (format!("data source `{name}`"), format!("data_sources.{name}.connection_factory"));
             let factory = self.factory(table.connection_factory.as_ref(), &dependent, &key);
-            self.beans.add_data_source(name, table, factory.map(|named| named.factory), self.problems);
+            let factory = factory.map(|named| named.factory);
+            self.beans.add_data_source(name, table, factory, self.inputs, self.problems);
         }
     }
 

@@ -18,12 +18,18 @@ pub enum ConfigNotice {
     },
     /// No broker is configured, so the application uses an embedded broker without a data directory.
     InMemoryBroker,
+    /// The application has sagas but no data source, so it stores them in a SQLite file.
+    #[non_exhaustive]
+    DefaultSagaDatabase {
+        /// The URL of the database.
+        url: String,
+    },
 }
 
 impl ConfigNotice {
     pub(in super::super) fn log(&self) {
         match self {
-            Self::ListenerDisabled { .. } => tracing::info!("{self}"),
+            Self::ListenerDisabled { .. } | Self::DefaultSagaDatabase { .. } => tracing::info!("{self}"),
             Self::InMemoryBroker => tracing::warn!("{self}"),
         }
     }
@@ -34,6 +40,9 @@ impl fmt::Display for ConfigNotice {
         match self {
             Self::ListenerDisabled { listener, location } => {
                 write!(f, "listener `{listener}` is disabled by {location}")
+            }
+            Self::DefaultSagaDatabase { url } => {
+                write!(f, "sagas are stored in `{url}`; set `data_sources.sagas.url` to use another database")
             }
             Self::InMemoryBroker => f.write_str(
                 "no broker is configured, so messages are kept in memory and are lost on exit; set \

@@ -1,0 +1,383 @@
+//! One call of a saga's method: which messages reach the method, and what is stored afterwards.
+
+use std::ops::ControlFlow;
+use std::sync::Arc;
+
+use corriere_core::{Destination, DiscardReason, Message, SendOptions};
+use corriere_sql::saga::{
+    EARLY_MESSAGE_LIMIT, EventKind, Instance, SagaStore, Status, Step, has_waited, timeout_key,
+};
+use corriere_sql::{Inbox, Outbox};
+use corriere_templates::DestinationResolver;
+#[cfg(feature = "opentelemetry")]
+use corriere_templates::telemetry::propagation;
+use corriere_templates::telemetry::{SPAN_TARGET, SendObservation};
+use parking_lot::Mutex;
+use tracing::{Instrument, Span, info_span};
+
+use super::state::{read_state, write_state};
+use super::{Saga, SagaState};
+use crate::beans::{Bean, BeanRequest};
+use crate::listener::inbox::{WAIT_FOR_DATABASE, begin_error};
+use crate::listener::{Disposition, Invocation, ListenerError, Outcome};
+use crate::listener_container::ContainerSettings;
+
+/// A method of a saga.
+#[derive(Debug)]
+pub struct SagaMethod {
+    /// The name of the method.
+    pub name: &'static str,
+    /// The messages that the method receives.
+    pub role: SagaRole,
+    /// The queue that only this method consumes, if it has one. Timeouts arrive there. So do the held messages of a
+    /// topic, because publishing them again would reach the other subscribers too.
+    pub own_queue: Option<&'static str>,
+}
+
+impl SagaMethod {
+    /// The beans that each method needs. Like an `Inbox` argument, it lists the outbox second.
+    pub const BEANS: &'static [BeanRequest] = &[BeanRequest::of::<SagaStore>(), BeanRequest::of::<Outbox>()];
+
+    fn own_queue(&self) -> Option<Destination> {
+        Destination::queue(self.own_queue?).ok()
+    }
+}
+
+/// The messages that a method receives.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum SagaRole {
+    /// `#[start]`
+    Start,
+    /// `#[on]`
+    Event,
+    /// `#[on(after_completion)]`
+    EventOrLate,
+    /// `#[timeout]`
+    Timeout,
+}
+
+/// What an invocation of a saga's listener knows in addition to that of another listener.
+#[derive(Debug)]
+pub(crate) struct SagaContext {
+    /// The listener's destination.
+    destination: Destination,
+    resolver: Arc<dyn DestinationResolver>,
+    /// The step's transaction, until the method takes it as an `Inbox` argument. The mutex is never locked. It
+    /// exists only so that `Invocation` implements `Sync`.
+    pub(crate) inbox: Mutex<Option<Inbox>>,
+    /// The instance that a failure of this invocation concerns.
+    target: Option<Target>,
+}
+
+#[derive(Debug)]
+struct Target {
+    store: Bean<SagaStore>,
+    saga: &'static str,
+    method: &'static SagaMethod,
+    key: String,
+}
+
+impl SagaContext {
+    pub(crate) fn new(settings: &ContainerSettings) -> Self {
+        let (destination, resolver) =
+            (settings.destination.clone(), Arc::clone(&settings.destination_resolver));
+        Self { destination, resolver, inbox: Mutex::default(), target: None }
+    }
+
+    /// Returns the queue through which a held copy of `message` reaches `method` and nobody else.
+    fn return_queue(&self, method: &SagaMethod, message: &Message) -> Option<Destination> {
+        if self.destination.is_topic() {
+            return method.own_queue();
+        }
+        let queue = if self.destination.is_physical() {
+            &self.destination
+        } else {
+            message.headers().destination.as_ref()?
+        };
+        Destination::queue(queue.name()).ok()
+    }
+}
+
+/// The transaction around one call of a method of a saga.
+///
+/// The generated code calls [`begin`](Self::begin), extracts the remaining arguments, calls the method through
+/// [`run`](Self::run), and passes the result to [`finish`](Self::finish). The container commits after the middleware
+/// has returned. Dropping the call rolls back.
+#[derive(Debug)]
+pub struct SagaCall {
+    method: &'static SagaMethod,
+    step: Step,
+    span: Span,
+}
+
+/// What to do with a message, given the instance that it belongs to.
+enum Admission {
+    Call,
+    Ignore(&'static str),
+    WaitForStart,
+}
+
+impl SagaCall {
+    /// Returns the instance key of a timeout message, or an empty string if it has none.
+    #[must_use]
+    pub fn timeout_key(invocation: &Invocation) -> String {
+        timeout_key(invocation.message()).unwrap_or_default().to_owned()
+    }
+
+    /// Locks the instance `key`. Continues with its state, which is `None` only for the start method. Breaks with
+    /// the message's outcome if the method must not be called.
+    pub async fn begin<S: SagaState>(
+        invocation: &mut Invocation,
+        method: &'static SagaMethod,
+        key: String,
+    ) -> ControlFlow<Outcome, (Self, Saga<S>, Option<S>)> {
+        match Self::try_begin(invocation, method, key).await {
+            Ok(Some(call)) => ControlFlow::Continue(call),
+            Ok(None) => ControlFlow::Break(Outcome::DONE),
+            Err(error) => ControlFlow::Break(Outcome::Failed(error)),
+        }
+    }
+
+    async fn try_begin<S: SagaState>(
+        invocation: &mut Invocation,
+        method: &'static SagaMethod,
+        key: String,
+    ) -> Result<Option<(Self, Saga<S>, Option<S>)>, ListenerError> {
+        if key.is_empty() {
+            return Err(ListenerError::dead_letter(format!(
+                "the message has an empty key for saga `{}`",
+                S::NAME
+            )));
+        }
+        let (store, outbox) = (invocation.bean::<SagaStore>()?, invocation.bean::<Outbox>()?);
+        invocation.check_outbox(&outbox)?;
+        let begun = store.begin(S::NAME, method.name, &key, invocation.message()).await;
+        let (mut step, inbox) = begun.map_err(begin_error)?;
+        invocation.begin_unit_of_work(outbox);
+        let instance = &mut step.instance;
+        let key = instance.key().to_owned();
+        match admit(instance, method, invocation.message()) {
+            Admission::Call => {}
+            Admission::Ignore(reason) => {
+                // A stale timeout is the framework's own message, and cancelling it is routine.
+                if method.role != SagaRole::Timeout {
+                    DiscardReason::Application.count(1);
+                    tracing::info!(saga = S::NAME, key, method = method.name, "message ignored: {reason}");
+                }
+                commit(invocation, S::NAME, method, step, EventKind::Ignored, reason);
+                return Ok(None);
+            }
+            Admission::WaitForStart => {
+                hold_early(invocation, S::NAME, method, instance)?;
+                commit(invocation, S::NAME, method, step, EventKind::Early, "");
+                return Ok(None);
+            }
+        }
+        if instance.version > S::VERSION {
+            // During a rolling upgrade, the message waits for a process that can read the state.
+            let reason = format!(
+                "the state of saga `{}` has version {}, but this program supports only version {}",
+                S::NAME,
+                instance.version,
+                S::VERSION
+            );
+            return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
+        }
+        let context = context(invocation)?;
+        *context.inbox.get_mut() = Some(inbox);
+        context.target = Some(Target { store, saga: S::NAME, method, key: key.clone() });
+        let state = if method.role == SagaRole::Start { None } else { Some(read_state(instance)?) };
+        let span = start_span(S::NAME, method, instance, invocation.message());
+        let saga = Saga {
+            key,
+            converter: Arc::clone(invocation.converter()),
+            sends: Vec::new(),
+            timeouts: Vec::new(),
+            is_completed: false,
+            state: std::marker::PhantomData,
+        };
+        Ok(Some((Self { method, step, span }, saga, state)))
+    }
+
+    /// Runs the method in the instance's trace.
+    pub fn run<F: Future>(&self, method: F) -> impl Future<Output = F::Output> + use<F> {
+        method.instrument(self.span.clone())
+    }
+
+    /// Hands the new state and the method's actions to the transaction, unless `outcome` is a failure.
+    pub async fn finish<S: SagaState>(
+        self,
+        invocation: &mut Invocation,
+        saga: Saga<S>,
+        state: S,
+        outcome: Outcome,
+    ) -> Outcome {
+        if matches!(outcome, Outcome::Failed(_)) {
+            return outcome;
+        }
+        let span = self.span.clone();
+        match self.apply(invocation, saga, state).instrument(span).await {
+            Ok(()) => outcome,
+            Err(error) => Outcome::Failed(error),
+        }
+    }
+
+    async fn apply<S: SagaState>(
+        self,
+        invocation: &mut Invocation,
+        saga: Saga<S>,
+        state: S,
+    ) -> Result<(), ListenerError> {
+        let Self { method, mut step, .. } = self;
+        let context = context(invocation)?;
+        step.is_shared = context.inbox.get_mut().take().is_none();
+        let (resolver, instance) = (Arc::clone(&context.resolver), &mut step.instance);
+        write_state(instance, &state)?;
+        for (destination, message) in saga.sends {
+            let destination = destination.resolve(&*resolver).map_err(ListenerError::dead_letter)?;
+            let mut message = message.map_err(ListenerError::dead_letter)?;
+            // The session collects the message for the outbox.
+            let observation = SendObservation::start(&destination, &mut message);
+            let sent = invocation.session().send_owned(&destination, message, &SendOptions::default()).await;
+            observation.finish(&sent);
+            sent?;
+        }
+        let kind = if method.role == SagaRole::Start { EventKind::Started } else { EventKind::Handled };
+        let kind = match instance.record.ending {
+            Some(_) => kind,
+            None if saga.is_completed => {
+                instance.end(Status::Completed);
+                EventKind::Completed
+            }
+            None => {
+                for (timeout, delay) in saga.timeouts {
+                    let queue = timeout.own_queue().ok_or("the saga's name is not valid in a queue name")?;
+                    match delay {
+                        Some(delay) => instance.set_timeout(timeout.name, &queue, delay)?,
+                        None => instance.cancel_timeout(timeout.name),
+                    }
+                }
+                kind
+            }
+        };
+        commit(invocation, S::NAME, method, step, kind, "");
+        Ok(())
+    }
+}
+
+fn admit(instance: &mut Instance, method: &SagaMethod, message: &Message) -> Admission {
+    let has_started = instance.version > 0;
+    match (method.role, instance.record.ending) {
+        (_, Some(Status::Aborted)) => Admission::Ignore("the instance was aborted"),
+        (SagaRole::EventOrLate, Some(_)) => Admission::Call,
+        (_, Some(_)) => Admission::Ignore("the instance has completed"),
+        (SagaRole::Start, None) if has_started => Admission::Ignore("the instance has already started"),
+        (SagaRole::Start, None) => Admission::Call,
+        (SagaRole::Timeout, None) if instance.take_timeout(method.name, message) => Admission::Call,
+        (SagaRole::Timeout, None) => Admission::Ignore("the timeout was cancelled"),
+        (SagaRole::Event | SagaRole::EventOrLate, None) if has_started => Admission::Call,
+        (SagaRole::Event | SagaRole::EventOrLate, None) => Admission::WaitForStart,
+    }
+}
+
+fn hold_early(
+    invocation: &Invocation,
+    saga: &str,
+    method: &SagaMethod,
+    instance: &mut Instance,
+) -> Result<(), ListenerError> {
+    let message = invocation.message();
+    let queue = invocation.saga.as_ref().and_then(|context| context.return_queue(method, message));
+    let reason = match queue {
+        Some(queue) if !has_waited(message) => {
+            return instance.hold_early(message, &queue).map_err(ListenerError::dead_letter);
+        }
+        Some(_) => format!("did not start within {EARLY_MESSAGE_LIMIT:?} of this message"),
+        None => "has not started, and a topic's message can wait only if the method's attribute has `topic`"
+            .to_owned(),
+    };
+    Err(ListenerError::dead_letter(format!("instance {:?} of saga `{saga}` {reason}", instance.key())))
+}
+
+/// Adds an event to the history, and gives the step to the container, which commits it.
+fn commit(
+    invocation: &mut Invocation,
+    saga: &'static str,
+    method: &SagaMethod,
+    mut step: Step,
+    kind: EventKind,
+    detail: &str,
+) {
+    step.instance.log(method.name, kind, detail);
+    invocation.set_transaction(Box::new(step));
+    if cfg!(feature = "metrics") {
+        invocation.on_success(async move { count(saga, kind) });
+    }
+}
+
+#[cfg_attr(not(feature = "metrics"), expect(unused_variables, reason = "this build has no metrics"))]
+fn count(saga: &'static str, kind: EventKind) {
+    #[cfg(feature = "metrics")]
+    metrics::counter!(
+        description: "Messages that reached an instance of a saga.",
+        "corriere_saga_steps_total", "saga" => saga, "outcome" => kind.name()
+    )
+    .increment(1);
+}
+
+fn context(invocation: &mut Invocation) -> Result<&mut SagaContext, ListenerError> {
+    invocation.saga.as_deref_mut().ok_or_else(|| "a saga's method can run only in its own listener".into())
+}
+
+/// Creates the span of a method. It belongs to the trace of the instance's start, also if the message came from another
+/// trace, to which it then has a link.
+#[cfg_attr(not(feature = "opentelemetry"), expect(unused_variables, reason = "this build exports no traces"))]
+fn start_span(saga: &str, method: &SagaMethod, instance: &mut Instance, message: &Message) -> Span {
+    let span = info_span!(
+        target: SPAN_TARGET,
+        "saga",
+        otel.name = format!("{saga} {}", method.name),
+        saga.name = saga,
+        saga.key = instance.key(),
+    );
+    #[cfg(feature = "opentelemetry")]
+    match &instance.record.traceparent {
+        _ if span.is_disabled() => {}
+        None => instance.record.traceparent = propagation::traceparent(&span),
+        Some(start) => {
+            let received = message.properties().get("traceparent").and_then(corriere_core::Value::as_str);
+            if received.and_then(trace_id) != trace_id(start) {
+                propagation::continue_trace(&span, |name| (name == "traceparent").then_some(start.as_str()));
+                propagation::add_link(&span, message);
+            }
+        }
+    }
+    span
+}
+
+#[cfg(feature = "opentelemetry")]
+fn trace_id(traceparent: &str) -> Option<&str> {
+    traceparent.split('-').nth(1)
+}
+
+impl Invocation {
+    /// Adds the failure of a saga's method to the history of its instance, and keeps the message for an operator's
+    /// retry unless it is discarded.
+    pub(crate) async fn record_saga_failure(&self, disposition: Disposition, error: &str) {
+        let Some(context @ SagaContext { target: Some(target), .. }) = self.saga.as_deref() else { return };
+        let Target { store, saga, method, key } = target;
+        let queue = match disposition {
+            Disposition::Postpone { .. } => return,
+            Disposition::Discard => None,
+            Disposition::Redeliver { .. } | Disposition::DeadLetter => {
+                context.return_queue(method, self.message())
+            }
+        };
+        count(saga, EventKind::Failed);
+        let recorded =
+            store.record_failure([saga, method.name, key], self.message(), queue.as_ref(), error).await;
+        if let Err(error) = recorded {
+            tracing::warn!(saga, key, %error, "cannot add a failure to the history of the saga's instance");
+        }
+    }
+}

@@ -1,0 +1,88 @@
+//! Gives the admin API access to the instances of the application's sagas.
+
+use std::error::Error;
+use std::sync::Arc;
+use std::time::Duration;
+
+use async_trait::async_trait;
+use corriere_admin::ManagedSaga;
+use corriere_admin::model::{SagaCount, SagaEvent, SagaInstance, SagaQuery, SagaSummary};
+use corriere_sql::saga::{Event, InstanceCount, InstanceSummary, SagaStore, Status};
+
+use crate::beans::Bean;
+
+type Result<T> = std::result::Result<T, Box<dyn Error + Send + Sync>>;
+
+pub(crate) fn managed_sagas(stores: &[Bean<SagaStore>]) -> Vec<Arc<dyn ManagedSaga>> {
+    let mut sagas: Vec<Arc<dyn ManagedSaga>> = Vec::new();
+    for store in stores {
+        for (name, _) in store.sagas() {
+            sagas.push(Arc::new(StoredSaga { store: store.clone(), name }));
+        }
+    }
+    sagas
+}
+
+struct StoredSaga {
+    store: Bean<SagaStore>,
+    name: &'static str,
+}
+
+#[async_trait]
+impl ManagedSaga for StoredSaga {
+    fn name(&self) -> &str {
+        self.name
+    }
+
+    async fn counts(&self) -> Result<Vec<SagaCount>> {
+        let describe = |InstanceCount { status, state, instances, oldest }| SagaCount {
+            saga: self.name.to_owned(),
+            status,
+            state,
+            instances,
+            oldest_seconds: oldest.as_secs(),
+        };
+        Ok(self.store.counts(self.name).await?.into_iter().map(describe).collect())
+    }
+
+    async fn list(&self, query: &SagaQuery) -> Result<Vec<SagaSummary>> {
+        let status = query.status.as_deref().unwrap_or(Status::Running.name());
+        let min_age = Duration::from_secs(query.min_age_seconds.unwrap_or(0));
+        let instances = self.store.list(self.name, status, query.state.as_deref(), min_age).await?;
+        let describe =
+            |InstanceSummary { key, state, age }| SagaSummary { key, state, age_seconds: age.as_secs() };
+        Ok(instances.into_iter().map(describe).collect())
+    }
+
+    async fn find(&self, key: &str) -> Result<Option<SagaInstance>> {
+        let Some(instance) = self.store.find(self.name, key).await? else { return Ok(None) };
+        let describe = |Event { at, method, kind, state, detail }| SagaEvent {
+            at,
+            method,
+            outcome: kind.name().to_owned(),
+            state,
+            detail,
+        };
+        Ok(Some(SagaInstance {
+            status: instance.status().name().to_owned(),
+            state: instance.state_name,
+            data: String::from_utf8_lossy(&instance.state).into_owned(),
+            timeouts: instance
+                .record
+                .timeouts
+                .into_iter()
+                .map(|(method, (due_at, _))| (method, due_at))
+                .collect(),
+            traceparent: instance.record.traceparent,
+            history: instance.record.history.into_iter().map(describe).collect(),
+        }))
+    }
+
+    async fn retry(&self, key: &str) -> Result<bool> {
+        Ok(self.store.retry(self.name, key).await?)
+    }
+
+    async fn abort(&self, key: &str) -> Result<bool> {
+        Ok(self.store.abort(self.name, key).await?)
+    }
+}

@@ -1,0 +1,115 @@
+//! Converts the state of a saga to and from its stored form.
+
+use corriere_sql::saga::Instance;
+use serde::de::value::Error as ProbeError;
+use serde::de::{DeserializeOwned, Error, Visitor};
+use serde::{Deserializer, Serialize};
+
+use crate::listener::{IntoListenerError, ListenerError, returned};
+
+/// The state of a saga. `#[corriere::saga]` implements this trait.
+pub trait SagaState: Serialize + DeserializeOwned + Send + 'static {
+    /// The name under which the instances are stored.
+    const NAME: &'static str;
+
+    /// The version under which the state is stored: 1, plus the number of types in `upgrades_from`.
+    const VERSION: u32;
+
+    /// Reads a state that was stored under `version`, which is at most [`Self::VERSION`].
+    #[doc(hidden)]
+    fn read(version: u32, json: &[u8]) -> Result<Self, ListenerError>;
+}
+
+/// Reads JSON as `Stored`, which is the saga's type or one of its former types.
+///
+/// # Errors
+/// Fails if the JSON is not a `Stored`.
+pub fn upgrade_state<Stored: DeserializeOwned + Into<S>, S>(json: &[u8]) -> Result<S, ListenerError> {
+    Ok(serde_json::from_slice::<Stored>(json)?.into())
+}
+
+/// A type that the `#[start]` method of the saga `S` can return.
+#[diagnostic::on_unimplemented(
+    message = "a `#[start]` method must return the first state, but this one returns `{Self}`",
+    label = "return `Self` or `Result<Self, E>`"
+)]
+pub trait StartOutput<S, Kind> {
+    /// Returns the first state.
+    ///
+    /// # Errors
+    /// Returns the method's error.
+    fn into_state(self) -> Result<S, ListenerError>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<S> StartOutput<S, returned::Value> for S {
+    fn into_state(self) -> Result<S, ListenerError> {
+        Ok(self)
+    }
+}
+
+#[diagnostic::do_not_recommend]
+impl<S, E: IntoListenerError<IS_SEND>, const IS_SEND: bool> StartOutput<S, returned::Error<IS_SEND>>
+    for Result<S, E>
+{
+    fn into_state(self) -> Result<S, ListenerError> {
+        self.map_err(IntoListenerError::into_listener_error)
+    }
+}
+
+/// Returns the state of an instance that has started.
+pub(crate) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, ListenerError> {
+    S::read(instance.version, &instance.state).map_err(|error| {
+        ListenerError::dead_letter(format!(
+            "cannot read the state of saga `{}`, version {}: {error}; if the type has changed, list its former \
+             definition in `upgrades_from`",
+            S::NAME,
+            instance.version
+        ))
+    })
+}
+
+pub(super) fn write_state<S: SagaState>(instance: &mut Instance, state: &S) -> Result<(), ListenerError> {
+    let json = serde_json::to_vec(state).map_err(|error| {
+        ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
+    })?;
+    instance.set_state(S::VERSION, variant_name::<S>(&json), json);
+    Ok(())
+}
+
+/// Returns the variant that `json` holds if `S` is an enum in serde's default representation, and otherwise an empty
+/// string.
+fn variant_name<S: DeserializeOwned>(json: &[u8]) -> String {
+    let mut is_enum = false;
+    _ = S::deserialize(EnumProbe(&mut is_enum));
+    match json.split(|&byte| byte == b'"').nth(1) {
+        Some(first_string) if is_enum => String::from_utf8_lossy(first_string).into_owned(),
+        _ => String::new(),
+    }
+}
+
+/// A deserializer without data, which records whether it was asked for an enum.
+struct EnumProbe<'a>(&'a mut bool);
+
+impl<'de> Deserializer<'de> for EnumProbe<'_> {
+    type Error = ProbeError;
+
+    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, ProbeError> {
+        Err(ProbeError::custom(""))
+    }
+
+    fn deserialize_enum<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, ProbeError> {
+        *self.0 = true;
+        self.deserialize_any(visitor)
+    }
+
+    serde::forward_to_deserialize_any! {
+        bool i8 i16 i32 i64 i128 u8 u16 u32 u64 u128 f32 f64 char str string bytes byte_buf option unit unit_struct
+        newtype_struct seq tuple tuple_struct map struct identifier ignored_any
+    }
+}

@@ -1,0 +1,152 @@
+//! Stores the instances of sagas.
+//!
+//! `corriere_saga` has one row per instance. Whoever changes an instance locks that row first, so concurrent messages
+//! wait for each other instead of failing.
+//!
+//! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, the messages that arrived
+//! before its start, and copies of the messages that it failed to process. Releasing such a message moves its row to
+//! the outbox, so it reaches its listener through the broker like any other message.
+
+mod instance;
+mod operations;
+mod record;
+mod step;
+mod tables;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use corriere_core::Clock;
+use parking_lot::Mutex;
+use sqlx::AnyPool;
+use tokio::time::{sleep, timeout};
+use tokio_util::task::AbortOnDropHandle;
+
+pub use self::instance::{EARLY_MESSAGE_LIMIT, Instance, has_waited, timeout_key};
+pub use self::operations::{InstanceCount, InstanceSummary};
+pub use self::record::{Event, EventKind, Record, Status};
+pub use self::step::Step;
+use self::tables::{SCHEMA, Tables};
+use crate::data_source::DataSource;
+use crate::error::SqlError;
+use crate::outbox::{Outbox, OutboxOptions};
+
+const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5);
+/// The time after which a database that does not respond is considered unavailable.
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
+
+/// The saga instances in one database. Any number of processes can share the database.
+///
+/// Dropping the store stops its background task. All async methods are cancel safe.
+#[derive(Debug)]
+pub struct SagaStore {
+    shared: Arc<Shared>,
+    task: AbortOnDropHandle<()>,
+}
+
+#[derive(Debug)]
+struct Shared {
+    source: DataSource,
+    tables: Tables,
+    outbox: Arc<Outbox>,
+    /// The clock of timeouts. Ages and retention use the database's clock, like the inbox.
+    clock: Clock,
+    /// The name of each saga of the application, with its number of failing instances at the last measurement.
+    failing: Mutex<Vec<(&'static str, u64)>>,
+}
+
+impl SagaStore {
+    /// Creates or upgrades the tables, and starts the task that fires timeouts and deletes old instances.
+    ///
+    /// # Errors
+    /// Fails if the database is unreachable, or if a newer version of Corriere has created the tables.
+    pub async fn start(
+        source: DataSource,
+        pool: AnyPool,
+        outbox: Arc<Outbox>,
+        options: OutboxOptions,
+        clock: Clock,
+        sagas: &[&'static str],
+    ) -> Result<Self, SqlError> {
+        SCHEMA.migrate(&source).await?;
+        let tables = Tables { pool, dialect: source.dialect() };
+        let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
+        let shared = Arc::new(Shared { source, tables, outbox, clock, failing });
+        let background = Arc::clone(&shared);
+        let task = tokio::spawn(async move {
+            tokio::join!(
+                background.poll(options.poll_interval),
+                background.maintain(options.inbox_retention)
+            );
+        });
+        Ok(Self { shared, task: AbortOnDropHandle::new(task) })
+    }
+
+    /// Stops the background task. Another process, or the next start, fires the remaining timeouts.
+    pub fn stop(&self) {
+        self.task.abort();
+    }
+
+    /// Returns the name of each saga, with its number of failing instances. The store measures them every 5 s.
+    #[must_use]
+    pub fn sagas(&self) -> Vec<(&'static str, u64)> {
+        self.shared.failing.lock().clone()
+    }
+
+    /// Moves a batch of due messages to the outbox. Returns `false` if none was due.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn release_due(&self) -> sqlx::Result<bool> {
+        Ok(self.shared.release_due().await?.is_some())
+    }
+}
+
+impl Shared {
+    /// Returns the number of released messages, or `None` if none was due. Another process may be releasing them.
+    async fn release_due(&self) -> sqlx::Result<Option<usize>> {
+        let released = self.tables.release_due(self.clock.now()).await?;
+        if released.is_some() {
+            self.outbox.wake();
+        }
+        Ok(released)
+    }
+
+    async fn poll(&self, interval: Duration) {
+        let mut is_failing = false;
+        loop {
+            let result = timeout(RESPONSE_TIMEOUT, self.release_due()).await;
+            let result = result.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())));
+            if let Err(error) = &result
+                && !is_failing
+            {
+                tracing::warn!(database = %self.source, %error, "cannot fire saga timeouts; retrying");
+            }
+            is_failing = result.is_err();
+            if !matches!(result, Ok(Some(1..))) {
+                sleep(interval).await;
+            }
+        }
+    }
+
+    async fn maintain(&self, retention: Duration) {
+        loop {
+            if let Ok(Err(error)) = timeout(RESPONSE_TIMEOUT, self.measure_and_purge(retention)).await {
+                tracing::warn!(database = %self.source, %error, "cannot count failing sagas or delete old ones");
+            }
+            sleep(MAINTENANCE_INTERVAL).await;
+        }
+    }
+
+    async fn measure_and_purge(&self, retention: Duration) -> sqlx::Result<()> {
+        let mut sagas = self.failing.lock().clone();
+        for (saga, failing) in &mut sagas {
+            *failing = self.tables.count(saga, Status::Failing).await?;
+            for status in [Status::Waiting, Status::Completed, Status::Aborted] {
+                self.tables.purge(saga, status, retention).await?;
+            }
+        }
+        *self.failing.lock() = sagas;
+        Ok(())
+    }
+}

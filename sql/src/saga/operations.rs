@@ -1,0 +1,137 @@
+//! What an operator can see of the instances, and do to them.
+
+use std::time::Duration;
+
+use sqlx::Row;
+use sqlx::any::AnyRow;
+
+use super::tables::{millis, text};
+use super::{EventKind, Instance, SagaStore, Status};
+
+const MAX_LISTED_INSTANCES: usize = 500;
+
+/// The number of a saga's instances with one status and state.
+#[derive(Clone, Debug)]
+pub struct InstanceCount {
+    /// The name of a [`Status`].
+    pub status: String,
+    /// The name of the state.
+    pub state: String,
+    /// The number of instances.
+    pub instances: u64,
+    /// The longest time for which one of them has had the status.
+    pub oldest: Duration,
+}
+
+/// An instance in a list.
+#[derive(Clone, Debug)]
+pub struct InstanceSummary {
+    /// The stored key.
+    pub key: String,
+    /// The name of the state.
+    pub state: String,
+    /// The time for which the instance has had its status.
+    pub age: Duration,
+}
+
+impl SagaStore {
+    /// Counts the instances of `saga`. This reads all of them.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn counts(&self, saga: &str) -> sqlx::Result<Vec<InstanceCount>> {
+        let tables = &self.shared.tables;
+        let select = "SELECT status, state_name, COUNT(*), {now} - MIN(status_since) FROM corriere_saga \
+                      WHERE saga = ? GROUP BY status, state_name ORDER BY status, state_name";
+        let rows = sqlx::query(tables.dialect.sql(select)).bind(saga).fetch_all(&tables.pool).await?;
+        let count = |row: &AnyRow| {
+            let instances = row.try_get::<i64, _>(2)?.unsigned_abs();
+            Ok(InstanceCount { status: text(row, 0)?, state: text(row, 1)?, instances, oldest: age(row, 3)? })
+        };
+        rows.iter().map(count).collect()
+    }
+
+    /// Lists the 500 instances of `saga` that have had `status` for the longest time, and at least for `min_age`.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn list(
+        &self,
+        saga: &str,
+        status: &str,
+        state: Option<&str>,
+        min_age: Duration,
+    ) -> sqlx::Result<Vec<InstanceSummary>> {
+        let tables = &self.shared.tables;
+        let select = format!(
+            "SELECT instance_key, state_name, {{now}} - status_since FROM corriere_saga \
+             WHERE status = ? AND saga = ? AND status_since <= {{now}} - ? {} \
+             ORDER BY status_since LIMIT {MAX_LISTED_INSTANCES}",
+            if state.is_some() { "AND state_name = ?" } else { "" }
+        );
+        let mut select =
+            sqlx::query(tables.dialect.sql(&select)).bind(status).bind(saga).bind(millis(min_age));
+        if let Some(state) = state {
+            select = select.bind(state);
+        }
+        let summary = |row: &AnyRow| {
+            Ok(InstanceSummary { key: text(row, 0)?, state: text(row, 1)?, age: age(row, 2)? })
+        };
+        select.fetch_all(&tables.pool).await?.iter().map(summary).collect()
+    }
+
+    /// Reads an instance without locking it.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn find(&self, saga: &str, key: &str) -> sqlx::Result<Option<Instance>> {
+        let mut connection = self.shared.tables.pool.acquire().await?;
+        Instance::read(&mut connection, saga, key, self.shared.clock.now(), false).await
+    }
+
+    /// Sends the failed messages of an instance again. Returns `false` if the instance is not failing.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn retry(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
+        let retry = |instance: &mut Instance| {
+            let is_failing = instance.status() == Status::Failing;
+            instance.release_failed();
+            instance.log("", EventKind::Retried, "");
+            is_failing
+        };
+        self.change(saga, key, retry).await
+    }
+
+    /// Ends an instance without calling any of its methods. Returns `false` if it has already ended.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn abort(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
+        let abort = |instance: &mut Instance| {
+            let has_ended = matches!(instance.status(), Status::Completed | Status::Aborted);
+            instance.end(Status::Aborted);
+            instance.log("", EventKind::Aborted, "");
+            !has_ended
+        };
+        self.change(saga, key, abort).await
+    }
+
+    /// Applies `change` to an instance, and commits if it returns `true`.
+    async fn change(&self, saga: &str, key: &str, change: fn(&mut Instance) -> bool) -> sqlx::Result<bool> {
+        let mut transaction = self.shared.tables.begin().await?;
+        let found = Instance::read(&mut transaction, saga, key, self.shared.clock.now(), true).await?;
+        let Some(mut instance) = found else { return Ok(false) };
+        if !change(&mut instance) {
+            return Ok(false);
+        }
+        instance.save(&mut transaction).await?;
+        transaction.commit().await?;
+        self.shared.outbox.wake();
+        Ok(true)
+    }
+}
+
+fn age(row: &AnyRow, index: usize) -> sqlx::Result<Duration> {
+    Ok(Duration::from_millis(row.try_get::<i64, _>(index)?.max(0).unsigned_abs()))
+}

@@ -1,0 +1,128 @@
+//! What the store keeps about an instance besides the application's state. It is one JSON column, so that a step
+//! writes one row.
+
+use std::collections::{BTreeMap, VecDeque};
+
+use serde::{Deserialize, Serialize};
+
+/// The number of events that an instance remembers.
+const MAX_HISTORY_EVENTS: usize = 32;
+
+/// The stage of an instance's life.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Status {
+    /// Messages have arrived for the instance, but not its start.
+    Waiting,
+    /// The instance has started and has not ended.
+    Running,
+    /// A method has failed on a message, and has not processed that message since.
+    Failing,
+    /// A method has completed the instance.
+    Completed,
+    /// An operator has ended the instance.
+    Aborted,
+}
+
+impl Status {
+    /// Returns the value of the `status` column.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Waiting => "waiting",
+            Self::Running => "running",
+            Self::Failing => "failing",
+            Self::Completed => "completed",
+            Self::Aborted => "aborted",
+        }
+    }
+}
+
+/// What happened to a message or an instance.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum EventKind {
+    /// The start method created the state.
+    Started,
+    /// A method processed the message.
+    Handled,
+    /// A method processed the message and completed the instance.
+    Completed,
+    /// The message arrived before the start, and waits for it.
+    Early,
+    /// The message was a second start, a cancelled timeout, or arrived after the end.
+    Ignored,
+    /// The method failed.
+    Failed,
+    /// An operator sent the failed messages again.
+    Retried,
+    /// An operator ended the instance.
+    Aborted,
+}
+
+impl EventKind {
+    /// Returns the name that metrics and the admin API use.
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        match self {
+            Self::Started => "started",
+            Self::Handled => "handled",
+            Self::Completed => "completed",
+            Self::Early => "early",
+            Self::Ignored => "ignored",
+            Self::Failed => "failed",
+            Self::Retried => "retried",
+            Self::Aborted => "aborted",
+        }
+    }
+}
+
+/// An entry in the history of an instance.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub struct Event {
+    /// The application's time, in milliseconds since the Unix epoch.
+    pub at: u64,
+    /// The saga's method, or an empty string for an operator's action.
+    pub method: String,
+    /// What happened.
+    pub kind: EventKind,
+    /// The name of the state afterwards.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub state: String,
+    /// The error, or the reason why the message was ignored.
+    #[serde(default, skip_serializing_if = "String::is_empty")]
+    pub detail: String,
+}
+
+/// The bookkeeping of one instance.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Record {
+    /// `Completed` or `Aborted`, once the instance has ended.
+    pub ending: Option<Status>,
+    /// The W3C trace context of the start.
+    pub traceparent: Option<String>,
+    /// The due time and the message key of each timeout that is neither processed nor cancelled, by method. A
+    /// timeout message with another key is stale.
+    pub timeouts: BTreeMap<String, (u64, String)>,
+    /// The number of messages that have been held for the start.
+    pub early: u64,
+    /// The row names of the held copies of failed messages.
+    pub failed: Vec<String>,
+    /// The latest events, oldest first.
+    pub history: VecDeque<Event>,
+}
+
+impl Record {
+    pub(super) fn log(&mut self, event: Event) {
+        // The redeliveries of one failing message must not displace the rest of the history.
+        self.history.pop_back_if(|last| {
+            last.kind == EventKind::Failed
+                && (event.kind, &event.method, &event.detail) == (last.kind, &last.method, &last.detail)
+        });
+        if self.history.len() >= MAX_HISTORY_EVENTS {
+            self.history.pop_front();
+        }
+        self.history.push_back(event);
+    }
+}

@@ -1,0 +1,98 @@
+//! The transaction in which an instance processes one message.
+
+use std::sync::Arc;
+
+use corriere_core::{Destination, Message};
+use futures_util::future::BoxFuture;
+use sqlx::{Any, Transaction};
+use tokio::sync::Mutex;
+use tokio::time::timeout;
+
+use super::{EventKind, Instance, RESPONSE_TIMEOUT, SagaStore};
+use crate::outbox::inbox::{insert_key, verify_open};
+use crate::outbox::{Inbox, InboxError, InboxTransaction, keys, send};
+
+/// An inbox transaction that has locked one instance. Committing it writes the changes to
+/// [`instance`](Self::instance), and dropping it rolls back.
+#[derive(Debug)]
+pub struct Step {
+    transaction: Arc<Mutex<Transaction<'static, Any>>>,
+    listener: String,
+    inbox_key: String,
+    /// The locked instance.
+    pub instance: Instance,
+    /// Whether the application has used the transaction, and may have ignored an error that aborted it.
+    pub is_shared: bool,
+}
+
+impl SagaStore {
+    /// Begins the transaction in which `method` processes `message`, and waits for the lock on the instance `key`.
+    /// Drop the returned `Inbox` before the commit.
+    ///
+    /// # Errors
+    /// Fails if the message is a duplicate or has no id, or if the database is unavailable.
+    pub async fn begin(
+        &self,
+        saga: &str,
+        method: &str,
+        key: &str,
+        message: &Message,
+    ) -> Result<(Step, Inbox), InboxError> {
+        // The key omits the destination, because a held copy of a topic's message returns through a queue.
+        let message_key = keys::message_key(message).ok_or(InboxError::MissingKey)?;
+        let (listener, inbox_key) =
+            (keys::bounded(format!("saga {saga} {method}")), keys::bounded(message_key.clone()));
+        let mut transaction = self.shared.tables.begin().await?;
+        insert_key::<Any>(&mut transaction, &listener, &inbox_key).await?;
+        let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
+        instance.forget_failed(method, &message_key);
+        let transaction = Arc::new(Mutex::new(transaction));
+        let inbox = Inbox(Arc::clone(&transaction).lock_owned().await);
+        Ok((Step { transaction, listener, inbox_key, instance, is_shared: false }, inbox))
+    }
+
+    /// Records that `method` has failed on `message`, after its step was rolled back. If `queue` is given, the
+    /// instance is failing until the message is processed, and an operator can send the message there again.
+    ///
+    /// # Errors
+    /// Fails if the database is unavailable.
+    pub async fn record_failure(
+        &self,
+        [saga, method, key]: [&str; 3],
+        message: &Message,
+        queue: Option<&Destination>,
+        error: &str,
+    ) -> sqlx::Result<()> {
+        let record = async {
+            let mut transaction = self.shared.tables.begin().await?;
+            let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
+            let message_key = keys::message_key(message).unwrap_or_default();
+            match queue {
+                Some(queue) => instance.hold_failed(method, message, &message_key, queue)?,
+                None => instance.forget_failed(method, &message_key),
+            }
+            instance.log(method, EventKind::Failed, error);
+            instance.save(&mut transaction).await?;
+            transaction.commit().await
+        };
+        // A task that the method has spawned may still hold the step's transaction, and with it the lock.
+        timeout(RESPONSE_TIMEOUT, record).await.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())))
+    }
+}
+
+impl InboxTransaction for Step {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
+        let Self { transaction, listener, inbox_key, instance, is_shared } = *self;
+        Box::pin(async move {
+            let mut transaction = Arc::into_inner(transaction).ok_or(InboxError::StillInUse)?.into_inner();
+            if is_shared {
+                verify_open::<Any>(&mut transaction, &listener, &inbox_key).await?;
+            }
+            instance.save(&mut transaction).await?;
+            for message in sends {
+                send::insert::<Any>(&mut transaction, Arc::unwrap_or_clone(message)).await?;
+            }
+            Ok(transaction.commit().await?)
+        })
+    }
+}

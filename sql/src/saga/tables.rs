@@ -1,0 +1,136 @@
+//! The saga tables, and the statements that the background task runs on them.
+
+use std::time::Duration;
+
+use corriere_core::Timestamp;
+use sqlx::any::AnyRow;
+use sqlx::{Any, AnyConnection, AnyPool, Row, Transaction};
+
+use super::record::Status;
+use crate::dialect::Dialect;
+use crate::outbox::Driver;
+use crate::outbox::begin::begin;
+use crate::schema::Schema;
+
+pub(super) const SCHEMA: Schema = Schema {
+    component: "saga",
+    versions: &[&[
+        // `version` is 0 until the start. No index covers the columns that every step changes.
+        "CREATE TABLE IF NOT EXISTS corriere_saga (saga {key} NOT NULL, instance_key {key} NOT NULL, \
+         status {key} NOT NULL, status_since BIGINT NOT NULL, state_name {key} NOT NULL, version BIGINT NOT NULL, \
+         state {blob} NOT NULL, record {blob} NOT NULL, PRIMARY KEY (saga, instance_key))",
+        "CREATE INDEX corriere_saga_status ON corriere_saga (status, saga, status_since)",
+        "CREATE TABLE IF NOT EXISTS corriere_saga_held (saga {key} NOT NULL, instance_key {key} NOT NULL, \
+         name {key} NOT NULL, due_at BIGINT NOT NULL, destination {key} NOT NULL, message_group {key} NOT NULL, \
+         message {blob} NOT NULL, PRIMARY KEY (saga, instance_key, name))",
+        "CREATE INDEX corriere_saga_due ON corriere_saga_held (due_at)",
+    ]],
+};
+
+/// The condition that selects one held message.
+pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
+const MAX_RELEASED_ROWS: usize = 100;
+const MAX_PURGED_ROWS: usize = 100_000;
+
+#[derive(Debug)]
+pub(super) struct Tables {
+    pub(super) pool: AnyPool,
+    pub(super) dialect: Dialect,
+}
+
+impl Tables {
+    /// Begins a transaction in which a locked row shows its latest version. At MySQL's default isolation level,
+    /// locking a missing row would also lock the gap around it, and two starts would deadlock.
+    pub(super) async fn begin(&self) -> sqlx::Result<Transaction<'static, Any>> {
+        let statement = |dialect| {
+            Some(match dialect {
+                Dialect::Postgres => "BEGIN ISOLATION LEVEL READ COMMITTED",
+                Dialect::MySql => "SET TRANSACTION ISOLATION LEVEL READ COMMITTED; BEGIN",
+                Dialect::Sqlite => "BEGIN IMMEDIATE",
+            })
+        };
+        begin(&self.pool, statement).await
+    }
+
+    /// Moves a batch of due messages to the outbox. Returns their number, or `None` if none is due.
+    pub(super) async fn release_due(&self, now: Timestamp) -> sqlx::Result<Option<usize>> {
+        let select = format!(
+            "SELECT saga, instance_key, name FROM corriere_saga_held WHERE due_at <= ? \
+             ORDER BY due_at LIMIT {MAX_RELEASED_ROWS}"
+        );
+        let due = sqlx::query(self.dialect.sql(&select)).bind(column(now)).fetch_all(&self.pool).await?;
+        if due.is_empty() {
+            return Ok(None);
+        }
+        // This transaction never waits for a row, so it cannot deadlock with a step or with another process.
+        let lock = if self.dialect == Dialect::Sqlite { "" } else { "FOR UPDATE SKIP LOCKED" };
+        let lock = format!("SELECT due_at FROM {HELD_ROW} {lock}");
+        let (mut transaction, mut released) = (self.begin().await?, 0);
+        for row in due {
+            let (saga, key, name) = (text(&row, 0)?, text(&row, 1)?, text(&row, 2)?);
+            let query = sqlx::query_scalar(self.dialect.sql(&lock)).bind(&saga).bind(&key).bind(&name);
+            let due_at: Option<i64> = query.fetch_optional(&mut *transaction).await?;
+            // A step may have cancelled or postponed the timeout in the meantime.
+            if due_at.is_some_and(|due_at| due_at <= column(now)) {
+                release(&mut transaction, [&saga, &key, &name]).await?;
+                released += 1;
+            }
+        }
+        transaction.commit().await?;
+        Ok(Some(released))
+    }
+
+    pub(super) async fn count(&self, saga: &str, status: Status) -> sqlx::Result<u64> {
+        let select = self.dialect.sql("SELECT COUNT(*) FROM corriere_saga WHERE status = ? AND saga = ?");
+        let count: i64 =
+            sqlx::query_scalar(select).bind(status.name()).bind(saga).fetch_one(&self.pool).await?;
+        Ok(count.unsigned_abs())
+    }
+
+    /// Deletes a limited number of the instances that have had `status` for longer than `retention`.
+    pub(super) async fn purge(&self, saga: &str, status: Status, retention: Duration) -> sqlx::Result<()> {
+        let select = format!(
+            "SELECT COALESCE(MAX(status_since), 0) FROM (SELECT status_since FROM corriere_saga \
+             WHERE status = ? AND saga = ? AND status_since < {{now}} - ? \
+             ORDER BY status_since LIMIT {MAX_PURGED_ROWS}) expired"
+        );
+        let select = sqlx::query_scalar(self.dialect.sql(&select)).bind(status.name()).bind(saga);
+        let newest: i64 = select.bind(millis(retention)).fetch_one(&self.pool).await?;
+        if newest == 0 {
+            return Ok(());
+        }
+        // A waiting instance must outlive its held messages, which its start has to release.
+        let delete = "DELETE FROM corriere_saga WHERE status = ? AND saga = ? AND status_since <= ? AND NOT EXISTS \
+            (SELECT 1 FROM corriere_saga_held h WHERE h.saga = corriere_saga.saga \
+             AND h.instance_key = corriere_saga.instance_key)";
+        let mut transaction = self.begin().await?;
+        let delete = sqlx::query(self.dialect.sql(delete)).bind(status.name()).bind(saga).bind(newest);
+        delete.execute(&mut *transaction).await?;
+        transaction.commit().await
+    }
+}
+
+/// Moves a held message to the outbox. `row` is its primary key.
+pub(super) async fn release(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
+    let copy = format!(
+        "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
+         SELECT {{now}}, name, destination, message_group, message FROM {HELD_ROW}"
+    );
+    Any::execute(connection, &copy, &row, None).await?;
+    Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &row, None).await.map(drop)
+}
+
+/// Reads a key column, which is binary in MySQL and text in the other databases.
+pub(super) fn text(row: &AnyRow, index: usize) -> sqlx::Result<String> {
+    row.try_get(index)
+        .or_else(|_| Ok(String::from_utf8_lossy(&row.try_get::<Vec<u8>, _>(index)?).into_owned()))
+}
+
+pub(super) fn column(time: Timestamp) -> i64 {
+    i64::try_from(time.0).unwrap_or(i64::MAX)
+}
+
+/// Converts a duration to milliseconds, limited so that subtracting it from a timestamp cannot overflow.
+pub(super) fn millis(duration: Duration) -> i64 {
+    duration.as_millis().min(1 << 60) as i64
+}

@@ -1,0 +1,79 @@
+//! What listener containers need to know about the requests of templates: how to report that a responder has failed,
+//! and which handlers of this process are waiting for a reply.
+
+use std::sync::Arc;
+
+use corriere_core::{Destination, Message, Session, Value};
+use parking_lot::Mutex;
+
+/// The start of each correlation id that a template generates.
+pub(crate) const CORRELATION_PREFIX: &str = "corriere-request:";
+/// The property that marks a reply as a failure. Its value is the reason for the caller.
+const FAILURE: &str = "corriereFailure";
+const MAX_REASON_CHARS: usize = 1_000;
+
+static AWAITED: Mutex<Vec<AwaitedRequest>> = Mutex::new(Vec::new());
+
+/// A request whose reply a handler is waiting for.
+#[derive(Clone, Debug)]
+pub struct AwaitedRequest {
+    /// The session of the waiting handler.
+    pub session: Session,
+    /// The destination of the request.
+    pub destination: Destination,
+    /// The request's `JMSCorrelationID`.
+    pub correlation_id: Arc<str>,
+}
+
+/// Lists a request in [`awaited`] until it is dropped.
+pub(crate) struct AwaitGuard(Arc<str>);
+
+impl AwaitGuard {
+    /// Lists the request if the caller is a handler.
+    pub(crate) fn register(destination: &Destination, request: &Message) -> Option<Self> {
+        let session = Session::current()?;
+        let correlation_id = request.headers().correlation_id.clone()?;
+        let guard = Self(Arc::clone(&correlation_id));
+        AWAITED.lock().push(AwaitedRequest { session, destination: destination.clone(), correlation_id });
+        Some(guard)
+    }
+}
+
+impl Drop for AwaitGuard {
+    fn drop(&mut self) {
+        // The entry is dropped after the lock is released, because it may hold the last handle of its session.
+        let _entry = AWAITED.lock().extract_if(.., |request| request.correlation_id == self.0).next();
+    }
+}
+
+/// Returns the requests that match `filter` and that a handler in this process is waiting for.
+pub fn awaited(filter: impl Fn(&AwaitedRequest) -> bool) -> Vec<AwaitedRequest> {
+    AWAITED.lock().iter().filter(|request| filter(request)).cloned().collect()
+}
+
+/// Returns whether `message` is a request that a template has sent.
+#[must_use]
+pub fn is_request(message: &Message) -> bool {
+    let headers = message.headers();
+    headers.reply_to.is_some()
+        && headers.correlation_id.as_ref().is_some_and(|id| id.starts_with(CORRELATION_PREFIX))
+}
+
+/// Returns the reply that fails the call that sent `request`. Returns `None` unless a template has sent the request,
+/// because another requester would mistake the reply for a result.
+#[must_use]
+pub fn failure_reply(request: &Message, reason: &str) -> Option<Message> {
+    if !is_request(request) {
+        return None;
+    }
+    let mut reply = Message::text("");
+    reply.headers_mut().correlation_id.clone_from(&request.headers().correlation_id);
+    let reason: String = reason.chars().take(MAX_REASON_CHARS).collect();
+    reply.properties_mut_unchecked().set_unchecked(FAILURE, Value::String(reason.into()));
+    Some(reply)
+}
+
+/// Returns the reason if `reply` was created by [`failure_reply`].
+pub(crate) fn failure_reason(reply: &Message) -> Option<&str> {
+    reply.properties().get(FAILURE)?.as_str()
+}

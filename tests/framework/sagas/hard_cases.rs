@@ -1,0 +1,260 @@
+//! Messages that are concurrent, early, late, repeated or invalid, and methods that fail.
+
+use corriere::prelude::*;
+use corriere::sql::MESSAGE_KEY;
+use corriere::testing::RunningTestApp;
+use corriere_tests::broker_helpers::vm_factory;
+use sqlx::{AnyPool, Executor};
+
+use super::tally::{
+    ALARMS, Action, BONUSES, ENTRIES, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry, set_fault,
+};
+use super::{start, start_with};
+
+const HOUR: u64 = 3_600;
+
+/// Waits until the application is idle, and returns the totals that it has sent, in ascending order.
+async fn totals(app: &RunningTestApp) -> Vec<i64> {
+    let template = app.idle().await.template().with_receive_timeout(ReceiveTimeout::NoWait);
+    let mut totals = Vec::new();
+    while let Some(total) = template.receive_and_convert_from(TOTALS).await.unwrap() {
+        totals.push(total);
+    }
+    totals.sort_unstable();
+    totals
+}
+
+pub(super) async fn count(app: &RunningTestApp, table: &str) -> i64 {
+    let select = sqlx::AssertSqlSafe(format!("SELECT COUNT(*) FROM {table}"));
+    sqlx::query_scalar(select).fetch_one(&app.bean::<AnyPool>("db")).await.unwrap()
+}
+
+pub(super) async fn concurrent_starts_create_one_instance(url: &str) {
+    let app = start(url).await;
+    for id in ["a", "b", "c"] {
+        for _ in 0..4 {
+            app.send(OPENINGS, &entry(id, 1)).await;
+        }
+    }
+    assert_eq!(totals(&app).await, [1, 1, 1]);
+    app.settled(Tally::OPENED).await.failed().times(0);
+}
+
+pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_never_fail(url: &str) {
+    let app = start(url).await;
+    let other = Application::builder()
+        .listeners(Tally::DEFS)
+        .bean(Fault::default())
+        .clock(app.clock().clone())
+        .connection_factory("broker", vm_factory(app.broker(), ""))
+        .set("data_sources.db.url", url);
+    let other = other.start().await.unwrap();
+    // The start races with the first entries.
+    for number in 1..=20 {
+        app.send(if number == 5 { OPENINGS } else { ENTRIES }, &entry("a", 1)).await;
+    }
+    let mut totals = Vec::new();
+    for _ in 1..=20 {
+        totals.push(app.take_one(TOTALS).await);
+    }
+    totals.sort_unstable();
+    assert_eq!(totals, Vec::from_iter(1..=20));
+    for container in other.containers().iter().chain(&app.application().containers()) {
+        assert_eq!(container.status().failed, 0, "{}", container.listener().id);
+    }
+    other.stop().await;
+}
+
+pub(super) async fn early_messages_wait_for_the_start(url: &str) {
+    let bystander = ListenerDef::new("bystander", async |_: i64| {}).topic("bonuses");
+    let app = start_with(url, Tally::DEFS.into_iter().chain([bystander.clone()])).await;
+    // The broker must not mistake the held copy for a duplicate, or let it expire.
+    let early = app.template().to(ENTRIES).duplicate_id("first").time_to_live(secs(10));
+    early.convert_and_send(&entry("a", 10)).await.unwrap();
+    app.template().to(BONUSES).property("tally", "a").convert_and_send(&100).await.unwrap();
+    assert_eq!(app.saga_state::<Tally>("a").await, None);
+
+    app.advance(secs(HOUR - 1));
+    app.send(OPENINGS, &entry("a", 1)).await;
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(111)));
+    app.settled(Tally::ADDED).await.failed().times(0);
+    app.settled(bystander).await.acked().times(1);
+    assert_eq!(count(&app, "corriere_saga_held").await, 0);
+}
+
+pub(super) async fn early_message_is_dead_lettered_after_an_hour(url: &str) {
+    let app = start(url).await;
+    app.send(ENTRIES, &entry("a", 10)).await;
+    app.idle().await.advance(secs(HOUR));
+    let dead_letters = app.idle().await.dead_letters(ENTRIES).await;
+    assert_eq!(dead_letters.len(), 1);
+    assert!(format!("{dead_letters:?}").contains("of saga `tally` did not start within"), "{dead_letters:?}");
+
+    app.send(OPENINGS, &entry("a", 1)).await;
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(1)));
+}
+
+pub(super) async fn duplicates_and_late_messages_change_nothing(url: &str) {
+    let app = start(url).await;
+    let send_with_key = async || {
+        app.template()
+            .to(ENTRIES)
+            .property(MESSAGE_KEY, "once")
+            .convert_and_send(&entry("a", 10))
+            .await
+            .unwrap();
+        app.idle().await;
+    };
+    send_with_key().await;
+    send_with_key().await;
+    app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
+    send_with_key().await;
+    app.send(ENTRIES, &action("a", Action::Complete)).await;
+    assert_eq!(totals(&app).await, [1, 11, 12]);
+    assert!(app.is_saga_completed::<Tally>("a").await);
+
+    app.send(OPENINGS, &entry("a", 100)).await;
+    app.send(ENTRIES, &entry("a", 100)).await;
+    app.advance(secs(60));
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(12)));
+    app.is_empty(TOTALS).is_empty(ALARMS);
+    app.settled(Tally::ADDED).await.failed().times(0);
+}
+
+pub(super) async fn timeout_fires_once_unless_it_is_cancelled_or_restarted(url: &str) {
+    const MONTH: u64 = 30 * 24 * HOUR;
+    let app = start(url).await;
+    for id in ["fired", "cancelled", "restarted"] {
+        app.send(OPENINGS, &action(id, Action::SetAlarm(MONTH))).await;
+    }
+    app.send(OPENINGS, &action("never", Action::SetAlarm(u64::MAX))).await;
+    app.idle().await.advance(secs(MONTH - 1));
+    app.send(ENTRIES, &action("cancelled", Action::CancelAlarm)).await;
+    app.send(ENTRIES, &action("restarted", Action::SetAlarm(2))).await;
+    app.idle().await.is_empty(ALARMS);
+    for id in ["fired", "restarted"] {
+        app.advance(secs(1));
+        assert_eq!(app.take_one(ALARMS).await, id);
+        app.idle().await.is_empty(ALARMS);
+    }
+    app.advance(secs(MONTH));
+    app.idle().await.is_empty(ALARMS);
+}
+
+pub(super) async fn timeout_is_cancelled_even_if_its_message_is_in_the_broker(url: &str) {
+    let app = start(url).await;
+    let registry = app.application().listener_registry();
+    registry.stop(Tally::ALARM_DEF.id).await.unwrap();
+    let changes = [("a", Action::CancelAlarm), ("b", Action::SetAlarm(HOUR)), ("c", Action::Complete)];
+    for (id, _) in changes {
+        app.send(OPENINGS, &action(id, Action::SetAlarm(1))).await;
+    }
+    app.idle().await.advance(secs(1));
+    app.idle().await;
+    for (id, change) in changes {
+        app.send(ENTRIES, &action(id, change)).await;
+    }
+    app.idle().await;
+    registry.start(Tally::ALARM_DEF.id).await.unwrap();
+    app.settled(Tally::ALARM_DEF).await.acked().times(3);
+    app.idle().await.is_empty(ALARMS);
+}
+
+pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
+    let app = start(url).await;
+    app.bean::<AnyPool>("db").execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+    app.send(OPENINGS, &entry("a", 0)).await;
+    assert_eq!(totals(&app).await, [0]);
+
+    set_fault(&app, true);
+    app.send(ENTRIES, &action("a", Action::Write)).await;
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(0)));
+    app.is_empty(TOTALS);
+    assert_eq!(
+        (count(&app, "effects").await, count(&app, "corriere_saga WHERE status = 'failing'").await),
+        (0, 1)
+    );
+
+    set_fault(&app, false);
+    app.advance(secs(1));
+    assert_eq!(totals(&app).await, [1]);
+    assert_eq!(
+        (count(&app, "effects").await, count(&app, "corriere_saga WHERE status = 'running'").await),
+        (1, 1)
+    );
+    assert_eq!(count(&app, "corriere_saga_held").await, 0);
+
+    app.send(ENTRIES, &action("a", Action::Panic)).await;
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(1)));
+    assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+}
+
+pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
+    app.send(ENTRIES, &entry("b", 10)).await;
+    app.idle().await;
+
+    let app = app.crash().await;
+    app.send(OPENINGS, &entry("b", 1)).await;
+    app.advance(secs(60));
+    assert_eq!(app.take_one(ALARMS).await, "a");
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(1)));
+    assert_eq!(app.saga_state("b").await, Some(Tally::Open(11)));
+}
+
+pub(super) async fn older_state_is_upgraded_and_newer_state_is_left_alone(url: &str) {
+    let old = start(url).await;
+    for id in ["a", "unreadable"] {
+        old.send(OPENINGS, &entry(id, 2)).await;
+    }
+    old.idle().await;
+    old.into_application().stop().await;
+
+    let new = start_with(url, NewTally::DEFS).await;
+    let relabel = "UPDATE corriere_saga SET version = 2 WHERE instance_key = 'unreadable'";
+    new.bean::<AnyPool>("db").execute(relabel).await.unwrap();
+    for id in ["a", "unreadable"] {
+        new.send(ENTRIES, &entry(id, 5)).await;
+    }
+    assert_eq!(new.saga_state("a").await, Some(NewTally { cents: 205 }));
+    let dead_letters = new.dead_letters(ENTRIES).await;
+    assert!(
+        dead_letters.len() == 1 && format!("{dead_letters:?}").contains("`upgrades_from`"),
+        "{dead_letters:?}"
+    );
+    new.into_application().stop().await;
+
+    let old = start(url).await;
+    old.send(ENTRIES, &entry("a", 5)).await;
+    for _ in 0..3 {
+        old.idle().await.advance(secs(1));
+    }
+    assert!(old.idle().await.dead_letters(ENTRIES).await.is_empty());
+    old.is_empty(TOTALS);
+}
+
+pub(super) async fn any_key_works_except_an_empty_or_missing_one(url: &str) {
+    let app = start(url).await;
+    let long = "k".repeat(200_000);
+    let keys =
+        [&long, &format!("{long}2"), "a\0b", "a", "A", "a ", "'; DROP TABLE corriere_saga; --", "é?{now}🦀"];
+    for key in keys {
+        app.send(ENTRIES, &entry(key, 10)).await;
+        app.send(OPENINGS, &action(key, Action::SetAlarm(1))).await;
+    }
+    app.idle().await.advance(secs(1));
+    for key in keys {
+        assert_eq!(app.saga_state(key).await, Some(Tally::Open(11)));
+        app.take_one(ALARMS).await;
+    }
+
+    app.send(OPENINGS, &entry("", 1)).await;
+    app.send("openings", &serde_json::json!({ "amount": 1 })).await;
+    app.send(BONUSES, &1).await;
+    app.send("saga.tally.alarm", "forged").await;
+    app.settled(Tally::REWARDED).await.failed().times(1);
+    app.settled(Tally::ALARM_DEF).await.dead_lettered().times(1);
+    assert_eq!(app.idle().await.dead_letters(OPENINGS).await.len(), 2);
+    assert_eq!(count(&app, "corriere_saga").await, keys.len() as i64);
+}

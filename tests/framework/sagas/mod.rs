@@ -1,0 +1,75 @@
+//! Tests sagas against each supported database.
+
+mod guide_example;
+mod hard_cases;
+mod operations;
+mod tally;
+
+use corriere::prelude::*;
+use corriere::testing::RunningTestApp;
+use corriere_tests::databases::Database;
+
+use self::tally::{Fault, Tally};
+
+async fn start(url: &str) -> RunningTestApp {
+    start_with(url, Tally::DEFS).await
+}
+
+async fn start_with(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> RunningTestApp {
+    let app = TestApp::new().listeners(listeners).bean(Fault::default());
+    // A simulated crash can leave the relay's lease behind.
+    app.set("data_sources.db.url", url).set("data_sources.db.outbox_lease", "5s").start().await
+}
+
+/// Generates one test per scenario on SQLite, and one test with all scenarios for each database server.
+macro_rules! on_each_database {
+    ($($module:ident::$scenario:ident,)*) => {
+        mod sqlite {
+            $(#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+            async fn $scenario() {
+                let directory = tempfile::tempdir().unwrap();
+                Box::pin(super::$module::$scenario(&format!("sqlite:{}/sagas.db", directory.path().display()))).await;
+            })*
+        }
+
+        async fn run_scenarios(database: &Database) {
+            let mut names = (0..).map(|number| format!("db_{number}"));
+            $(println!("{}", stringify!($scenario));
+            Box::pin($module::$scenario(&database.create(&names.next().unwrap()))).await;)*
+        }
+    };
+}
+
+on_each_database! {
+    hard_cases::concurrent_starts_create_one_instance,
+    hard_cases::parallel_messages_on_two_applications_lose_no_update_and_never_fail,
+    hard_cases::early_messages_wait_for_the_start,
+    hard_cases::early_message_is_dead_lettered_after_an_hour,
+    hard_cases::duplicates_and_late_messages_change_nothing,
+    hard_cases::timeout_fires_once_unless_it_is_cancelled_or_restarted,
+    hard_cases::timeout_is_cancelled_even_if_its_message_is_in_the_broker,
+    hard_cases::failed_step_changes_nothing_and_sends_nothing,
+    hard_cases::state_timeouts_and_early_messages_survive_a_crash,
+    hard_cases::older_state_is_upgraded_and_newer_state_is_left_alone,
+    hard_cases::any_key_works_except_an_empty_or_missing_one,
+    operations::operator_finds_retries_and_aborts_instances,
+    operations::ended_instances_are_deleted_after_the_retention,
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn saga_scenarios_pass_on_postgres() {
+    run_scenarios(&Database::postgres()).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs MariaDB; run `cargo xtask interop`"]
+async fn saga_scenarios_pass_on_mariadb() {
+    run_scenarios(&Database::mariadb()).await;
+}
+
+/// The guide's example is a `#[test]` function, which rustdoc does not run.
+#[test]
+fn guide_contains_the_example_file() {
+    assert!(include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs")));
+}

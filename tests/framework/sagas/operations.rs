@@ -1,0 +1,162 @@
+//! The admin API, the default database, the retention of instances and the AsyncAPI document.
+
+use std::time::Duration;
+
+use corriere::prelude::*;
+use corriere_tests::admin_client::{AdminClient, admin_application};
+use corriere_tests::client_helpers::{or_timeout, wait_until};
+use serde_json::{Value, json};
+use sqlx::{AnyPool, Executor, Postgres};
+
+use super::hard_cases::count;
+use super::start;
+use super::tally::{Action, ENTRIES, Fault, OPENINGS, Tally, action, entry};
+
+fn outcomes(instance: &Value) -> Vec<&str> {
+    instance["history"].as_array().unwrap().iter().map(|event| event["outcome"].as_str().unwrap()).collect()
+}
+
+pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
+    let builder =
+        admin_application("[broker.redelivery]\ninitial_delay = '1ms'").set("data_sources.db.url", url);
+    let app = builder.listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
+    let (client, template) = (AdminClient::new(&app), app.template().unwrap());
+    let instance = |key: &str| client.call(&format!("GET sagas/tally/instance?key={key}"), "");
+    let wait_for = async |key: &str, expected: &[&str]| {
+        let read = || serde_json::from_str::<Value>(&instance(key).1).unwrap();
+        wait_until(&format!("{key} has {expected:?}"), || {
+            instance(key).0 == 200 && outcomes(&read()) == expected
+        })
+        .await;
+        read()
+    };
+    template.convert_and_send_to(OPENINGS, &entry("..", 0)).await.unwrap();
+    template.convert_and_send_to(OPENINGS, &action("b", Action::SetAlarm(3_600))).await.unwrap();
+    assert!(wait_for("b", &["started"]).await["timeouts"]["alarm"].is_u64());
+    wait_for("..", &["started"]).await;
+
+    // The table is missing, so the message ends in the dead-letter queue.
+    template.convert_and_send_to(ENTRIES, &action("..", Action::Write)).await.unwrap();
+    wait_until("the message is dead", || client.get("overview")["dead_letters"] == 1).await;
+    let failing = wait_for("..", &["started", "failed"]).await;
+    assert!(failing["history"][1]["detail"].as_str().unwrap().contains("effects"), "{failing}");
+    let counts = client.get("sagas");
+    let counts: Vec<_> = counts
+        .as_array()
+        .unwrap()
+        .iter()
+        .map(|it| json!([it["status"], it["state"], it["instances"]]))
+        .collect();
+    assert_eq!(counts, [json!(["failing", "Open", 1]), json!(["running", "Open", 1])]);
+    assert_eq!(client.get("sagas/tally/instances?status=failing&state=Open")[0]["key"], "..");
+    assert_eq!(client.get("sagas/tally/instances?min_age_seconds=100000"), json!([]));
+
+    // The retry and the dead letter are the same message, so only one of them takes effect.
+    app.bean::<AnyPool>("db").unwrap().execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
+    client.ok("POST sagas/tally/retry?key=..", "");
+    wait_for("..", &["started", "failed", "retried", "handled"]).await;
+    client.ok("POST queues/DLQ.entries/retry", "{}");
+    wait_until("the dead letter is skipped", || app.container("tally_added").unwrap().status().handled == 2)
+        .await;
+    let retried = wait_for("..", &["started", "failed", "retried", "handled"]).await;
+    assert_eq!((&retried["status"], &retried["data"]), (&json!("running"), &json!(r#"{"Open":1}"#)));
+
+    client.ok("POST sagas/tally/abort?key=b", "");
+    template.convert_and_send_to(ENTRIES, &entry("b", 1)).await.unwrap();
+    assert_eq!(wait_for("b", &["started", "aborted", "ignored"]).await["timeouts"], json!({}));
+    for (line, status) in [
+        ("POST sagas/tally/abort?key=b", 409),
+        ("POST sagas/tally/retry?key=..", 409),
+        ("GET sagas/tally/instance?key=%00", 404),
+        ("GET sagas/other/instances", 404),
+        ("GET sagas/tally/instances?status=lost", 400),
+    ] {
+        assert_eq!(client.call(line, "").0, status, "{line}");
+    }
+    app.stop().await;
+}
+
+pub(super) async fn ended_instances_are_deleted_after_the_retention(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &action("ended", Action::Complete)).await;
+    app.send(OPENINGS, &entry("running", 1)).await;
+    app.send(ENTRIES, &entry("waiting", 1)).await;
+    app.idle()
+        .await
+        .bean::<AnyPool>("db")
+        .execute("UPDATE corriere_saga SET status_since = 1")
+        .await
+        .unwrap();
+
+    let app = app.restart().await;
+    or_timeout(async {
+        while count(&app, "corriere_saga WHERE instance_key = 'ended'").await > 0 {
+            tokio::time::sleep(Duration::from_millis(10)).await;
+        }
+    })
+    .await;
+    assert_eq!(count(&app, "corriere_saga").await, 2);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn monitors_list_instances_but_only_admins_read_or_change_them() {
+    let directory = tempfile::tempdir().unwrap();
+    let users = "[broker.users]\nwatcher = { password = 'secret', groups = ['monitors'] }\nguest = { password = 'secret' }";
+    let builder =
+        admin_application(users).data_directory(directory.path()).set("broker.store.max_file_length", "1MiB");
+    let app = builder.listeners(Tally::DEFS).bean(Fault::default()).start().await.unwrap();
+    assert!(directory.path().join("sagas.db").exists(), "the default database is in the data directory");
+    for (line, expected) in [
+        ("GET sagas", [200, 403]),
+        ("GET sagas/tally/instances", [200, 403]),
+        ("GET sagas/tally/instance?key=a", [403, 403]),
+        ("POST sagas/tally/retry?key=a", [403, 403]),
+        ("POST sagas/tally/abort?key=a", [403, 403]),
+    ] {
+        let status = |user| AdminClient::new(&app).as_user(user, "secret").call(line, "").0;
+        assert_eq!(["watcher", "guest"].map(status), expected, "{line}");
+    }
+    app.stop().await;
+}
+
+#[test]
+fn asyncapi_document_has_the_messages_that_a_saga_receives_and_sends() {
+    let report = Application::builder().listeners(Tally::DEFS).bean(Fault::default()).check().unwrap();
+    let document = corriere::asyncapi::document("Tally", "1", &report.listeners);
+    let operation = |id: &str| (&document["operations"][id]["action"], &document["operations"][id]["x-saga"]);
+    assert_eq!(operation("tally_added"), (&json!("receive"), &json!("tally")));
+    assert_eq!(operation("tally.send.queue.totals"), (&json!("send"), &json!("tally")));
+    assert_eq!(document["channels"]["queue.totals"]["messages"]["i64"]["payload"]["type"], "integer");
+}
+
+#[derive(Serialize, Deserialize)]
+struct Native {}
+
+#[corriere::saga(header = "id", data_source = "second")]
+impl Native {
+    #[start(queue = "native")]
+    async fn started() -> Self {
+        Self {}
+    }
+
+    #[on(queue = "native.events")]
+    async fn changed(&self, _inbox: Inbox<Postgres>) {}
+}
+
+#[test]
+fn saga_needs_an_unambiguous_data_source_and_a_plain_inbox() {
+    let check = |listener| {
+        let builder = Application::builder().listeners([listener]).bean(Fault::default());
+        let builder = builder.set("data_sources.first.url", "sqlite:unused.db");
+        builder
+            .set("data_sources.second.url", "postgres://unused/shop")
+            .check()
+            .map_err(|error| error.to_string())
+    };
+    check(Native::STARTED).unwrap();
+    for (listener, expected) in [(Native::CHANGED, "a plain `Inbox`"), (Tally::OPENED, "data_source")] {
+        let error = check(listener).unwrap_err();
+        println!("{error}");
+        assert!(error.contains(expected), "{error}");
+    }
+}

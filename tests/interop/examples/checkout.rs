@@ -1,0 +1,205 @@
+//! Runs two processes of the `checkout` example on PostgreSQL, and kills them while their events arrive late, twice and
+//! out of order.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::{Duration, Instant};
+
+use corriere::core::Destination;
+use corriere::prelude::*;
+use corriere::sql::MESSAGE_KEY;
+use corriere_tests::databases::Database;
+use corriere_tests::random::{Random, env_u64};
+use serde_json::json;
+use sqlx::PgPool;
+
+use crate::examples::expected::{external_orders_dir, rows, sample_dir, valid_orders};
+use crate::examples::program::Program;
+
+const KILLS: usize = 50;
+const INITIAL_STOCK: i64 = 1_000;
+/// Only a hung run takes this long.
+const TIMEOUT: Duration = Duration::from_secs(600);
+/// The saga's methods and their queues. The test moves each message from the queue to `shuffled.QUEUE`.
+const INPUTS: [(&str, &str); 5] = [
+    ("placed", "orders"),
+    ("withdrawn", "cancellations"),
+    ("reserved", "reserved"),
+    ("paid", "payments"),
+    ("shipped", "shipped"),
+];
+
+#[derive(Serialize)]
+struct Order {
+    order_id: i64,
+    email: String,
+    cents: i64,
+    products: BTreeMap<String, i64>,
+}
+
+fn read_orders() -> Vec<Order> {
+    let (folder, valid) = match external_orders_dir() {
+        Some(folder) => (folder.clone(), rows(&folder, "orders.csv")),
+        None => (sample_dir(), valid_orders()),
+    };
+    let lines = rows(&folder, "order_lines.csv");
+    let mut orders = Vec::new();
+    for row in valid {
+        let mut products = BTreeMap::new();
+        for line in lines.iter().filter(|line| line["order_id"] == row["order_id"]) {
+            *products.entry(line["product"].clone()).or_default() += line["quantity"].parse::<i64>().unwrap();
+        }
+        let cents = (row["total"].parse::<f64>().unwrap() * 100.0).round() as i64;
+        orders.push(Order {
+            order_id: row["order_id"].parse().unwrap(),
+            email: row["email"].clone(),
+            cents,
+            products,
+        });
+    }
+    orders
+}
+
+/// Passes the saga's messages on in random order, and repeats some of them.
+struct Shuffler {
+    template: JmsTemplate,
+    random: Random,
+    held: Vec<(&'static str, Message)>,
+}
+
+impl Shuffler {
+    async fn step(&mut self) {
+        for (_, queue) in INPUTS {
+            while let Some(message) = self.template.from(queue).receive().await.unwrap() {
+                self.held.push((queue, message));
+            }
+        }
+        self.random.shuffle(&mut self.held);
+        for (queue, message) in self.held.split_off(self.held.len() / 2) {
+            // A copy has the same `corriereMessageKey`, like a row that an outbox publishes twice.
+            self.template.to(format!("shuffled.{queue}")).send(&message).await.unwrap();
+            if self.random.one_in(5) {
+                self.held.push((queue, message));
+            }
+        }
+        tokio::time::sleep(Duration::from_millis(20)).await;
+    }
+
+    async fn send(&self, queue: &str, id: i64, payload: &impl Serialize) {
+        self.template
+            .to(queue)
+            .property(MESSAGE_KEY, id.to_string())
+            .convert_and_send(payload)
+            .await
+            .unwrap();
+    }
+}
+
+fn start_checkout(config: &str) -> Program {
+    let directory = tempfile::tempdir().unwrap();
+    std::fs::write(directory.path().join("config.toml"), config).unwrap();
+    let mut program =
+        Program::start_with(directory, "checkout", [""; 0], &[("CORRIERE_CONFIG", "config.toml")]);
+    program.wait_for_line("running until");
+    program
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs PostgreSQL; run `cargo xtask interop`"]
+async fn each_order_is_shipped_or_compensated_once_despite_kills_and_disorder() {
+    let seed = env_u64("CORRIERE_SEED").unwrap_or(33);
+    println!("CORRIERE_SEED={seed}");
+    let (mut random, orders, database) = (Random::new(seed), read_orders(), Database::postgres());
+    let broker = Application::builder()
+        .listeners([])
+        .set("broker.name", "checkout")
+        .set("broker.listen", "tcp://127.0.0.1:0")
+        // A kill counts as a failed attempt of the messages in progress.
+        .set("broker.redelivery.maximum_redeliveries", 1_000)
+        .set("broker.redelivery.initial_delay", "10ms")
+        .set("broker.redelivery.delay", "10ms");
+    let broker = broker.start().await.unwrap();
+    let mut config = format!(
+        "connection_factories.default.url = '{}'\n\
+         data_sources.shop = {{ url = '{}', outbox_lease = '1s' }}\n",
+        broker.listen_urls()[0],
+        database.url()
+    );
+    for (method, queue) in INPUTS {
+        config += &format!("listeners.checkout_{method}.queue = 'shuffled.{queue}'\n");
+    }
+    let template = broker.template().unwrap().with_receive_timeout(ReceiveTimeout::NoWait);
+    let mut shuffler = Shuffler { template, random: random.fork(), held: Vec::new() };
+    let mut processes = vec![start_checkout(&config), start_checkout(&config)];
+
+    for round in 0..KILLS {
+        for order in orders.iter().skip(round).step_by(KILLS) {
+            shuffler.send("orders", order.order_id, order).await;
+            if random.one_in(10) {
+                shuffler.send("cancellations", order.order_id, &json!({ "order_id": order.order_id })).await;
+            }
+        }
+        for _ in 0..random.between(5, 15) {
+            shuffler.step().await;
+        }
+        let (was_running, _) = processes.swap_remove(random.below(2) as usize).kill();
+        assert!(was_running, "a process has exited by itself");
+        processes.push(start_checkout(&config));
+    }
+
+    let pool = PgPool::connect(&database.url()).await.unwrap();
+    let (broker_handle, start) = (broker.broker().unwrap(), Instant::now());
+    let counts = || {
+        let counts = |queue: &Destination| broker_handle.counts(queue).unwrap_or_default();
+        broker_handle.destinations().iter().map(counts).collect::<Vec<_>>()
+    };
+    loop {
+        shuffler.step().await;
+        // Work passes between the broker and the outbox, so the broker must not change while the database is read.
+        let (before, is_scheduled) =
+            (counts(), broker_handle.schedules().iter().any(|(_, count)| *count > 0));
+        let select = "SELECT (SELECT COUNT(*) FROM corriere_saga WHERE status = 'completed'), \
+                      (SELECT COUNT(*) FROM corriere_outbox) + (SELECT COUNT(*) FROM corriere_saga_held)";
+        let progress: (i64, i64) = sqlx::query_as(select).fetch_one(&pool).await.unwrap();
+        let is_empty = shuffler.held.is_empty() && before.iter().all(|counts| counts.pending == 0);
+        let is_scheduled = is_scheduled || broker_handle.schedules().iter().any(|(_, count)| *count > 0);
+        if progress == (orders.len() as i64, 0) && is_empty && !is_scheduled && counts() == before {
+            break;
+        }
+        assert!(start.elapsed() < TIMEOUT, "{progress:?} {:?}", broker_handle.status().destinations);
+    }
+    check_books(&pool, &orders).await;
+    drop(processes);
+    broker.stop().await;
+}
+
+async fn check_books(pool: &PgPool, orders: &[Order]) {
+    let select = "SELECT order_id, string_agg(action, ' ' ORDER BY action), SUM(cents)::BIGINT, state_name \
+                  FROM ledger JOIN corriere_saga ON instance_key = order_id::TEXT GROUP BY order_id, state_name";
+    let ledger: Vec<(i64, String, i64, String)> = sqlx::query_as(select).fetch_all(pool).await.unwrap();
+    assert_eq!(ledger.len(), orders.len());
+    let compensated = BTreeSet::from(["mail", "mail release reserve", "charge mail refund release reserve"]);
+    let (mut sold, mut endings) = (BTreeMap::<&str, i64>::new(), BTreeMap::<&str, usize>::new());
+    for (id, actions, cents, state) in &ledger {
+        let order = orders.iter().find(|order| order.order_id == *id).unwrap();
+        *endings.entry(actions).or_default() += 1;
+        if state == "Shipped" {
+            assert_eq!((actions.as_str(), *cents), ("charge mail reserve ship", order.cents), "order {id}");
+            for (product, quantity) in &order.products {
+                *sold.entry(product).or_default() += quantity;
+            }
+        } else {
+            assert!(
+                state == "Cancelled" && compensated.contains(actions.as_str()),
+                "order {id}: {state}, {actions}"
+            );
+            assert_eq!(*cents, 0, "order {id}");
+        }
+    }
+    println!("{} orders: {endings:#?}", orders.len());
+    let stock: Vec<(String, i64)> = sqlx::query_as("SELECT * FROM stock").fetch_all(pool).await.unwrap();
+    for (product, left) in stock {
+        assert!(left >= 0, "{product}");
+        assert_eq!(left + sold.remove(product.as_str()).unwrap_or(0), INITIAL_STOCK, "{product}");
+    }
+    assert!(sold.is_empty(), "{sold:?}");
+}

@@ -1,0 +1,57 @@
+struct Order;
+
+#[corriere::saga(key = id)]
+impl Order {
+    #[start(queue = "a")]
+    async fn start_with_self(&self, _id: u64) -> Self {
+        Self
+    }
+
+    #[start(queue = "a")]
+    async fn start_without_state(_id: u64) {}
+
+    #[on(queue = "a")]
+    async fn without_self(_id: u64) {}
+
+    #[on(queue = "a")]
+    async fn consumes_self(self, _id: u64) {}
+
+    #[on(queue = "a")]
+    fn not_async(&mut self, _id: u64) {}
+
+    #[on]
+    async fn without_destination(&mut self, _id: u64) {}
+
+    #[on(queue = "a")]
+    #[timeout]
+    async fn two_roles(&mut self) {}
+
+    #[timeout(queue = "a")]
+    async fn timeout_with_queue(&mut self) {}
+
+    #[timeout(after_completion)]
+    async fn late_timeout(&mut self) {}
+}
+
+#[corriere::saga(key = id)]
+impl Order {
+    #[start(queue = "a")]
+    async fn first_start(_id: u64) -> Self {
+        Self
+    }
+
+    #[start(queue = "b")]
+    async fn second_start(_id: u64) -> Self {
+        Self
+    }
+}
+
+#[corriere::saga(key = id)]
+impl Order {
+    #[start(queue = "a")]
+    async fn without_payload() -> Self {
+        Self
+    }
+}
+
+fn main() {}
