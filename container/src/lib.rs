@@ -21,7 +21,7 @@ use corriere_rabbitmq as _;
 /// Support for macro-generated code. Not public API.
 #[doc(hidden)]
 pub mod __private {
-    pub use corriere_templates::{DestinationRef, MessageConverter};
+    pub use corriere_templates::MessageConverter;
     pub use inventory;
 
     pub use crate::application::runtime::run_main;

@@ -1,6 +1,6 @@
 //! Runs a saga against each kind of broker.
 
-use corriere::prelude::*;
+use ::corriere::prelude::*;
 use corriere_tests::client_helpers::wait_until;
 
 use crate::peer::{Peer, or_timeout};
@@ -15,7 +15,7 @@ struct Basket {
     receipts: String,
 }
 
-#[corriere::saga(header = "basket")]
+#[::corriere::saga(header = "basket")]
 impl Basket {
     #[start(queue = "opened")]
     async fn opened(receipts: String) -> Self {

@@ -58,7 +58,7 @@ function instanceListPage(saga, status, state) {
 function instancePage(saga, key) {
   function action(label, operation, consequence, style) {
     async function submit() {
-      await request("POST", `${path("sagas", saga, operation)}?${new URLSearchParams({ key })}`);
+      await request("POST", path("sagas", saga, operation), { key });
       toast("The instance was updated.");
     }
     return button(label, () => ask({ title: `${label} ${key}`, content: h("p", consequence), confirm: `${label} instance`, style, submit }));

@@ -7,6 +7,7 @@ use axum::http::StatusCode;
 use serde::Deserialize;
 
 use crate::application::ManagedSaga;
+use crate::body::JsonBody;
 use crate::context::Caller;
 use crate::error::{ApiError, ApiResult};
 use crate::extract::{Json, Path, Query};
@@ -15,10 +16,10 @@ use crate::model::{SagaCount, SagaInstance, SagaQuery, SagaSummary};
 const STATUSES: [&str; 5] = ["waiting", "running", "failing", "completed", "aborted"];
 
 /// Selects an instance. A key can be any text, including `..`, so it cannot be a part of the path.
-#[derive(Deserialize, utoipa::IntoParams)]
+#[derive(Deserialize, utoipa::IntoParams, utoipa::ToSchema)]
 #[serde(deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
-pub(super) struct InstanceQuery {
+pub(super) struct InstanceKey {
     /// The instance's key.
     key: String,
 }
@@ -60,13 +61,13 @@ pub(super) async fn list_saga_instances(
 /// Returns the data and the history of an instance.
 #[utoipa::path(
     get, path = "/sagas/{name}/instance", tag = "sagas",
-    params(("name" = String, Path), InstanceQuery),
+    params(("name" = String, Path), InstanceKey),
     responses((status = 200, body = SagaInstance)),
 )]
 pub(super) async fn get_saga_instance(
     caller: Caller,
     Path(name): Path<String>,
-    Query(InstanceQuery { key }): Query<InstanceQuery>,
+    Query(InstanceKey { key }): Query<InstanceKey>,
 ) -> ApiResult<Json<SagaInstance>> {
     caller.require_admin()?;
     let found = saga(&caller, &name)?.find(&key).await.map_err(unavailable)?;
@@ -76,15 +77,16 @@ pub(super) async fn get_saga_instance(
 /// Sends the messages that an instance has failed to process again.
 #[utoipa::path(
     post, path = "/sagas/{name}/retry", tag = "sagas",
-    params(("name" = String, Path), InstanceQuery),
+    request_body = InstanceKey,
     responses((status = 204)),
 )]
 pub(super) async fn retry_saga_instance(
     caller: Caller,
     Path(name): Path<String>,
-    Query(InstanceQuery { key }): Query<InstanceQuery>,
+    body: JsonBody<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.require_admin()?;
+    let (InstanceKey { key }, _) = body.read(&caller).await?;
     caller.audit.add("key", &key);
     if saga(&caller, &name)?.retry(&key).await.map_err(unavailable)? {
         return Ok(StatusCode::NO_CONTENT);
@@ -95,15 +97,16 @@ pub(super) async fn retry_saga_instance(
 /// Ends an instance without compensation. Its timeouts are cancelled, and its later messages are ignored.
 #[utoipa::path(
     post, path = "/sagas/{name}/abort", tag = "sagas",
-    params(("name" = String, Path), InstanceQuery),
+    request_body = InstanceKey,
     responses((status = 204)),
 )]
 pub(super) async fn abort_saga_instance(
     caller: Caller,
     Path(name): Path<String>,
-    Query(InstanceQuery { key }): Query<InstanceQuery>,
+    body: JsonBody<InstanceKey>,
 ) -> ApiResult<StatusCode> {
     caller.require_admin()?;
+    let (InstanceKey { key }, _) = body.read(&caller).await?;
     caller.audit.add("key", &key);
     if saga(&caller, &name)?.abort(&key).await.map_err(unavailable)? {
         return Ok(StatusCode::NO_CONTENT);

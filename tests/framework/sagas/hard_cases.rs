@@ -9,7 +9,7 @@ use sqlx::{AnyPool, Executor};
 use super::tally::{
     ALARMS, Action, BONUSES, ENTRIES, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry, set_fault,
 };
-use super::{start, start_with};
+use super::{LONG_LEASE, start, start_with, test_app};
 
 const HOUR: u64 = 3_600;
 
@@ -47,6 +47,7 @@ pub(super) async fn parallel_messages_on_two_applications_lose_no_update_and_nev
         .bean(Fault::default())
         .clock(app.clock().clone())
         .connection_factory("broker", vm_factory(app.broker(), ""))
+        .set("data_sources.db.outbox_lease", LONG_LEASE)
         .set("data_sources.db.url", url);
     let other = other.start().await.unwrap();
     // The start races with the first entries.
@@ -190,7 +191,8 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
 }
 
 pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
-    let app = start(url).await;
+    // The crash can leave the relay's lease behind.
+    let app = test_app(url).listeners(Tally::DEFS).set("data_sources.db.outbox_lease", "5s").start().await;
     app.send(OPENINGS, &action("a", Action::SetAlarm(60))).await;
     app.send(ENTRIES, &entry("b", 10)).await;
     app.idle().await;

@@ -11,14 +11,19 @@ use corriere_tests::databases::Database;
 
 use self::tally::{Fault, Tally};
 
+/// A relay whose lease expires on a slow machine would publish duplicates.
+const LONG_LEASE: &str = "10m";
+
 async fn start(url: &str) -> RunningTestApp {
     start_with(url, Tally::DEFS).await
 }
 
 async fn start_with(url: &str, listeners: impl IntoIterator<Item = ListenerDef>) -> RunningTestApp {
-    let app = TestApp::new().listeners(listeners).bean(Fault::default());
-    // A simulated crash can leave the relay's lease behind.
-    app.set("data_sources.db.url", url).set("data_sources.db.outbox_lease", "5s").start().await
+    test_app(url).listeners(listeners).set("data_sources.db.outbox_lease", LONG_LEASE).start().await
+}
+
+fn test_app(url: &str) -> TestApp {
+    TestApp::new().bean(Fault::default()).set("data_sources.db.url", url)
 }
 
 /// Generates one test per scenario on SQLite, and one test with all scenarios for each database server.

@@ -10,7 +10,7 @@ use sqlx::{AnyPool, Executor, Postgres};
 
 use super::hard_cases::count;
 use super::start;
-use super::tally::{Action, ENTRIES, Fault, OPENINGS, Tally, action, entry};
+use super::tally::{Action, ENTRIES, Fault, NewTally, OPENINGS, Tally, action, entry};
 
 fn outcomes(instance: &Value) -> Vec<&str> {
     instance["history"].as_array().unwrap().iter().map(|event| event["outcome"].as_str().unwrap()).collect()
@@ -53,7 +53,7 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
 
     // The retry and the dead letter are the same message, so only one of them takes effect.
     app.bean::<AnyPool>("db").unwrap().execute("CREATE TABLE effects (id BIGINT)").await.unwrap();
-    client.ok("POST sagas/tally/retry?key=..", "");
+    client.ok("POST sagas/tally/retry", r#"{"key": ".."}"#);
     wait_for("..", &["started", "failed", "retried", "handled"]).await;
     client.ok("POST queues/DLQ.entries/retry", "{}");
     wait_until("the dead letter is skipped", || app.container("tally_added").unwrap().status().handled == 2)
@@ -61,17 +61,17 @@ pub(super) async fn operator_finds_retries_and_aborts_instances(url: &str) {
     let retried = wait_for("..", &["started", "failed", "retried", "handled"]).await;
     assert_eq!((&retried["status"], &retried["data"]), (&json!("running"), &json!(r#"{"Open":1}"#)));
 
-    client.ok("POST sagas/tally/abort?key=b", "");
+    client.ok("POST sagas/tally/abort", r#"{"key": "b"}"#);
     template.convert_and_send_to(ENTRIES, &entry("b", 1)).await.unwrap();
     assert_eq!(wait_for("b", &["started", "aborted", "ignored"]).await["timeouts"], json!({}));
     for (line, status) in [
-        ("POST sagas/tally/abort?key=b", 409),
-        ("POST sagas/tally/retry?key=..", 409),
+        ("POST sagas/tally/abort", 409),
+        ("POST sagas/tally/retry", 409),
         ("GET sagas/tally/instance?key=%00", 404),
         ("GET sagas/other/instances", 404),
         ("GET sagas/tally/instances?status=lost", 400),
     ] {
-        assert_eq!(client.call(line, "").0, status, "{line}");
+        assert_eq!(client.call(line, r#"{"key": "b"}"#).0, status, "{line}");
     }
     app.stop().await;
 }
@@ -110,10 +110,10 @@ async fn monitors_list_instances_but_only_admins_read_or_change_them() {
         ("GET sagas", [200, 403]),
         ("GET sagas/tally/instances", [200, 403]),
         ("GET sagas/tally/instance?key=a", [403, 403]),
-        ("POST sagas/tally/retry?key=a", [403, 403]),
-        ("POST sagas/tally/abort?key=a", [403, 403]),
+        ("POST sagas/tally/retry", [403, 403]),
+        ("POST sagas/tally/abort", [403, 403]),
     ] {
-        let status = |user| AdminClient::new(&app).as_user(user, "secret").call(line, "").0;
+        let status = |user| AdminClient::new(&app).as_user(user, "secret").call(line, r#"{"key": "a"}"#).0;
         assert_eq!(["watcher", "guest"].map(status), expected, "{line}");
     }
     app.stop().await;
@@ -144,19 +144,21 @@ impl Native {
 }
 
 #[test]
-fn saga_needs_an_unambiguous_data_source_and_a_plain_inbox() {
-    let check = |listener| {
-        let builder = Application::builder().listeners([listener]).bean(Fault::default());
-        let builder = builder.set("data_sources.first.url", "sqlite:unused.db");
-        builder
-            .set("data_sources.second.url", "postgres://unused/shop")
-            .check()
-            .map_err(|error| error.to_string())
+fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
+    let check = |listeners: &[ListenerDef], data_sources: &[&str]| {
+        let mut builder = Application::builder().listeners(listeners.to_vec()).bean(Fault::default());
+        for name in data_sources {
+            builder = builder.set(format!("data_sources.{name}.url"), "postgres://unused/shop");
+        }
+        builder.check().map_err(|error| error.to_string())
     };
-    check(Native::STARTED).unwrap();
-    for (listener, expected) in [(Native::CHANGED, "a plain `Inbox`"), (Tally::OPENED, "data_source")] {
-        let error = check(listener).unwrap_err();
-        println!("{error}");
-        assert!(error.contains(expected), "{error}");
+    check(&[Native::STARTED], &["first", "second"]).unwrap();
+    for (result, expected) in [
+        (check(&[Native::CHANGED], &["second"]), "a plain `Inbox`"),
+        (check(&[Tally::OPENED], &["first", "second"]), "`data_source = \"NAME\"`"),
+        (check(&[Tally::OPENED, NewTally::ADDED], &["first"]), "a unique `name`"),
+    ] {
+        let error = result.unwrap_err();
+        assert!(error.contains(expected) && !error.contains("bean"), "{error}");
     }
 }

@@ -1,5 +1,5 @@
-//! Runs two processes of the `checkout` example on PostgreSQL, and kills them while their events arrive late, twice and
-//! out of order.
+//! Tests the `checkout` example: its traces and metrics, and two of its processes that are killed while their events
+//! arrive late, twice and out of order.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
@@ -9,6 +9,8 @@ use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere_tests::databases::Database;
 use corriere_tests::random::{Random, env_u64};
+use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
+use prost::Message as _;
 use serde_json::json;
 use sqlx::PgPool;
 
@@ -95,12 +97,79 @@ impl Shuffler {
 }
 
 fn start_checkout(config: &str) -> Program {
+    start_checkout_with(config, &[])
+}
+
+fn start_checkout_with(config: &str, environment: &[(&str, &str)]) -> Program {
+    let environment = [environment, &[("CORRIERE_CONFIG", "config.toml")]].concat();
     let directory = tempfile::tempdir().unwrap();
     std::fs::write(directory.path().join("config.toml"), config).unwrap();
-    let mut program =
-        Program::start_with(directory, "checkout", [""; 0], &[("CORRIERE_CONFIG", "config.toml")]);
+    let mut program = Program::start_with(directory, "checkout", [""; 0], &environment);
     program.wait_for_line("running until");
     program
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn instance_has_one_trace_and_its_steps_are_counted() {
+    let (sender, exports) = std::sync::mpsc::channel();
+    let collect = move |body: bytes::Bytes| async move {
+        sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
+    };
+    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoint = format!("http://{}", socket.local_addr().unwrap());
+    tokio::spawn(
+        axum::serve(socket, axum::Router::new().route("/v1/traces", axum::routing::post(collect)))
+            .into_future(),
+    );
+    let broker = Application::builder().listeners([]).set("broker.name", "checkout-trace");
+    let broker = broker.set("broker.listen", "tcp://127.0.0.1:0").start().await.unwrap();
+    // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
+    let config = format!(
+        "connection_factories.default.url = '{}'\nmanagement.listen = '127.0.0.1:0'\nlisteners.reserve.enabled = false",
+        broker.listen_urls()[0]
+    );
+    let mut program = start_checkout_with(
+        &config,
+        &[("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint), ("NO_PROXY", "127.0.0.1")],
+    );
+
+    let order = Order { order_id: 1, email: String::new(), cents: 0, products: BTreeMap::new() };
+    for (queue, trace) in [("cancellations", "2"), ("orders", "1")] {
+        let traceparent = format!("00-{}-3333333333333333-01", trace.repeat(32));
+        broker
+            .template()
+            .unwrap()
+            .to(queue)
+            .property("traceparent", traceparent)
+            .convert_and_send(&order)
+            .await
+            .unwrap();
+    }
+    program.wait_for_line("Order 1 was cancelled");
+    let url =
+        format!("http://{}/metrics", program.wait_for_line("management endpoint is listening on http://"));
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    for sample in [
+        r#"corriere_saga_steps_total{saga="checkout",outcome="started"} 1"#,
+        r#"corriere_saga_steps_total{saga="checkout",outcome="completed"} 1"#,
+        r#"corriere_saga_failing_instances{saga="checkout"} 0"#,
+    ] {
+        program.wait_until(|_| {
+            agent.get(&url).call().unwrap().body_mut().read_to_string().unwrap().contains(sample)
+        });
+    }
+    program.signal("TERM");
+    assert!(program.wait().directory.path().join("sagas.db").exists());
+
+    let scopes =
+        exports.try_iter().flat_map(|request| request.resource_spans).flat_map(|export| export.scope_spans);
+    let spans: Vec<_> = scopes.flat_map(|scope| scope.spans).collect();
+    let span = |name| spans.iter().find(|span| span.name == name).expect(name);
+    for name in ["checkout placed", "send reservations", "checkout withdrawn", "send emails"] {
+        assert_eq!(span(name).trace_id, [0x11; 16], "{name}");
+    }
+    assert_eq!(span("checkout withdrawn").links[0].trace_id, [0x22; 16]);
+    broker.stop().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -32,6 +32,7 @@ impl Planner<'_> {
         let conflict = settings.conflict(listener);
         #[cfg(feature = "sql")]
         let conflict = conflict.or_else(|| self.inbox_conflict(listener, settings));
+        let conflict = conflict.or_else(|| self.saga_conflict(listener));
         if let Some((found, expected)) = conflict {
             let location =
                 Location::in_attribute(format!("#[jms_listener] {}", listener.id), listener.location);
@@ -70,6 +71,25 @@ impl Planner<'_> {
             "an `Inbox` listener whose data source has a different `connection_factory`",
             "the same connection factory for both",
         ))
+    }
+
+    /// Detects a saga that could use any of several data sources, or that would share its instances with another saga.
+    pub(super) fn saga_conflict(&self, listener: &ListenerDef) -> Option<(&'static str, &'static str)> {
+        // The first argument of a saga's listener selects the data source.
+        let (saga, step) = (listener.saga?, listener.beans.first()?);
+        if step.bean.is_none() && self.configuration.data_sources.names().count() > 1 {
+            return Some((
+                "a saga in an application with several data sources",
+                "`data_source = \"NAME\"` in `#[corriere::saga]`",
+            ));
+        }
+        // All listeners of one saga have the location of its attribute.
+        let is_namesake =
+            |other: &ListenerDef| other.saga == Some(saga) && other.location != listener.location;
+        if self.inputs.listeners.iter().any(is_namesake) {
+            return Some(("one of two sagas with the same name", "a unique `name` in `#[corriere::saga]`"));
+        }
+        None
     }
 
     fn reject_option(&mut self, location: &Location, found: &str, expected: &str) {

@@ -162,7 +162,9 @@ impl Planner<'_> {
         let container = self.container(table);
         let converter = self.converter(table.settings.message_converter.as_ref());
 
-        let mut dependencies = Dependency::from_arguments(listener.beans);
+        // `check_options` reports the conflict, with a better remedy than the bean errors that it would cause.
+        let arguments = if self.saga_conflict(listener).is_some() { &[] } else { listener.beans };
+        let mut dependencies = Dependency::from_arguments(arguments);
         if let Some(PlannedConverter::Bean(named)) = &converter {
             dependencies.push(converter_dependency(named));
         }
