@@ -122,7 +122,7 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
             .into_future(),
     );
     let broker = Application::builder().listeners([]).set("broker.name", "checkout-trace");
-    let broker = broker.set("broker.listen", "tcp://127.0.0.1:0").start().await.unwrap();
+    let broker = broker.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
     // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
     let config = format!(
         "connection_factories.default.url = '{}'\nmanagement.listen = '127.0.0.1:0'\nlisteners.reserve.enabled = false",
@@ -181,7 +181,7 @@ async fn each_order_is_shipped_or_compensated_once_despite_kills_and_disorder() 
     let broker = Application::builder()
         .listeners([])
         .set("broker.name", "checkout")
-        .set("broker.listen", "tcp://127.0.0.1:0")
+        .set("broker.listen", vec!["tcp://127.0.0.1:0"])
         // A kill counts as a failed attempt of the messages in progress.
         .set("broker.redelivery.maximum_redeliveries", 1_000)
         .set("broker.redelivery.initial_delay", "10ms")
