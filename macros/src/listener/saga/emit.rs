@@ -201,9 +201,10 @@ fn call(
             }
         }
     };
-    let not_batches = function.extractors().map(check_not_batch);
+    let check = if method.role == Role::Timeout { check_not_payload } else { check_not_batch };
+    let checks = function.extractors().map(check);
     let body = quote! {
-        #(#not_batches)*
+        #(#checks)*
         #find_key
         let (#call, mut #saga, #state) =
             match #private::SagaCall::begin::<#owner>(#invocation.for_argument(&#beans), #descriptor, #key).await {
@@ -226,6 +227,12 @@ fn check_payload(ty: &Type) -> TokenStream {
     let message = "the key is a field of the payload; make the payload the first argument after `self`";
     let is_payload = is_payload(ty);
     quote_spanned!(ty.span()=> const _: () = ::core::assert!(#is_payload, #message);)
+}
+
+fn check_not_payload(ty: &Type) -> TokenStream {
+    let message = "a timeout has no payload; remove this argument, and keep the data in the state";
+    let is_payload = is_payload(ty);
+    quote_spanned!(ty.span()=> const _: () = ::core::assert!(!#is_payload, #message);)
 }
 
 fn check_not_batch(ty: &Type) -> TokenStream {
