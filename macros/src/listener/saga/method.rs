@@ -71,6 +71,8 @@ impl Method {
     /// Parses a method, and removes the attributes that the compiler does not know.
     pub(super) fn parse(item: &mut ImplItemFn, owner: &Type) -> Result<Self> {
         let attributes: Vec<_> = item.attrs.extract_if(.., |attribute| role(attribute).is_some()).collect();
+        // The method must be async even if it awaits nothing.
+        item.attrs.push(syn::parse_quote!(#[allow(clippy::unused_async)]));
         let mut signature = item.sig.clone();
         for input in &mut item.sig.inputs {
             if let FnArg::Typed(argument) = input {
