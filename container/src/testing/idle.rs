@@ -138,13 +138,13 @@ impl RunningTestApp {
 
     /// Returns whether `queue` holds requests that stay there until the test acts.
     fn is_unanswered(&self, queue: &Destination) -> bool {
-        let pending = self.broker().counts(queue).unwrap_or_default().pending;
+        let DestinationStats { pending, in_flight, .. } = self.broker().counts(queue).unwrap_or_default();
         let consumes = |container: &ListenerContainer| {
             container.is_receiving() && container.settings().destination.includes(queue)
         };
         let has_responder = self.application().listener_registry().all().iter().any(consumes);
-        let is_taken = self.broker().counts(queue).unwrap_or_default().in_flight > 0;
-        pending > 0 && (pending == self.broker().delayed(queue) || !(has_responder || is_taken))
+        let is_unattended = !has_responder && in_flight == 0;
+        pending > 0 && (is_unattended || pending == self.broker().delayed(queue))
     }
 
     /// Returns `true` if no message in `queue` matches `selector`. Always `false` for a topic, or if there is
