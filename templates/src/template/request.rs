@@ -28,7 +28,8 @@ impl JmsTemplate {
     /// # Errors
     /// Returns [`TemplateError::ReplyTimeout`] if the [reply timeout](super::JmsTemplateBuilder::reply_timeout)
     /// elapses, or [`TemplateError::ReplyQueueLost`] if the connection that owns the temporary reply queue is
-    /// lost. Returns [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request. See also [`JmsTemplate::send`].
+    /// lost. Returns [`TemplateError::ResponderFailed`] if a Corriere listener gives up on the request.
+    /// See also [`JmsTemplate::send`].
     pub async fn send_and_receive(&self, request: &Message) -> Result<Message, TemplateError> {
         self.send_builder().send_and_receive(request).await
     }
