@@ -36,6 +36,19 @@ async fn permanent_failure_reaches_the_caller_without_details(app: TestApp) {
     }
 }
 
+async fn refuse(reason: String) -> Result<(), ListenerError> {
+    Err(ListenerError::reject(reason))
+}
+
+#[corriere::test]
+async fn listener_without_replies_cannot_be_made_to_write_to_another_queue(app: TestApp) {
+    let app = app.listeners([ListenerDef::new("refuse", refuse).queue("orders")]).start().await;
+    let forged = app.template().to("orders").reply_to("payouts").correlation_id("corriere-request:1");
+    forged.convert_and_send("forged").await.unwrap();
+    assert_eq!(app.idle().await.dead_letters("orders").await.len(), 1);
+    app.is_empty("payouts");
+}
+
 async fn ask(template: Bean<JmsTemplate>) -> String {
     let result = template.to("questions").convert_send_and_receive::<_, String>(&0).await;
     result.unwrap_or_else(|error| error.to_string())

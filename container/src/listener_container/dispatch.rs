@@ -318,7 +318,7 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
     };
     let (outcome, session_state) = match released {
         Ok(()) => {
-            failure.fail_caller(&shared.settings, delivery).await;
+            failure.fail_caller(&shared.settings, shared.listener.replies, delivery).await;
             (outcome, SessionState::Usable)
         }
         Err(error) => {

@@ -65,7 +65,12 @@ impl Failure {
     }
 
     /// Tells the template that sent the request `delivery` that no reply will come, unless it will be redelivered.
-    pub(super) async fn fail_caller(&self, settings: &ContainerSettings, delivery: &Delivery) {
+    pub(super) async fn fail_caller(
+        &self,
+        settings: &ContainerSettings,
+        is_responder: bool,
+        delivery: &Delivery,
+    ) {
         let is_final = match self.disposition {
             Disposition::DeadLetter | Disposition::Discard => true,
             Disposition::Postpone { .. } => false,
@@ -85,6 +90,10 @@ impl Failure {
             .unwrap_or("the request could not be processed; see the responder's log");
         let reply = requests::failure_reply(delivery.message(), reason);
         let (Some(reply), Some(destination)) = (reply, &delivery.headers().reply_to) else { return };
+        // Otherwise, a sender could make any listener write to a destination that the sender may not use.
+        if !is_responder && !destination.is_temporary() {
+            return;
+        }
         let options = SendOptions { timeout: Some(FAILURE_REPLY_TIMEOUT), ..settings.reply_options.clone() };
         // The worker's session may be transacted, and its transaction has been rolled back.
         let send = async {
