@@ -108,6 +108,13 @@ impl ContainerSettings {
             1 if is_manual => {
                 return Some(("an `Inbox` listener with `ack = \"manual\"`", "another `ack` mode"));
             }
+            // The key of an early message would be stored when it is held, and its copy would be skipped.
+            1 if listener.saga.is_some() && self.options.idempotent.is_some() => {
+                return Some((
+                    "a saga's method with `idempotent`",
+                    "no `idempotent`, because a saga already skips messages with the same `corriereMessageKey`",
+                ));
+            }
             2.. if listener.saga.is_some() => {
                 return Some(("a saga's method with an `Inbox` for one kind of database", "a plain `Inbox`"));
             }

@@ -73,6 +73,13 @@ pub(super) fn write_state<S: SagaState>(instance: &mut Instance, state: &S) -> R
     let json = serde_json::to_vec(state).map_err(|error| {
         ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
     })?;
+    // JSON has `null` for a NaN, for example. Storing that would make every later message of the instance fail.
+    S::read(S::VERSION, &json).map_err(|error| {
+        ListenerError::dead_letter(format!(
+            "cannot store the state of saga `{}`, because its JSON cannot be read back: {error}",
+            S::NAME
+        ))
+    })?;
     instance.set_state(S::VERSION, variant_name::<S>(&json), json);
     Ok(())
 }

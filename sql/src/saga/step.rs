@@ -40,8 +40,7 @@ impl SagaStore {
     ) -> Result<(Step, Inbox), InboxError> {
         // The key omits the destination, because a held copy of a topic's message returns through a queue.
         let message_key = keys::message_key(message).ok_or(InboxError::MissingKey)?;
-        let (listener, inbox_key) =
-            (keys::bounded(format!("saga {saga} {method}")), keys::bounded(message_key.clone()));
+        let (listener, inbox_key) = inbox_row(saga, method, &message_key);
         let mut transaction = self.shared.tables.begin().await?;
         insert_key::<Any>(&mut transaction, &listener, &inbox_key).await?;
         let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
@@ -67,6 +66,14 @@ impl SagaStore {
             let mut transaction = self.shared.tables.begin().await?;
             let mut instance = Instance::lock(&mut transaction, saga, key, self.shared.clock.now()).await?;
             let message_key = keys::message_key(message).unwrap_or_default();
+            // A duplicate may have succeeded since the rollback, or only the answer to the commit may have been lost.
+            // The inbox then skips the redelivery, so nothing would end the failure.
+            let (listener, inbox_key) = inbox_row(saga, method, &message_key);
+            let select = "SELECT processed_at FROM corriere_inbox WHERE listener = ? AND message_key = ?";
+            let select = sqlx::query(self.shared.tables.dialect.sql(select)).bind(listener).bind(inbox_key);
+            if select.fetch_optional(&mut *transaction).await?.is_some() {
+                return transaction.rollback().await;
+            }
             match queue {
                 Some(queue) => instance.hold_failed(method, message, &message_key, queue)?,
                 None => instance.forget_failed(method, &message_key),
@@ -78,6 +85,11 @@ impl SagaStore {
         // A task that the method has spawned may still hold the step's transaction, and with it the lock.
         timeout(RESPONSE_TIMEOUT, record).await.unwrap_or_else(|elapsed| Err(sqlx::Error::Io(elapsed.into())))
     }
+}
+
+/// Returns the primary key of the inbox row that records that `method` has processed a message.
+fn inbox_row(saga: &str, method: &str, message_key: &str) -> (String, String) {
+    (keys::bounded(format!("saga {saga} {method}")), keys::bounded(message_key.to_owned()))
 }
 
 impl InboxTransaction for Step {

@@ -3,11 +3,14 @@
 use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere::testing::RunningTestApp;
+use corriere_core::{Destination, Message};
+use corriere_sql::saga::SagaStore;
 use corriere_tests::broker_helpers::vm_factory;
 use sqlx::{AnyPool, Executor};
 
 use super::tally::{
-    ALARMS, Action, BONUSES, ENTRIES, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry, set_fault,
+    ALARMS, Action, BONUSES, ENTRIES, Entry, Fault, NewTally, OPENINGS, TOTALS, Tally, action, entry,
+    set_fault,
 };
 use super::{LONG_LEASE, start, start_with, test_app};
 
@@ -190,6 +193,20 @@ pub(super) async fn failed_step_changes_nothing_and_sends_nothing(url: &str) {
     assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
 }
 
+pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &entry("a", 1)).await;
+    let duplicate = app.idle().await.template().to(ENTRIES).property(MESSAGE_KEY, "once");
+    duplicate.convert_and_send(&entry("a", 10)).await.unwrap();
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(11)));
+
+    let (mut failed, queue) = (Message::text(""), Destination::queue("entries").unwrap());
+    failed.set_property(MESSAGE_KEY, "once").unwrap();
+    let store = app.bean::<Bean<SagaStore>>("db");
+    store.record_failure(["tally", "added", "a"], &failed, Some(&queue), "too late").await.unwrap();
+    assert_eq!(count(&app, "corriere_saga WHERE status = 'running'").await, 1);
+}
+
 pub(super) async fn state_timeouts_and_early_messages_survive_a_crash(url: &str) {
     // The crash can leave the relay's lease behind.
     let app = test_app(url).listeners(Tally::DEFS).set("data_sources.db.outbox_lease", "5s").start().await;
@@ -259,4 +276,30 @@ pub(super) async fn any_key_works_except_an_empty_or_missing_one(url: &str) {
     app.settled(Tally::ALARM_DEF).await.dead_lettered().times(1);
     assert_eq!(app.idle().await.dead_letters(OPENINGS).await.len(), 2);
     assert_eq!(count(&app, "corriere_saga").await, keys.len() as i64);
+}
+
+#[derive(Debug, PartialEq, Serialize, Deserialize)]
+struct Ratio(f64);
+
+#[corriere::saga(key = id)]
+impl Ratio {
+    #[start(queue = OPENINGS)]
+    async fn opened(entry: Entry) -> Self {
+        Self(entry.amount as f64)
+    }
+
+    #[on(queue = ENTRIES)]
+    async fn divided(&mut self, entry: Entry) {
+        self.0 /= entry.amount as f64;
+    }
+}
+
+#[corriere::test]
+async fn state_that_cannot_be_read_back_is_not_stored(app: TestApp) {
+    let app = app.listeners(Ratio::DEFS).start().await;
+    app.send(OPENINGS, &entry("a", 6)).await;
+    app.idle().await.send(ENTRIES, &entry("a", 0)).await;
+    app.idle().await.send(ENTRIES, &entry("a", 2)).await;
+    assert_eq!(app.saga_state("a").await, Some(Ratio(3.0)));
+    assert_eq!(app.dead_letters(ENTRIES).await.len(), 1);
 }

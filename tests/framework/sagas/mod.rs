@@ -54,6 +54,7 @@ on_each_database! {
     hard_cases::timeout_fires_once_unless_it_is_cancelled_or_restarted,
     hard_cases::timeout_is_cancelled_even_if_its_message_is_in_the_broker,
     hard_cases::failed_step_changes_nothing_and_sends_nothing,
+    hard_cases::failure_is_not_recorded_after_a_duplicate_has_succeeded,
     hard_cases::state_timeouts_and_early_messages_survive_a_crash,
     hard_cases::older_state_is_upgraded_and_newer_state_is_left_alone,
     hard_cases::any_key_works_except_an_empty_or_missing_one,

@@ -162,3 +162,11 @@ fn saga_needs_one_data_source_a_unique_name_and_a_plain_inbox() {
         assert!(error.contains(expected) && !error.contains("bean"), "{error}");
     }
 }
+
+#[test]
+fn idempotent_is_rejected_because_it_would_skip_early_messages() {
+    let listener = Tally::ADDED.set("idempotent.key", "id");
+    let builder = Application::builder().listeners([listener]).bean(Fault::default());
+    let error = builder.set("data_sources.db.url", "postgres://unused/shop").check().unwrap_err().to_string();
+    assert!(error.contains("a saga's method with `idempotent`"), "{error}");
+}
