@@ -78,3 +78,4 @@ async fn saga_scenarios_pass_on_mariadb() {
 fn guide_contains_the_example_file() {
     assert!(include_str!("../../../docs/guide/sagas.md").contains(include_str!("guide_example.rs")));
 }
+mod trip;
