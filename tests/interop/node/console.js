@@ -1,4 +1,4 @@
-// Drives the web console of the application in `../console.rs`. Usage: node console.js URL
+// Drives the web console of an application in `../console.rs`. Usage: node console.js URL broker|sagas
 //
 // If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
 // then saves a screenshot of every page.
@@ -8,7 +8,7 @@ const { execFileSync } = require("node:child_process");
 const { setTimeout: sleep } = require("node:timers/promises");
 const { chromium } = require("playwright-core");
 
-const base = process.argv[2];
+const [base, scenario] = process.argv.slice(2);
 const screenshots = process.env.CONSOLE_SCREENSHOTS;
 let page;
 
@@ -181,15 +181,17 @@ async function resolveTransaction() {
   await open("Overview");
 }
 
+const attack = `"><img src=x onerror=alert(1)><script>alert(1)</script>`;
+
+async function isInert(within) {
+  await see(attack, within);
+  assert.equal(await page.locator("body script, [onerror], [href^=javascript]").count(), 0);
+}
+
 async function displayHostileContent() {
-  const attack = `"><img src=x onerror=alert(1)><script>alert(1)</script>`;
   const properties = { dlqDeliveryFailureCause: attack, dlqOriginalDestination: "javascript:alert(1)", dlqListener: attack };
   const message = { body: { text: JSON.stringify({ [attack]: attack }) }, correlation_id: attack, properties };
   await api(`queues/${encodeURIComponent(`DLQ.${attack}`)}/messages`, { messages: [message] });
-  const isInert = async (within) => {
-    await see(attack, within);
-    assert.equal(await page.locator("body script, [onerror], [href^=javascript]").count(), 0);
-  };
   for (const section of ["Overview", "Queues", "Dead letters"]) {
     await open(section);
     await isInert(page);
@@ -203,6 +205,55 @@ async function displayHostileContent() {
   await isInert(page.getByRole("status"));
 }
 
+async function changeAppearance() {
+  await page.emulateMedia({ colorScheme: "dark" });
+  await open("Overview");
+  await check("dark", "Needs attention");
+  await page.setViewportSize({ width: 420, height: 780 });
+  await check("narrow", "Needs attention");
+}
+
+async function seedFailingSaga() {
+  const body = { messages: [{ body: { text: "{}" }, properties: { parcel: attack } }] };
+  await api("queues/parcels/messages", body);
+  await waitForCounts("parcels", (it) => it.acknowledged === 1);
+  await api("queues/deliveries/messages", body);
+  await waitForCounts("DLQ.deliveries", (it) => it.pending === 1);
+  // The list of sagas does not refresh itself, so the failure must be stored before the page opens.
+  for (let attempt = 0; attempt < 600; attempt++) {
+    if ((await api("sagas")).some((it) => it.status === "failing")) return;
+    await sleep(100);
+  }
+  assert.fail("the instance is not failing");
+}
+
+async function retryAndAbortSaga() {
+  await open("Sagas");
+  await see("Packed", row("failing"));
+  await follow("parcel");
+  await see("The oldest failing instances");
+  await isInert(page.getByRole("table"));
+  await follow(attack);
+  await see("Packed", row("started"));
+  await see("nobody is at home", row("failed"));
+  await isInert(page.getByRole("heading", { level: 1 }));
+
+  await click("Retry");
+  await isInert(dialog());
+  await click("Retry instance");
+  await see(/^Delivered$/, row("handled"));
+  assert.equal(await page.locator("pre").textContent(), '"Delivered"');
+  await click("Abort");
+  await click("Abort instance");
+  await row("aborted").waitFor();
+  assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
+}
+
+const SCENARIOS = {
+  broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, changeAppearance],
+  sagas: [seedFailingSaga, signIn, retryAndAbortSaga],
+};
+
 async function main() {
   const executablePath = execFileSync("sh", ["-c", "command -v chromium"], { encoding: "utf8" }).trim();
   const browser = await chromium.launch({ executablePath, args: ["--disable-gpu", "--disable-quic"] });
@@ -212,13 +263,7 @@ async function main() {
     page.on("pageerror", (error) => errors.push(error.stack));
     page.on("console", (line) => line.type() === "error" && !/status of 40[14]/.test(line.text()) && errors.push(line.text()));
     await page.goto(base);
-    for (const step of [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent]) await step();
-
-    await page.emulateMedia({ colorScheme: "dark" });
-    await open("Overview");
-    await check("dark", "Needs attention");
-    await page.setViewportSize({ width: 420, height: 780 });
-    await check("narrow", "Needs attention");
+    for (const step of SCENARIOS[scenario]) await step();
     assert.deepEqual(errors, []);
     await assert.rejects(page.evaluate(() => (document.body.innerHTML = "<b>")), /TrustedHTML/);
   } catch (error) {
