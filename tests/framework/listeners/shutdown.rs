@@ -6,7 +6,9 @@ use std::time::Duration;
 use corriere::core::ConnectionFactory;
 use corriere::listener_container::{ContainerState, DeliveryOutcome, ListenerContainer};
 use corriere::prelude::*;
-use tokio::sync::OnceCell;
+use corriere_tests::application_helpers::application_builder;
+use corriere_tests::client_helpers::or_timeout;
+use tokio::sync::{Notify, OnceCell};
 
 use crate::listeners::support::{Fixture, Log, wait_until, with_timeout};
 
@@ -346,4 +348,24 @@ async fn message_stays_unacknowledged_if_the_broker_stops_while_the_handler_runs
     assert!(reports[0].failure.is_some());
     let stopped = with_timeout("the stop", container.stop()).await;
     assert!(stopped.is_clean());
+}
+
+static HAS_STARTED: Notify = Notify::const_new();
+
+#[jms_listener(queue = "work", shutdown_timeout = "50ms")]
+async fn never_returns(_work: String) {
+    HAS_STARTED.notify_one();
+    std::future::pending::<()>().await;
+}
+
+#[tokio::test]
+async fn shutdown_timeout_of_a_listener_overrides_that_of_its_container() {
+    let config =
+        "[broker]\nname = 'own-shutdown-timeout'\n[listener_containers.default]\nshutdown_timeout = '1h'";
+    let app = application_builder(config).listeners([never_returns::DEF]).start().await.unwrap();
+    app.template().unwrap().convert_and_send_to("work", "something").await.unwrap();
+    or_timeout(HAS_STARTED.notified()).await;
+    let report = or_timeout(app.stop()).await;
+    assert_eq!(report.abandoned.len(), 1);
+    assert_eq!(report.abandoned[0].listener, "never_returns");
 }
