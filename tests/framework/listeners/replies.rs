@@ -3,6 +3,8 @@
 use corriere::core::{ConnectionFactory, RedeliveryPolicy, SendOptions};
 use corriere::listener_container::DeliveryOutcome;
 use corriere::prelude::*;
+use corriere_tests::log_capture::LogCapture;
+use tracing::Level;
 
 use crate::listeners::support::{Fixture, Log, json, queue};
 
@@ -306,4 +308,18 @@ async fn reply_to_deleted_temporary_queue_is_dropped_without_retry() {
         assert_eq!(fixture.reports.wait_for(1).await[0].outcome, DeliveryOutcome::Settled);
         fixture.wait_until_empty("requests").await;
     }
+}
+
+#[jms_listener(queue = "requests")]
+async fn unremarkable_responder(text: String) -> String {
+    text
+}
+
+#[tokio::test]
+async fn responder_without_send_to_logs_only_the_start_line_of_every_listener() {
+    let log = LogCapture::global(Level::INFO);
+    let fixture = Fixture::new().await;
+    let _container = fixture.start(unremarkable_responder::DEF).await;
+    let lines = log.lines_containing(&["unremarkable_responder"]);
+    assert_eq!(lines.len(), 1, "{lines:?}");
 }

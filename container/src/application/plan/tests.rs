@@ -227,14 +227,6 @@ fn notice_names_the_config_key_that_disabled_a_listener() {
     assert_eq!(notices(&format!("{container}[listeners.on_order]\nenabled = true")), [""; 0]);
 }
 
-/// Such a listener answers to `JMSReplyTo`, which is the usual way to write a responder.
-#[test]
-fn responder_without_send_to_causes_no_notice() {
-    let responder = ListenerDef::new("on_order", async |text: String| text).queue("orders");
-    let (_, plan) = plan_of(FACTORY, responder).unwrap_or_else(|error| panic!("{error}"));
-    assert!(plan.notices.is_empty(), "{:?}", plan.notices);
-}
-
 fn plan_error(text: &str, listener: ListenerDef) -> String {
     plan_of(text, listener).err().unwrap_or_else(|| panic!("configuration should be rejected: {text}"))
 }
