@@ -28,6 +28,7 @@ const FILES: &[(&str, &str)] = embed![
     "pages/destinations.js",
     "pages/members.js",
     "pages/overview.js",
+    "pages/sagas.js",
     "pages/scheduled.js",
     "pages/subscriptions.js",
     "pages/transactions.js",

@@ -16,7 +16,7 @@ use corriere_net::{Client, Network};
 use parking_lot::Mutex;
 
 use crate::address::AdminAddress;
-use crate::application::ManagedApplication;
+use crate::application::{ManagedApplication, ManagedSaga};
 use crate::audit::AuditDetails;
 use crate::connection::CallerConnection;
 use crate::error::{ApiError, ApiResult};
@@ -183,6 +183,13 @@ impl Caller {
     pub(crate) fn members(&self) -> Vec<MemberInfo> {
         match &self.context.application {
             Some(application) if self.principal.is_monitor() => application.members(),
+            _ => Vec::new(),
+        }
+    }
+
+    pub(crate) fn sagas(&self) -> Vec<Arc<dyn ManagedSaga>> {
+        match &self.context.application {
+            Some(application) if self.principal.is_monitor() => application.sagas(),
             _ => Vec::new(),
         }
     }

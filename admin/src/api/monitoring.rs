@@ -72,6 +72,7 @@ pub(super) async fn overview(caller: Caller) -> Json<Overview> {
         connections: status.connections,
         listeners: listeners.len(),
         members: members.len(),
+        sagas: caller.sagas().len(),
         ..Overview::default()
     };
     if overview.is_monitor {

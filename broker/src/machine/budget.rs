@@ -4,8 +4,8 @@
 //!
 //! - Work that can be interrupted is charged to the step's [`WorkBudget`]. When the budget is spent, the handler
 //!   calls `Timers::postpone`, and a later step continues. This covers dispatch, browsing, publishing to
-//!   non-durable subscriptions, and scheduled deliveries. Expiry, the end of redelivery delays and freeing deleted
-//!   queues are charged too, and continue from their own timers.
+//!   non-durable subscriptions, admitting blocked sends, and scheduled deliveries. Expiry, send timeouts, the end of
+//!   redelivery delays and freeing deleted queues are charged too, and continue from their own timers.
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
@@ -14,6 +14,8 @@
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;
+/// The same for blocked sends. It is smaller, because every client's commands can restart their review.
+const ADMISSION_STEP_COST: u64 = STEP_COST / 8;
 /// The most that an operation may cost if it cannot be interrupted.
 pub(crate) const MAX_ATOMIC_COST: u64 = 8_000_000;
 
@@ -25,6 +27,8 @@ pub(crate) const MESSAGE_COST: u64 = 128;
 pub(crate) const TIMER_COST: u64 = 500;
 /// The cost of making and storing a copy of a message.
 pub(crate) const COPY_COST: u64 = 1_000;
+/// The cost of checking a send against the limits of one destination, and of applying its full policy.
+pub(crate) const ADMISSION_COST: u64 = 1_000;
 /// The cost of finding the next time that matches a cron expression.
 pub(crate) const CRON_COST: u64 = 50_000;
 
@@ -33,6 +37,9 @@ pub(crate) const CRON_COST: u64 = 50_000;
 #[derive(Debug, Default)]
 pub(crate) struct WorkBudget {
     spent: u64,
+    /// The work of checking sends against their limits. Every change repeats the review of the blocked sends, so it
+    /// would otherwise take the whole budget each time that postponed work is resumed.
+    spent_on_admission: u64,
 }
 
 impl WorkBudget {
@@ -42,6 +49,15 @@ impl WorkBudget {
 
     pub(crate) fn is_spent(&self) -> bool {
         self.spent >= STEP_COST
+    }
+
+    pub(crate) fn charge_admission(&mut self, cost: u64) {
+        self.spent_on_admission += cost;
+    }
+
+    /// Returns whether the remaining blocked sends must wait for a later step.
+    pub(crate) fn is_spent_for_admission(&self) -> bool {
+        self.is_spent() || self.spent_on_admission >= ADMISSION_STEP_COST
     }
 
     pub(crate) fn spent(&self) -> u64 {

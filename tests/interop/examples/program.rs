@@ -5,11 +5,12 @@ use std::ffi::OsStr;
 use std::fs::{self, File};
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command, Stdio};
+use std::process::{Command, Stdio};
 use std::sync::LazyLock;
 use std::thread;
 use std::time::{Duration, Instant};
 
+use corriere_tests::process::KillOnDrop;
 use serde::Deserialize;
 use tempfile::TempDir;
 
@@ -35,6 +36,7 @@ pub(crate) static EXAMPLES_DIR: LazyLock<PathBuf> = LazyLock::new(|| {
             "--quiet",
             "--workspace",
             "--examples",
+            "--bin=checkout",
             "--bin=web_shop",
             "--bin=corriere",
             "--profile",
@@ -59,16 +61,6 @@ pub(crate) fn workspace() -> &'static Path {
 pub(crate) struct Program {
     child: KillOnDrop,
     directory: TempDir,
-}
-
-/// RAII guard that kills a child process on drop, so that a failed test does not leave the process running.
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        _ = self.0.kill();
-        _ = self.0.wait();
-    }
 }
 
 /// The exit code and output of a finished example.
@@ -113,8 +105,8 @@ impl Program {
         arguments: impl IntoIterator<Item = A>,
         environment: &[(&str, &str)],
     ) -> Self {
-        // The web shop and the server are packages, so their binaries are next to the directory of the examples.
-        let path = if matches!(name, "web_shop" | "corriere") {
+        // These programs are packages, so their binaries are next to the directory of the examples.
+        let path = if matches!(name, "checkout" | "web_shop" | "corriere") {
             EXAMPLES_DIR.with_file_name(name)
         } else {
             EXAMPLES_DIR.join(name)

@@ -122,6 +122,11 @@ impl ManagedApplication for ApplicationView {
         self.cluster.as_ref().map(|cluster| cluster.members()).unwrap_or_default()
     }
 
+    #[cfg(feature = "sql")]
+    fn sagas(&self) -> Vec<Arc<dyn corriere_admin::ManagedSaga>> {
+        self.started.get().map(|(_, health)| health.sagas()).unwrap_or_default()
+    }
+
     fn is_live(&self) -> bool {
         self.started.get().is_none_or(|(_, health)| !health.liveness().is_down())
     }
