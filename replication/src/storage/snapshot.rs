@@ -24,7 +24,7 @@ use crate::types::SnapshotMeta;
 
 const CHUNK_BYTES: u64 = 1 << 20;
 const REMOVING_MARKER: &str = "removing-old-store";
-const MOVING_MARKER: &str = "moving-new-store";
+pub(super) const MOVING_MARKER: &str = "moving-new-store";
 
 /// A part of a file.
 #[derive(Serialize, Deserialize)]
@@ -100,6 +100,12 @@ impl Incoming {
         options: JournalOptions,
         turn: OwnedMutexGuard<()>,
     ) -> io::Result<Self> {
+        // After a failed installation, the files are the node's only store. Its restart finishes the installation.
+        for marker in [REMOVING_MARKER, MOVING_MARKER] {
+            if has_marker(&*files, &options.directory, marker)? {
+                return Err(io::Error::other("the installation of the previous snapshot is unfinished"));
+            }
+        }
         remove_store(&*files, &incoming_directory(&options.directory))?;
         Ok(Self { files, options, _turn: turn })
     }
@@ -158,13 +164,12 @@ impl Incoming {
 /// Finishes the installation of a snapshot, if one has begun. This function blocks.
 pub(super) fn resume_install(files: &dyn FileSystem, root: &Path) -> io::Result<()> {
     let markers = root.join(REPLICATION_DIRECTORY);
-    let has_marker = |name| io::Result::Ok(files.list(&markers)?.iter().any(|file| file.name == name));
-    if has_marker(REMOVING_MARKER)? {
+    if has_marker(files, root, REMOVING_MARKER)? {
         remove_store(files, root)?;
         files.rename(&markers.join(REMOVING_MARKER), &markers.join(MOVING_MARKER))?;
         files.sync_directory(&markers)?;
     }
-    if has_marker(MOVING_MARKER)? {
+    if has_marker(files, root, MOVING_MARKER)? {
         for (from, to) in store_directories(&incoming_directory(root)).iter().zip(store_directories(root)) {
             for file in files.list(from)? {
                 files.rename(&from.join(&file.name), &to.join(&file.name))?;
@@ -176,6 +181,10 @@ pub(super) fn resume_install(files: &dyn FileSystem, root: &Path) -> io::Result<
         files.sync_directory(&markers)?;
     }
     Ok(())
+}
+
+fn has_marker(files: &dyn FileSystem, root: &Path, marker: &str) -> io::Result<bool> {
+    Ok(files.list(&root.join(REPLICATION_DIRECTORY))?.iter().any(|file| file.name == marker))
 }
 
 /// Leaves the directories of a store empty.

@@ -1,6 +1,6 @@
 //! Tests of a node's storage, on a simulated disk.
 
-use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::fs::{CrashMode, OpenMode, SimFileSystem};
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 use corriere_core::{ConnectionId, Destination, Message};
@@ -113,6 +113,16 @@ async fn power_failure_during_a_snapshot_leaves_the_old_or_the_new_store() {
         }
     }
     panic!("the snapshot was never installed");
+}
+
+#[tokio::test]
+async fn next_snapshot_does_not_replace_the_files_of_an_unfinished_installation() {
+    let files = SimFileSystem::new();
+    let storage = founded(&files).await;
+    drop(storage.machine.receive().await.unwrap());
+    let marker = options().directory.join(REPLICATION_DIRECTORY).join(snapshot::MOVING_MARKER);
+    files.open(&marker, OpenMode::OpenOrCreate).unwrap();
+    assert!(storage.machine.receive().await.is_err());
 }
 
 #[tokio::test]
