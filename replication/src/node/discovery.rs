@@ -11,7 +11,7 @@ use super::{Context, Running};
 use crate::network::{Change, Report, Request};
 use crate::storage::Storage;
 use crate::types::{Lineage, NodeId};
-use crate::{Error, Member};
+use crate::{ClusterStatus, Error, Member, Options};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -105,13 +105,29 @@ pub(super) async fn watch_peers(
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&running.cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
-            join(context, view.metrics.id, &reports).await;
+            // A replaced machine that comes back would keep evicting the learner that has taken its name.
+            let (id, options) = (view.metrics.id, &context.options);
+            let mut forgetful = reports.iter().filter(|(_, report)| !report.ids.contains(&id));
+            if let Some(address) = forgetful.find_map(|(_, report)| other_address(options, &report.status)) {
+                let reason = format!("member `{}` is now at {address}; stop this process", options.name);
+                context.warnings.log("cannot join the cluster", &reason);
+                continue;
+            }
+            join(context, id, &reports).await;
         } else if is_founder && reports.iter().filter(|(_, it)| it.is_running).count() + 1 == members.len() {
             // No other member can campaign yet, so there is no need to wait for the timeout.
             is_founder = false;
             running.raft.trigger().elect(true).await.map_err(Error::io)?;
         }
     }
+}
+
+/// Returns the address of this member's name in `status`, if it is not the one in `options`.
+fn other_address(options: &Options, status: &ClusterStatus) -> Option<String> {
+    let configured = options.members.iter().find(|it| it.name == options.name)?;
+    let other =
+        status.members.iter().find(|it| it.name == configured.name && it.address != configured.address);
+    other.map(|it| it.address.clone())
 }
 
 /// Fails if the other members show that `cluster` is not theirs.
@@ -148,4 +164,23 @@ async fn poll(context: &Context, members: &[Member]) -> Vec<(Member, Report)> {
         None
     });
     join_all(reports).await.into_iter().flatten().collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{MemberStatus, Role};
+
+    #[test]
+    fn member_notices_that_its_name_has_moved_to_another_address() {
+        let options = Options::new("c", vec!["c=old:1".parse().unwrap()]);
+        let status = |name: &str, address: &str| {
+            let (name, address) = (name.to_owned(), address.to_owned());
+            let member = MemberStatus { name, address, role: Role::Learner, is_up: true, lag: None };
+            ClusterStatus { members: vec![member], ..ClusterStatus::default() }
+        };
+        assert_eq!(other_address(&options, &status("c", "new:1")).as_deref(), Some("new:1"));
+        assert_eq!(other_address(&options, &status("c", "old:1")), None);
+        assert_eq!(other_address(&options, &status("d", "new:1")), None);
+    }
 }
