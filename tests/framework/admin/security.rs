@@ -88,6 +88,7 @@ async fn each_operation_is_allowed_only_for_users_with_the_required_permissions(
         ("DELETE queues/SECRET", "", ""),
         ("GET history", "", "monitor"),
         ("GET listeners", "", "monitor"),
+        ("GET members", "", "monitor"),
         ("GET transactions", "", "monitor"),
         ("POST transactions/x/commit", "", ""),
         ("GET connections", "", "monitor"),
