@@ -64,7 +64,7 @@ impl Trip {
                 *flight = Some(reference);
                 self.confirm_if_booked(saga);
             }
-            (Self::Booking { flight: None, .. }, None) => self.cancel(Outcome::SoldOut, saga),
+            (Self::Booking { flight: None, .. }, None) => self.cancel(&Outcome::SoldOut, saga),
             (_, Some(reference)) => {
                 saga.send(FLIGHT_CANCELLATIONS, &reference);
             }
@@ -79,7 +79,7 @@ impl Trip {
                 *hotel = Some(reference);
                 self.confirm_if_booked(saga);
             }
-            (Self::Booking { hotel: None, .. }, None) => self.cancel(Outcome::SoldOut, saga),
+            (Self::Booking { hotel: None, .. }, None) => self.cancel(&Outcome::SoldOut, saga),
             (_, Some(reference)) => {
                 saga.send(HOTEL_CANCELLATIONS, &reference);
             }
@@ -89,7 +89,7 @@ impl Trip {
 
     #[timeout]
     async fn expired(&mut self, saga: &mut Saga<Self>) {
-        self.cancel(Outcome::Expired, saga);
+        self.cancel(&Outcome::Expired, saga);
     }
 
     fn confirm_if_booked(&mut self, saga: &mut Saga<Self>) {
@@ -101,7 +101,7 @@ impl Trip {
     }
 
     /// Compensates for the bookings made so far, and ends the trip.
-    fn cancel(&mut self, outcome: Outcome, saga: &mut Saga<Self>) {
+    fn cancel(&mut self, outcome: &Outcome, saga: &mut Saga<Self>) {
         if let Self::Booking { flight, hotel } = self {
             if let Some(reference) = flight.take() {
                 saga.send(FLIGHT_CANCELLATIONS, &reference);
@@ -109,7 +109,7 @@ impl Trip {
             if let Some(reference) = hotel.take() {
                 saga.send(HOTEL_CANCELLATIONS, &reference);
             }
-            saga.send(OUTCOMES, &outcome);
+            saga.send(OUTCOMES, outcome);
             saga.complete();
             *self = Self::Cancelled;
         }
