@@ -2,6 +2,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use openraft::errors::{RPCError, ReplicationClosed, StreamingError, Unreachable};
@@ -32,6 +33,8 @@ pub(crate) struct Peers {
     /// The time that a member gets to answer a small request.
     pub(crate) timeout: Duration,
     pub(crate) warnings: Arc<Warnings>,
+    /// While it is set, no entries and no heartbeats are sent.
+    pub(crate) is_silent: Arc<AtomicBool>,
 }
 
 pub(crate) struct Peer {
@@ -123,6 +126,10 @@ impl RaftNetworkV2<Types> for Peer {
         request: AppendEntriesRequest<Types>,
         _: RPCOption,
     ) -> Result<AppendEntriesResponse<Types>, RPCError<Types>> {
+        if self.peers.is_silent.load(Ordering::Relaxed) {
+            let error = io::Error::other("this member's disk does not respond");
+            return Err(Unreachable::<Types>::new(&error).into());
+        }
         let bytes = request.entries.iter().map(entry_bytes).sum();
         self.rpc(RaftRequest::Append(request), bytes).await
     }

@@ -3,12 +3,13 @@
 use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
-use std::time::Duration;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::{Duration, Instant};
 
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::store::StoreEvent;
-use openraft::ServerState;
 use openraft::impls::ProgressResponder;
+use openraft::{LogIdOptionExt, ServerState};
 use tokio::sync::mpsc;
 use tokio::time::sleep;
 
@@ -20,6 +21,8 @@ use crate::{Error, ReplicatedStore};
 
 /// How often a full store looks for files to reclaim.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
+/// The number of election timeouts for which a leader's disk may hold up a committed entry.
+const STALL_TIMEOUTS: u32 = 4;
 const DEPOSED: &str = "this member no longer leads a majority of the cluster";
 
 /// Answers each request with a store once this node leads, and serves that store until it ends.
@@ -117,6 +120,28 @@ async fn deposed(running: &Running, leader: LeaderId) {
         let view = running.view();
         if view.metrics.vote.leader_id != leader || !view.has_majority() {
             return;
+        }
+    }
+}
+
+/// Silences a leader while its disk hangs, so that the others elect a new one. Heartbeats do not touch the disk, so
+/// Raft alone would keep a leader that confirms nothing.
+pub(super) async fn watch_disk(running: &Running, is_silent: &AtomicBool) -> Infallible {
+    let (mut last_written, mut since) = (0, Instant::now());
+    loop {
+        sleep(TICK).await;
+        let view = running.view();
+        let written = view.matched(view.metrics.id).min(view.metrics.last_applied.next_index());
+        let is_behind =
+            view.metrics.state == ServerState::Leader && written < view.metrics.local_committed.next_index();
+        if !is_behind || written != last_written {
+            (last_written, since) = (written, Instant::now());
+        }
+        let limit = STALL_TIMEOUTS * running.election_timeout;
+        let is_stalled = since.elapsed() > limit;
+        let was_stalled = is_silent.swap(is_stalled, Ordering::Relaxed);
+        if is_stalled && !was_stalled {
+            tracing::warn!("the disk has not finished a write for {limit:?}; letting another member lead");
         }
     }
 }

@@ -8,6 +8,7 @@ mod service;
 
 use std::convert::Infallible;
 use std::fmt;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
@@ -213,7 +214,14 @@ impl Context {
         let (cluster, is_founder) = discovery::find_cluster(self, &storage, has_data).await?;
         let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
-        let peers = Peers { dialer, cluster: cluster.clone(), timeout: 5 * election_timeout, warnings };
+        let is_silent = Arc::new(AtomicBool::new(false));
+        let peers = Peers {
+            dialer,
+            cluster: cluster.clone(),
+            timeout: 5 * election_timeout,
+            warnings,
+            is_silent: Arc::clone(&is_silent),
+        };
         let config = Arc::new(raft_config(election_timeout)?);
         let raft = Raft::new(log.state().id, config, peers, log, machine).await.map_err(Error::io)?;
         let changing = tokio::sync::Mutex::default();
@@ -222,6 +230,7 @@ impl Context {
         tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster.id);
         tokio::select! {
             result = leader::serve(self, running, requests) => result,
+            never = leader::watch_disk(running, &is_silent) => match never {},
             result = discovery::watch_peers(self, running, is_founder) => result,
             result = membership::promote_learners(self, running) => result,
             result = retention::purge_log(running, self.options.retained_log_bytes) => result,

@@ -168,7 +168,8 @@ impl Caller {
         let raft = &running.raft;
         match request {
             RaftRequest::Append(request) => {
-                let response = raft.append_entries(request).await;
+                // While the disk hangs, each of the leader's attempts would leave a connection open.
+                let response = timeout(IDLE_TIMEOUT, raft.append_entries(request)).await?;
                 if !matches!(response, Ok(AppendEntriesResponse::HigherVote(_))) {
                     *context.last_contact.lock() = Some(Instant::now());
                 }

@@ -95,6 +95,15 @@ fn leader_without_a_majority_stops_its_broker_and_returns_as_a_follower() {
 }
 
 #[test]
+fn leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
+    let (mut cluster, mut clients) = started("stalled", 3);
+    let leader = cluster.settle();
+    cluster.machines[leader].files.stall(|| serve(&mut clients));
+    serve(&mut clients);
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
 fn existing_broker_brings_its_messages_into_a_new_cluster() {
     let mut cluster = Cluster::new("existing", 3);
     let old = add_old_message(&cluster, 2);
