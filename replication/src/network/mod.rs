@@ -6,6 +6,8 @@ mod dialer;
 mod frames;
 mod peer;
 
+use std::collections::BTreeMap;
+
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 
@@ -83,6 +85,8 @@ pub(crate) struct Report {
     pub(crate) is_running: bool,
     /// The ids in the node's membership.
     pub(crate) ids: Vec<NodeId>,
+    /// The node's copy of the [registers](crate::storage::registers) of the members.
+    pub(crate) acknowledged: BTreeMap<u64, u64>,
     /// The leader, if the node has heard from it recently.
     pub(crate) leader: Option<Member>,
     pub(crate) status: ClusterStatus,

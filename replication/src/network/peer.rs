@@ -12,12 +12,12 @@ use openraft::raft::{
     TransferLeaderResponse, VoteRequest, VoteResponse,
 };
 use openraft::type_config::alias::SnapshotOf;
-use openraft::{RaftNetworkFactory, RaftNetworkV2};
+use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
 use serde::de::DeserializeOwned;
 
 use super::{Connection, Dialer, IDLE_TIMEOUT, Installation, RaftRequest, Request, Warnings};
 use crate::Member;
-use crate::storage::{Machine, SnapshotData};
+use crate::storage::{Machine, SnapshotData, registers};
 use crate::types::{Lineage, NodeId, Types, Vote, entry_bytes};
 
 /// The lowest rate at which a member is expected to receive or verify data, in bytes per second.
@@ -28,6 +28,7 @@ const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 /// Creates a [`Peer`] for each member.
 #[derive(Clone)]
 pub(crate) struct Peers {
+    pub(crate) machine: Machine,
     pub(crate) dialer: Dialer,
     pub(crate) cluster: Lineage,
     /// The time that a member gets to answer a small request.
@@ -77,6 +78,18 @@ impl Peer {
     ) -> Result<T, RPCError<Types>> {
         let result = self.call(request, self.peers.timeout + time_for(bytes)).await;
         result.map_err(|error| self.unreachable(&error).into())
+    }
+
+    /// Ignores the answer of a member that has lost entries. It could elect a leader that lacks them too.
+    async fn ask_for_vote(&mut self, request: RaftRequest) -> Result<VoteResponse<Types>, RPCError<Types>> {
+        let acknowledged = self.peers.machine.summary().acknowledged;
+        let expected = acknowledged.get(&registers::of_member(self.id)).copied().unwrap_or(0);
+        let response: VoteResponse<Types> = self.rpc(request, 0).await?;
+        if response.last_log_id.next_index() < expected {
+            let error = io::Error::other("it has lost entries that it had acknowledged, and cannot vote");
+            return Err(self.unreachable(&error).into());
+        }
+        Ok(response)
     }
 
     fn unreachable(&self, error: &io::Error) -> Unreachable<Types> {
@@ -139,7 +152,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.rpc(RaftRequest::Vote(request), 0).await
+        self.ask_for_vote(RaftRequest::Vote(request)).await
     }
 
     async fn pre_vote(
@@ -147,7 +160,7 @@ impl RaftNetworkV2<Types> for Peer {
         request: VoteRequest<Types>,
         _: RPCOption,
     ) -> Result<VoteResponse<Types>, RPCError<Types>> {
-        self.rpc(RaftRequest::PreVote(request), 0).await
+        self.ask_for_vote(RaftRequest::PreVote(request)).await
     }
 
     async fn transfer_leader(

@@ -1,4 +1,4 @@
-//! Founds or joins a cluster, and detects data that belongs to another one.
+//! Founds or joins a cluster, and detects data that is outdated or belongs to another cluster.
 
 use std::collections::BTreeMap;
 use std::convert::Infallible;
@@ -9,7 +9,7 @@ use tokio::time::sleep;
 
 use super::{Context, Running};
 use crate::network::{Change, Report, Request};
-use crate::storage::Storage;
+use crate::storage::{Storage, registers};
 use crate::types::{Lineage, NodeId};
 use crate::{ClusterStatus, Error, Member, Options};
 
@@ -26,7 +26,9 @@ pub(super) async fn find_cluster(
 ) -> Result<(Lineage, bool), Error> {
     let (state, members) = (storage.log.state(), &context.options.members);
     if let Some(cluster) = state.cluster {
-        check_cluster(context, &cluster, &poll(context, members).await)?;
+        let reports = poll(context, members).await;
+        check_cluster(context, &cluster, &reports)?;
+        check_entries(storage, &reports).await?;
         return Ok((cluster, false));
     }
     tracing::info!("member `{}` has no cluster yet; looking for the other members", state.name);
@@ -102,6 +104,7 @@ pub(super) async fn watch_peers(
         members.dedup();
         let mut reports = poll(context, &members).await;
         check_cluster(context, &running.cluster, &reports)?;
+        check_entries(&running.storage, &reports).await?;
         reports.retain(|(_, report)| report.cluster.as_ref() == Some(&running.cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
@@ -147,6 +150,23 @@ fn check_cluster(context: &Context, cluster: &Lineage, reports: &[(Member, Repor
         Some(member) if !has_ally => Err(Error::ForeignData { directory, member: member.name.clone() }),
         _ => Ok(()),
     }
+}
+
+/// Fails if another member knows that this node once had more entries than it has now.
+async fn check_entries(storage: &Storage, reports: &[(Member, Report)]) -> Result<(), Error> {
+    let (state, count) = (storage.log.state(), storage.entry_count().await.map_err(Error::io)?);
+    for (member, report) in reports {
+        let acknowledged = report.acknowledged.get(&registers::of_member(state.id)).copied().unwrap_or(0);
+        if report.cluster == state.cluster && count < acknowledged {
+            let reason = format!(
+                "it has {count} log entries, but had {acknowledged} according to member `{}`, so it may have been \
+                 restored from a backup",
+                member.name
+            );
+            return Err(Error::damaged(&storage.machine.options().directory, reason));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the reports of the other `members` that answer under their name.

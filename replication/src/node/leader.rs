@@ -14,7 +14,7 @@ use tokio::sync::mpsc;
 use tokio::time::sleep;
 
 use super::{Context, Running, StoreRequest, TICK};
-use crate::storage::blocking;
+use crate::storage::{blocking, registers};
 use crate::store::Session;
 use crate::types::{LeaderId, Proposal};
 use crate::{Error, ReplicatedStore};
@@ -97,13 +97,23 @@ async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Resu
 /// Only one entry is outstanding, and it takes all batches that arrived during the previous one. With several, Raft
 /// could reject one while its majority is in doubt and accept the next, which would leave a gap.
 async fn propose_all(running: &Running, leader: LeaderId, session: &Session) -> bool {
-    while let Some(proposal) = session.next_proposal().await {
+    while let Some(mut proposal) = session.next_proposal().await {
+        proposal.registers.extend(acknowledgements(running));
         if !propose(running, leader, proposal).await {
             return false;
         }
         session.confirm();
     }
     true
+}
+
+/// Returns the registers that record how many entries each member has. Only committed entries count, because a
+/// member may have to discard the others.
+fn acknowledgements(running: &Running) -> Vec<(u64, u64)> {
+    let view = running.view();
+    let committed = view.metrics.local_committed.next_index();
+    let nodes = view.metrics.membership_config.nodes();
+    nodes.map(|(id, _)| (registers::of_member(*id), view.matched(*id).min(committed))).collect()
 }
 
 /// Returns `true` once the entry is committed and applied. After `false`, it may or may not be committed.

@@ -216,6 +216,7 @@ impl Context {
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
         let is_silent = Arc::new(AtomicBool::new(false));
         let peers = Peers {
+            machine: machine.clone(),
             dialer,
             cluster: cluster.clone(),
             timeout: 5 * election_timeout,
@@ -259,6 +260,7 @@ impl Context {
             has_data: *has_data,
             is_running: view.is_some(),
             ids: Vec::new(),
+            acknowledged: storage.machine.summary().acknowledged,
             leader: None,
             status: self.status(),
         };

@@ -45,6 +45,7 @@ struct Shared {
     journal: Mutex<Arc<JournalStore>>,
     /// Held while the journal changes, so that the two agree.
     state: tokio::sync::Mutex<State>,
+    summary: Mutex<Summary>,
     /// Held by the snapshot that is being received.
     incoming: Arc<tokio::sync::Mutex<()>>,
 }
@@ -54,6 +55,13 @@ pub(super) struct State {
     header: Header,
     index: u64,
     registers: BTreeMap<u64, u64>,
+}
+
+/// A copy of a part of the state, which can be read while the journal is busy.
+#[derive(Clone)]
+pub(crate) struct Summary {
+    /// The [registers] of the members.
+    pub(crate) acknowledged: BTreeMap<u64, u64>,
 }
 
 /// The part of the state that rarely changes.
@@ -86,9 +94,18 @@ impl Machine {
             journal::open(&files, options.clone(), &options.directory, &failure)
         });
         let journal = journal.await?;
-        let state = State::verify(&journal, &options.directory).await?.into();
+        let state = State::verify(&journal, &options.directory).await?;
+        let (summary, state) = (Mutex::new(state.summary()), tokio::sync::Mutex::new(state));
         let journal = Mutex::new(Arc::new(journal));
-        Ok(Self(Arc::new(Shared { files, options, failure, journal, state, incoming: Arc::default() })))
+        Ok(Self(Arc::new(Shared {
+            files,
+            options,
+            failure,
+            journal,
+            state,
+            summary,
+            incoming: Arc::default(),
+        })))
     }
 
     pub(crate) fn journal(&self) -> Arc<JournalStore> {
@@ -97,6 +114,10 @@ impl Machine {
 
     pub(crate) fn options(&self) -> &JournalOptions {
         &self.0.options
+    }
+
+    pub(crate) fn summary(&self) -> Summary {
+        self.0.summary.lock().clone()
     }
 
     pub(super) async fn cluster(&self) -> Option<u64> {
@@ -114,7 +135,7 @@ impl Machine {
         let in_flight = registers::in_flight(&state.registers);
         let operations = blocking(move || journal.recovery_operations(in_flight)).await;
         let operations = operations.map_err(|error| Error::from_store(&self.0.options.directory, &error))?;
-        let used = state.registers.iter().filter(|(_, value)| **value != 0);
+        let used = state.registers.range(..registers::FIRST_MEMBER).filter(|(_, value)| **value != 0);
         Ok((operations, used.map(|(number, _)| (*number, 0)).collect()))
     }
 
@@ -200,6 +221,11 @@ impl State {
         SnapshotMeta { last_log_id, last_membership: self.header.membership.clone() }
     }
 
+    fn summary(&self) -> Summary {
+        let members = self.registers.range(registers::FIRST_MEMBER..);
+        Summary { acknowledged: members.map(|(number, value)| (*number, *value)).collect() }
+    }
+
     fn header_operation(&self) -> io::Result<StoreOperation> {
         create_placeholder(APPLIED, Some(serde_json::to_string(&self.header)?.into()))
     }
@@ -218,7 +244,12 @@ impl State {
             EntryPayload::Normal(proposal) => {
                 operations.append(&mut decode_operations(&proposal.operations).map_err(io::Error::other)?);
                 for (number, value) in proposal.registers {
-                    let previous = self.registers.insert(number, value);
+                    let previous = self.registers.get(&number).copied();
+                    // A new leader does not know what a member has acknowledged to earlier ones.
+                    if number >= registers::FIRST_MEMBER && previous > Some(value) {
+                        continue;
+                    }
+                    self.registers.insert(number, value);
                     if previous.is_none() {
                         operations.push(create_placeholder(&number.to_string(), None)?);
                     }
@@ -278,6 +309,7 @@ impl RaftStateMachine<Types> for Machine {
             // With this operation in it, the batch is neither staged nor allowed to overtake.
             operations.push(set_integer(APPLIED, state.index));
             journal::write(&self.journal(), operations).await?;
+            *self.0.summary.lock() = state.summary();
             responders.into_iter().for_each(|responder| responder.send(()));
         }
         Ok(())
@@ -311,6 +343,7 @@ impl RaftStateMachine<Types> for Machine {
             State::read(&journal.contents().map_err(io::Error::other)?)
         });
         *state = installed.await?;
+        *self.0.summary.lock() = state.summary();
         tracing::info!("installed a snapshot of the leader's store");
         Ok(())
     }

@@ -75,6 +75,12 @@ impl Storage {
         Ok(storage)
     }
 
+    /// Returns the number of entries that this node has, in its log or applied.
+    pub(crate) async fn entry_count(&self) -> io::Result<u64> {
+        let logged = self.log.clone().get_log_state().await?.last_log_id;
+        Ok(logged.next_index().max(self.machine.meta().await.last_log_id.next_index()))
+    }
+
     /// Gives a new directory to the member `name`, or checks that the directory is that member's.
     pub(crate) async fn claim(&self, name: &str) -> Result<(), Error> {
         let owner = self.log.state().name;

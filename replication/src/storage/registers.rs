@@ -3,12 +3,18 @@
 //! A single broker keeps these records in its `attempts` file, which is neither atomic with the journal nor part of
 //! a snapshot. The low three bits of a register's number select a field, and the other bits a slot. An unused
 //! register is 0.
+//!
+//! The registers from [`FIRST_MEMBER`] on hold the number of committed entries that a node has acknowledged. They only
+//! grow. A node that has fewer entries has lost some, for example because it was restored from a backup.
 
 use std::collections::BTreeMap;
 
 use corriere_broker::journal::InFlight;
 use corriere_broker::store::{Attempt, AttemptSlot, DispatchMark, StoredId};
 
+use crate::types::NodeId;
+
+pub(super) const FIRST_MEMBER: u64 = 1 << 63;
 const FIELDS_PER_SLOT: u64 = 8;
 const ATTEMPT_ID: u64 = 0;
 const ATTEMPT_DELIVERY: u64 = 1;
@@ -31,8 +37,13 @@ pub(crate) fn of_mark(slot: u32, DispatchMark { first, bits }: DispatchMark) -> 
     ]
 }
 
+pub(crate) fn of_member(id: NodeId) -> u64 {
+    FIRST_MEMBER | id
+}
+
 pub(super) fn in_flight(registers: &BTreeMap<u64, u64>) -> InFlight {
-    let mut bases: Vec<_> = registers.keys().map(|number| number - number % FIELDS_PER_SLOT).collect();
+    let mut bases: Vec<_> =
+        registers.range(..FIRST_MEMBER).map(|(number, _)| number - number % FIELDS_PER_SLOT).collect();
     bases.dedup();
     let mut in_flight = InFlight::default();
     for base in bases {

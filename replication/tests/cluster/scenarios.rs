@@ -104,6 +104,43 @@ fn leader_whose_disk_hangs_is_replaced_and_returns_as_a_follower() {
 }
 
 #[test]
+fn member_restored_from_a_backup_is_refused_and_elects_nobody() {
+    let (mut cluster, mut clients) = started("restored", 3);
+    cluster.settle();
+    cluster.crash(0, CrashMode::Process);
+    let backup = cluster.machines[0].files.clone();
+    cluster.machines[0].files = backup.crash(CrashMode::Process);
+    cluster.start(0);
+    // The entries of the second round record that the member has those of the first.
+    for _ in 0..2 {
+        serve(&mut clients);
+        cluster.settle();
+    }
+    // Only members 0 and 2 get the next messages.
+    cluster.crash(1, CrashMode::Process);
+    serve(&mut clients);
+    cluster.crash(0, CrashMode::Process);
+    cluster.crash(2, CrashMode::Process);
+
+    // The member cannot ask the others, so it answers requests for its vote.
+    cluster.machines[0].files = backup.crash(CrashMode::Process);
+    cluster.cut(0, true, false);
+    cluster.start(0);
+    cluster.start(1);
+    wait_until("both members run", || (0..2).all(|index| cluster.status(index).term > 0));
+    // Too short a time could only hide a fault.
+    std::thread::sleep(3 * cluster.options.election_timeout);
+    assert!(!cluster.status(1).is_leader);
+    cluster.network.heal();
+    let error = cluster.failure(0);
+    assert!(matches!(error, Error::Damaged { .. }), "{error}");
+
+    cluster.wipe(0);
+    cluster.start_all();
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
 fn existing_broker_brings_its_messages_into_a_new_cluster() {
     let mut cluster = Cluster::new("existing", 3);
     let old = add_old_message(&cluster, 2);
