@@ -81,6 +81,8 @@ pub(crate) struct Report {
     pub(crate) cluster: Option<Lineage>,
     /// Whether the node had queues, subscriptions or prepared transactions when it started.
     pub(crate) has_data: bool,
+    /// Whether the node has founded `cluster` or has received its first snapshot.
+    pub(crate) has_cluster_data: bool,
     /// Whether the node answers Raft's requests.
     pub(crate) is_running: bool,
     /// The ids in the node's membership.

@@ -13,6 +13,7 @@ use openraft::raft::{
 };
 use openraft::type_config::alias::SnapshotOf;
 use openraft::{LogIdOptionExt, RaftNetworkFactory, RaftNetworkV2};
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 
 use super::{Connection, Dialer, IDLE_TIMEOUT, Installation, RaftRequest, Request, Warnings};
@@ -30,7 +31,7 @@ const SNAPSHOT_STEP_TIMEOUT: Duration = Duration::from_secs(30);
 pub(crate) struct Peers {
     pub(crate) machine: Machine,
     pub(crate) dialer: Dialer,
-    pub(crate) cluster: Lineage,
+    pub(crate) cluster: Arc<Mutex<Lineage>>,
     /// The time that a member gets to answer a small request.
     pub(crate) timeout: Duration,
     pub(crate) warnings: Arc<Warnings>,
@@ -58,10 +59,11 @@ impl RaftNetworkFactory<Types> for Peers {
 impl Peer {
     async fn call<T: DeserializeOwned>(&mut self, request: RaftRequest, timeout: Duration) -> io::Result<T> {
         let (Peers { dialer, cluster, .. }, idle) = (&self.peers, self.idle.take());
+        let cluster = cluster.lock().clone();
         let exchange = async {
             let mut connection = match idle {
                 Some((connection, used)) if used.elapsed() < IDLE_TIMEOUT / 2 => connection,
-                _ => dialer.connect(&self.member.address, Some((cluster.clone(), self.id))).await?,
+                _ => dialer.connect(&self.member.address, Some((cluster, self.id))).await?,
             };
             let reply = dialer.call(&mut connection, &self.member, &Request::Raft(request)).await?;
             io::Result::Ok((connection, reply))
@@ -101,7 +103,8 @@ impl Peer {
     async fn send_snapshot(&mut self, vote: Vote, machine: &Machine) -> io::Result<SnapshotResponse<Types>> {
         // An export costs a checkpoint, so first see whether the member is there.
         let Peers { dialer, cluster, timeout, .. } = &self.peers;
-        let connecting = dialer.connect(&self.member.address, Some((cluster.clone(), self.id)));
+        let cluster = cluster.lock().clone();
+        let connecting = dialer.connect(&self.member.address, Some((cluster, self.id)));
         self.idle = Some((tokio::time::timeout(*timeout, connecting).await??, Instant::now()));
         let (meta, mut outgoing) = machine.export().await?;
         if meta.last_log_id.is_some_and(|last| last.leader_id > vote.leader_id) {

@@ -27,6 +27,7 @@ pub(super) async fn find_cluster(
     let (state, members) = (storage.log.state(), &context.options.members);
     if let Some(cluster) = state.cluster {
         let reports = poll(context, members).await;
+        let cluster = follow_new_founder(storage, &reports).await?.unwrap_or(cluster);
         check_cluster(context, &cluster, &reports)?;
         check_entries(storage, &reports).await?;
         return Ok((cluster, false));
@@ -34,7 +35,7 @@ pub(super) async fn find_cluster(
     tracing::info!("member `{}` has no cluster yet; looking for the other members", state.name);
     loop {
         let reports = poll(context, members).await;
-        if let Some((member, _)) = reports.iter().find(|(_, report)| report.cluster.is_some()) {
+        if let Some((member, _)) = reports.iter().find(|(_, report)| report.has_cluster_data) {
             if has_data {
                 let directory = context.journal.directory.clone();
                 return Err(Error::ForeignData { directory, member: member.name.clone() });
@@ -54,9 +55,33 @@ pub(super) async fn find_cluster(
     }
 }
 
-/// Returns the name of the member that founds the cluster: the one with data, or else the first by name.
+/// If this node's founder was lost before it had sent its data, and a new one has counted this node in, moves the
+/// node to the new cluster and returns that cluster.
+async fn follow_new_founder(
+    storage: &Storage,
+    reports: &[(Member, Report)],
+) -> Result<Option<Lineage>, Error> {
+    if storage.has_cluster_data() {
+        return Ok(None);
+    }
+    let state = storage.log.state();
+    for (_, report) in reports {
+        if let Some(cluster) = &report.cluster
+            && report.cluster != state.cluster
+            && report.ids.contains(&state.id)
+            && storage.move_to(cluster).await.map_err(Error::io)?
+        {
+            return Ok(Some(cluster.clone()));
+        }
+    }
+    Ok(None)
+}
+
+/// Returns the name of the member that founds the cluster: the one with data, or else the first by name. A member
+/// that still waits for the data of an earlier founder cannot found one.
 fn founder(context: &Context, has_data: bool, reports: &[(Member, Report)]) -> Result<String, Error> {
-    let others = reports.iter().map(|(member, report)| (!report.has_data, &member.name));
+    let others = reports.iter().filter(|(_, report)| report.cluster.is_none());
+    let others = others.map(|(member, report)| (!report.has_data, &member.name));
     let mut candidates: Vec<_> = others.chain([(!has_data, &context.options.name)]).collect();
     candidates.sort();
     match candidates[..] {
@@ -103,9 +128,13 @@ pub(super) async fn watch_peers(
         members.sort_by(|left, right| left.address.cmp(&right.address));
         members.dedup();
         let mut reports = poll(context, &members).await;
-        check_cluster(context, &running.cluster, &reports)?;
+        if let Some(cluster) = follow_new_founder(&running.storage, &reports).await? {
+            *running.cluster.lock() = cluster;
+        }
+        let cluster = running.cluster();
+        check_cluster(context, &cluster, &reports)?;
         check_entries(&running.storage, &reports).await?;
-        reports.retain(|(_, report)| report.cluster.as_ref() == Some(&running.cluster));
+        reports.retain(|(_, report)| report.cluster.as_ref() == Some(&cluster));
         if reports.iter().any(|(_, report)| report.leader.is_some()) {
             reports.retain(|(_, report)| report.leader.is_some());
             // A replaced machine that comes back would keep evicting the learner that has taken its name.

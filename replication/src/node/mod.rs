@@ -65,7 +65,8 @@ struct Context {
 struct Running {
     raft: Raft,
     storage: Storage,
-    cluster: Lineage,
+    /// It changes only if the founder is lost before this node has received its data.
+    cluster: Arc<Mutex<Lineage>>,
     election_timeout: Duration,
     /// Held during a change of the membership.
     changing: tokio::sync::Mutex<()>,
@@ -212,13 +213,14 @@ impl Context {
         service.spawn(Arc::clone(self))?;
 
         let (cluster, is_founder) = discovery::find_cluster(self, &storage, has_data).await?;
+        let cluster = Arc::new(Mutex::new(cluster));
         let (election_timeout, Storage { log, machine }) = (self.options.election_timeout, storage.clone());
         let (dialer, warnings) = (self.dialer.clone(), Arc::clone(&self.warnings));
         let is_silent = Arc::new(AtomicBool::new(false));
         let peers = Peers {
             machine: machine.clone(),
             dialer,
-            cluster: cluster.clone(),
+            cluster: Arc::clone(&cluster),
             timeout: 5 * election_timeout,
             warnings,
             is_silent: Arc::clone(&is_silent),
@@ -228,7 +230,7 @@ impl Context {
         let changing = tokio::sync::Mutex::default();
         let running =
             self.running.get_or_init(|| Running { raft, storage, cluster, election_timeout, changing });
-        tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster.id);
+        tracing::info!("member `{}` of cluster {:016x} is running", self.options.name, running.cluster().id);
         tokio::select! {
             result = leader::serve(self, running, requests) => result,
             never = leader::watch_disk(running, &is_silent) => match never {},
@@ -258,6 +260,7 @@ impl Context {
             id: state.id,
             cluster: state.cluster,
             has_data: *has_data,
+            has_cluster_data: storage.has_cluster_data(),
             is_running: view.is_some(),
             ids: Vec::new(),
             acknowledged: storage.machine.summary().acknowledged,
@@ -276,6 +279,10 @@ impl Context {
 }
 
 impl Running {
+    fn cluster(&self) -> Lineage {
+        self.cluster.lock().clone()
+    }
+
     fn view(&self) -> View {
         View {
             metrics: self.raft.metrics().borrow_watched().clone(),

@@ -121,11 +121,11 @@ async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> 
 fn check_target(context: &Context, hello: &Hello) -> Reply<()> {
     let Some((cluster, id)) = &hello.target else { return Ok(()) };
     let running = context.running.get().ok_or(NOT_RUNNING)?;
-    if cluster.supersedes(&running.cluster) {
+    if cluster.supersedes(&running.cluster()) {
         let directory = context.journal.directory.clone();
         context.failure.set(Error::Superseded { directory, member: hello.name.clone() });
     }
-    if cluster.id != running.cluster.id {
+    if cluster.id != running.cluster().id {
         return Err("the member belongs to another cluster".to_owned());
     }
     if id != running.raft.node_id() {

@@ -60,6 +60,8 @@ pub(super) struct State {
 /// A copy of a part of the state, which can be read while the journal is busy.
 #[derive(Clone)]
 pub(crate) struct Summary {
+    /// The cluster whose messages the journal holds.
+    pub(super) cluster: Option<u64>,
     /// The [registers] of the members.
     pub(crate) acknowledged: BTreeMap<u64, u64>,
 }
@@ -154,6 +156,7 @@ impl Machine {
         let membership = StoredMembership::new(Some(log_id), membership);
         state.header = Header { cluster: Some(cluster), leader: Some(log_id.leader_id), membership };
         state.index = log_id.index;
+        *self.0.summary.lock() = state.summary();
         let operations = vec![state.header_operation()?, set_integer(APPLIED, state.index)];
         journal::write(&self.journal(), operations).await?;
         self.checkpoint().await
@@ -223,7 +226,10 @@ impl State {
 
     fn summary(&self) -> Summary {
         let members = self.registers.range(registers::FIRST_MEMBER..);
-        Summary { acknowledged: members.map(|(number, value)| (*number, *value)).collect() }
+        Summary {
+            cluster: self.header.cluster,
+            acknowledged: members.map(|(number, value)| (*number, *value)).collect(),
+        }
     }
 
     fn header_operation(&self) -> io::Result<StoreOperation> {

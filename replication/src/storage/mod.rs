@@ -81,6 +81,22 @@ impl Storage {
         Ok(logged.next_index().max(self.machine.meta().await.last_log_id.next_index()))
     }
 
+    /// Returns whether this node has founded a cluster or has received a snapshot. Until then, it has no entries.
+    pub(crate) fn has_cluster_data(&self) -> bool {
+        self.log.state().founding.is_some() || self.machine.summary().cluster.is_some()
+    }
+
+    /// Moves this node to `cluster`, unless it has or is receiving the data of its present one. Returns whether it
+    /// has moved.
+    pub(crate) async fn move_to(&self, cluster: &Lineage) -> io::Result<bool> {
+        let Ok(_no_snapshot) = self.machine.receive().await else { return Ok(false) };
+        if self.machine.cluster().await.is_some() {
+            return Ok(false);
+        }
+        self.log.update(|state| state.cluster = Some(cluster.clone())).await?;
+        Ok(true)
+    }
+
     /// Gives a new directory to the member `name`, or checks that the directory is that member's.
     pub(crate) async fn claim(&self, name: &str) -> Result<(), Error> {
         let owner = self.log.state().name;

@@ -14,7 +14,7 @@ use corriere_core::{ConnectionId, Destination, Message};
 use corriere_replication::{ClusterClient, Error, Node, ReplicatedStore, Tls, promote};
 
 use crate::certificates::Certificates;
-use crate::cluster::{Cluster, Machine};
+use crate::cluster::{Cluster, DIRECTORY, Machine};
 use crate::history::{Id, Violation};
 use crate::workload::{Clients, DEADLINE, RUNTIME, body, wait_until};
 
@@ -137,6 +137,27 @@ fn member_restored_from_a_backup_is_refused_and_elects_nobody() {
 
     cluster.wipe(0);
     cluster.start_all();
+    assert_eq!(cluster.check(clients), []);
+}
+
+#[test]
+fn cluster_forms_again_if_its_founder_is_wiped_before_it_has_sent_a_snapshot() {
+    let mut cluster = Cluster::new("refounded", 3);
+    for machine in &cluster.machines[1..] {
+        machine.files.make_read_only(format!("{DIRECTORY}/replication/incoming"));
+    }
+    cluster.start_all();
+    wait_until("the others have joined", || (1..3).all(|index| cluster.status(index).term > 0));
+    cluster.wipe(0);
+    // The restart makes their disks writable.
+    for index in 1..3 {
+        cluster.crash(index, CrashMode::Process);
+        cluster.start(index);
+        wait_until("the member runs", || cluster.status(index).term > 0);
+    }
+    cluster.start(0);
+    let mut clients = Clients::start(&cluster.broker_urls());
+    serve(&mut clients);
     assert_eq!(cluster.check(clients), []);
 }
 
