@@ -59,6 +59,12 @@ pub trait FileSystem: Debug + Send + Sync {
     /// Returns the underlying I/O error.
     fn remove(&self, path: &Path) -> io::Result<()>;
 
+    /// Removes an empty directory.
+    ///
+    /// # Errors
+    /// Returns the underlying I/O error.
+    fn remove_directory(&self, path: &Path) -> io::Result<()>;
+
     /// Makes a directory's entries durable.
     ///
     /// # Errors

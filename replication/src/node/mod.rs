@@ -113,7 +113,14 @@ impl Node {
             let error = corriere_core::panic::catch_panic_sync(run)
                 .unwrap_or_else(|panic| Error::Io(format!("replication panicked (this is a bug): {panic}")));
             drop(runtime);
-            let closed = context.storage.get().map_or(Ok(()), |(storage, _)| storage.close());
+            let closed = match context.storage.get() {
+                // A broker with data can only found a cluster, so no other member relies on its id yet.
+                Some((storage, true)) if storage.log.state().cluster.is_none() => {
+                    storage.close_and_remove_log()
+                }
+                Some((storage, _)) => storage.close(),
+                None => Ok(()),
+            };
             finished.set(if error == Error::Stopped { closed.err().unwrap_or(error) } else { error });
         });
         Ok(Self { context, requests, finished, thread: Some(thread.map_err(Error::io)?) })

@@ -114,6 +114,10 @@ impl Machine {
         Arc::clone(&self.0.journal.lock())
     }
 
+    pub(super) fn files(&self) -> &dyn FileSystem {
+        &*self.0.files
+    }
+
     pub(crate) fn options(&self) -> &JournalOptions {
         &self.0.options
     }

@@ -13,11 +13,12 @@ mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
 use corriere_broker::fs::FileSystem;
 use corriere_broker::journal::JournalOptions;
-use corriere_broker::journal::replica::REPLICATION_DIRECTORY;
+use corriere_broker::journal::replica::{JOURNAL_DIRECTORY, REPLICATION_DIRECTORY};
 use corriere_broker::store::MessageStore;
 use futures_util::TryStreamExt;
 use openraft::storage::{RaftLogStorage, RaftStateMachine};
@@ -25,6 +26,7 @@ use openraft::{LogIdOptionExt, RaftLogReader, StorageHelper};
 
 pub(crate) use self::journal::blocking;
 pub(crate) use self::log::Log;
+use self::log::NodeState;
 pub(crate) use self::machine::{Machine, SnapshotData};
 pub(crate) use self::snapshot::{Chunk, Incoming};
 use crate::Member;
@@ -41,12 +43,22 @@ impl Storage {
     /// Opens and verifies both journals, and checks that they belong together.
     pub(crate) async fn open(
         files: Arc<dyn FileSystem>,
+        options: JournalOptions,
+        failure: &Failure,
+    ) -> Result<Self, Error> {
+        let storage = Self::open_journals(files, options, failure).await?;
+        storage.check().await?;
+        Ok(storage)
+    }
+
+    async fn open_journals(
+        files: Arc<dyn FileSystem>,
         mut options: JournalOptions,
         failure: &Failure,
     ) -> Result<Self, Error> {
         let directory = options.directory.clone();
         let mut log_options = options.clone();
-        log_options.directory = directory.join(REPLICATION_DIRECTORY).join("log");
+        log_options.directory = log_directory(&directory);
         (log_options.sync_on_write, options.sync_on_write) = (true, false);
         let arguments = (Arc::clone(&files), directory.clone(), failure.clone());
         let log = blocking(move || {
@@ -61,18 +73,22 @@ impl Storage {
         let log = Log::recover(log.await?, &directory).await?;
         let storage = Self { log, machine: Machine::open(files, options, failure.clone()).await? };
         storage.finish_founding().await.map_err(Error::io)?;
+        Ok(storage)
+    }
 
-        let (state, cluster) = (storage.log.state(), storage.machine.cluster().await);
+    async fn check(&self) -> Result<(), Error> {
+        let directory = &self.machine.options().directory;
+        let (state, cluster) = (self.log.state(), self.machine.cluster().await);
         if cluster.is_some() && cluster != state.cluster.map(|it| it.id) {
-            return Err(Error::damaged(&directory, "the replication log is missing or from another cluster"));
+            return Err(Error::damaged(directory, "the replication log is missing or from another cluster"));
         }
-        if storage.machine.meta().await.last_log_id < state.purged {
+        if self.machine.meta().await.last_log_id < state.purged {
             return Err(Error::damaged(
-                &directory,
+                directory,
                 "the message store is missing or older than the replication log",
             ));
         }
-        Ok(storage)
+        Ok(())
     }
 
     /// Returns the number of entries that this node has, in its log or applied.
@@ -99,7 +115,12 @@ impl Storage {
 
     /// Gives a new directory to the member `name`, or checks that the directory is that member's.
     pub(crate) async fn claim(&self, name: &str) -> Result<(), Error> {
-        let owner = self.log.state().name;
+        let NodeState { name: owner, cluster, .. } = self.log.state();
+        if owner.is_empty() && cluster.is_some() {
+            // The promotion of a repaired store has been waiting for the name. A crash only makes it repeat.
+            self.promote(name).await?;
+            return self.log.update(|state| name.clone_into(&mut state.name)).await.map_err(Error::io);
+        }
         if owner.is_empty() {
             let claimed = self.log.update(|state| (state.name, state.id) = (name.to_owned(), random_id()));
             return claimed.await.map_err(Error::io);
@@ -129,6 +150,28 @@ impl Storage {
         self.finish_founding().await
     }
 
+    /// Returns the members of the newest membership by name.
+    async fn members(&self) -> Result<BTreeMap<String, Member>, Error> {
+        let Self { mut log, mut machine } = self.clone();
+        let stored = StorageHelper::new(&mut log, &mut machine).get_membership().await.map_err(Error::io)?;
+        Ok(stored.effective().nodes().map(|(_, it)| (it.name.clone(), it.clone())).collect())
+    }
+
+    /// Founds a cluster whose only voter is this node, as the member `name`. Returns the names of the others.
+    async fn promote(&self, name: &str) -> Result<Vec<String>, Error> {
+        let (mut others, id) = (self.members().await?, self.log.state().id);
+        let Some(this) = others.remove(name) else {
+            let directory = self.machine.options().directory.display();
+            return Err(Error::Options(format!(
+                "{directory} does not hold the data of a cluster with member `{name}`"
+            )));
+        };
+        let names = others.keys().cloned().collect();
+        let nodes = others.into_values().map(|member| (random_id(), member)).chain([(id, this)]).collect();
+        self.found([id].into(), nodes).await.map_err(Error::io)?;
+        Ok(names)
+    }
+
     /// Completes [`Storage::found`]. It can be repeated after a crash at any point.
     async fn finish_founding(&self) -> io::Result<()> {
         let (Self { mut log, mut machine }, state) = (self.clone(), self.log.state());
@@ -154,30 +197,72 @@ impl Storage {
     pub(crate) fn close(&self) -> Result<(), Error> {
         self.machine.journal().close().and(self.log.close()).map_err(Error::io)
     }
+
+    /// Closes both journals of a node that has no cluster, and leaves the directory of a single broker. This method
+    /// blocks.
+    pub(crate) fn close_and_remove_log(&self) -> Result<(), Error> {
+        self.log.close().map_err(Error::io)?;
+        let (files, root) = (self.machine.files(), &self.machine.options().directory);
+        let [journal, checkpoint] = snapshot::store_directories(&log_directory(root));
+        let remove = || -> io::Result<()> {
+            for directory in [journal, checkpoint, log_directory(root), root.join(REPLICATION_DIRECTORY)] {
+                for file in files.list(&directory)? {
+                    files.remove(&directory.join(file.name))?;
+                }
+                files.sync_directory(&directory)?;
+                files.remove_directory(&directory)?;
+            }
+            files.sync_directory(root)
+        };
+        if let Err(error) = remove() {
+            tracing::warn!(%error, "cannot remove {}", root.join(REPLICATION_DIRECTORY).display());
+        }
+        self.machine.journal().close().map_err(Error::io)
+    }
 }
 
 /// Makes a stopped member the only voter of a new cluster, and returns the names of the other former members. They
 /// stay in the membership as learners, and join once their directories have been removed.
 ///
 /// The member keeps every entry in its log. Entries that only other members had are lost. The former cluster must
-/// not be running.
+/// not be running. The length of the existing files replaces `options.max_file_length`.
+///
+/// The output of a repair has no log, and so does not say whose it is. It becomes the first member that starts with
+/// it, and the names of all former members are returned.
 ///
 /// # Errors
 /// Fails if the directory is in use, is damaged, or has never received the data of a cluster.
-pub async fn promote(files: Arc<dyn FileSystem>, options: JournalOptions) -> Result<Vec<String>, Error> {
+pub async fn promote(files: Arc<dyn FileSystem>, mut options: JournalOptions) -> Result<Vec<String>, Error> {
     let directory = options.directory.clone();
     let no_member = || Error::Options(format!("{} does not hold the data of a cluster", directory.display()));
-    if files.list(&directory.join(REPLICATION_DIRECTORY)).is_err() {
+    options.max_file_length = segment_length(&*files, &directory).ok_or_else(no_member)?;
+    let storage = Storage::open_journals(files, options, &Failure::default()).await?;
+    let (name, cluster) = (storage.log.state().name, storage.machine.cluster().await);
+    let names = if !name.is_empty() {
+        storage.check().await?;
+        storage.promote(&name).await?
+    } else if let Some(id) = cluster {
+        let cluster = Some(Lineage { id, predecessors: Vec::new() });
+        storage
+            .log
+            .update(|state| (state.id, state.cluster) = (random_id(), cluster))
+            .await
+            .map_err(Error::io)?;
+        storage.members().await?.into_keys().collect()
+    } else {
+        blocking(move || storage.close_and_remove_log()).await?;
         return Err(no_member());
-    }
-    let storage = Storage::open(files, options, &Failure::default()).await?;
-    let (Storage { mut log, mut machine }, state) = (storage.clone(), storage.log.state());
-    let stored = StorageHelper::new(&mut log, &mut machine).get_membership().await.map_err(Error::io)?;
-    let mut others: BTreeMap<_, _> =
-        stored.effective().nodes().map(|(_, it)| (it.name.clone(), it.clone())).collect();
-    let this = others.remove(&state.name).ok_or_else(no_member)?;
-    let names = others.keys().cloned().collect();
-    let nodes = others.into_values().map(|member| (random_id(), member)).chain([(state.id, this)]).collect();
-    storage.found([state.id].into(), nodes).await.map_err(Error::io)?;
+    };
     blocking(move || storage.close()).await.map(|()| names)
+}
+
+fn log_directory(root: &Path) -> PathBuf {
+    root.join(REPLICATION_DIRECTORY).join("log")
+}
+
+/// Returns the length of the longest segment in a node's directory.
+fn segment_length(files: &dyn FileSystem, root: &Path) -> Option<u64> {
+    let journals = [root.join(JOURNAL_DIRECTORY), log_directory(root).join(JOURNAL_DIRECTORY)];
+    let entries = journals.iter().flat_map(|journal| files.list(journal).unwrap_or_default());
+    entries.filter(|file| file.name.ends_with(".journal")).map(|file| file.length).max()
 }

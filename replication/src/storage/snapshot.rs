@@ -203,7 +203,7 @@ fn incoming_directory(root: &Path) -> PathBuf {
     root.join(REPLICATION_DIRECTORY).join("incoming")
 }
 
-fn store_directories(root: &Path) -> [PathBuf; 2] {
+pub(super) fn store_directories(root: &Path) -> [PathBuf; 2] {
     let mut checkpoint = root.join(CHECKPOINT_PATH);
     checkpoint.pop();
     [root.join(JOURNAL_DIRECTORY), checkpoint]

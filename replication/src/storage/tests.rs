@@ -1,6 +1,7 @@
 //! Tests of a node's storage, on a simulated disk.
 
 use corriere_broker::fs::{CrashMode, OpenMode, SimFileSystem};
+use corriere_broker::journal::inspect::repair;
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::store::{Addressee, EnqueueReason, StoreOperation, StoreTransaction, StoredId};
 use corriere_core::{ConnectionId, Destination, Message};
@@ -134,6 +135,39 @@ async fn promotion_keeps_the_entries_that_were_not_known_to_be_committed() {
     let (old, files) = (storage.log.state().cluster.unwrap(), files.crash(CrashMode::OnlySynced));
     promote(Arc::new(files.clone()), options()).await.unwrap();
     let promoted = open(&files.crash(CrashMode::OnlySynced)).await.unwrap();
+    assert_eq!(message_count(&promoted).await, 2);
+    assert!(promoted.log.state().cluster.unwrap().supersedes(&old));
+}
+
+#[tokio::test]
+async fn promotion_keeps_the_length_of_the_segments() {
+    let files = SimFileSystem::new();
+    founded(&files).await.close().unwrap();
+    let files = files.crash(CrashMode::Process);
+    promote(Arc::new(files.clone()), JournalOptions::new("/data")).await.unwrap();
+    assert_eq!(segment_length(&files, Path::new("/data")), Some(options().max_file_length));
+}
+
+#[tokio::test]
+async fn repaired_store_founds_a_cluster_only_after_a_promotion() {
+    let files = SimFileSystem::new();
+    let storage = founded(&files).await;
+    apply(&storage, [send(1, None), send(2, None)]).await;
+    storage.close().unwrap();
+    let old = storage.log.state().cluster.unwrap();
+    let (files, mut repaired) = (files.crash(CrashMode::Process), options());
+    repaired.directory = "/repaired".into();
+    let shared: Arc<dyn FileSystem> = Arc::new(files.clone());
+    repair(&shared, &options().directory, &repaired.directory).unwrap();
+    let refused = Storage::open(shared, repaired.clone(), &Failure::default()).await.err();
+    assert!(matches!(refused, Some(Error::Damaged { .. })), "{refused:?}");
+
+    let files = files.crash(CrashMode::Process);
+    assert_eq!(promote(Arc::new(files.clone()), repaired.clone()).await.unwrap(), ["a"]);
+    let files = Arc::new(files.crash(CrashMode::OnlySynced));
+    let promoted = Storage::open(files, repaired, &Failure::default()).await.unwrap();
+    assert!(promoted.claim("b").await.is_err());
+    promoted.claim("a").await.unwrap();
     assert_eq!(message_count(&promoted).await, 2);
     assert!(promoted.log.state().cluster.unwrap().supersedes(&old));
 }

@@ -4,7 +4,7 @@ use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
 
-use corriere_broker::fs::{CrashMode, SimFileSystem};
+use corriere_broker::fs::{CrashMode, FileSystem, SimFileSystem};
 use corriere_broker::journal::JournalStore;
 use corriere_broker::store::{
     Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction,
@@ -202,6 +202,8 @@ fn data_of_another_cluster_broker_or_member_is_refused() {
     let files = cluster.machines[2].files.clone();
     let error = is_refused(&mut cluster, files);
     assert!(matches!(error, Error::ForeignData { .. }), "{error}");
+    let log = PathBuf::from(DIRECTORY).join("replication");
+    assert!(cluster.machines[2].files.list(&log).is_err(), "a single broker would refuse the directory");
 
     cluster.crash(1, CrashMode::Process);
     cluster.machines[2].files = cluster.machines[1].files.clone();

@@ -105,6 +105,16 @@ impl FileSystem for SimFileSystem {
         Ok(())
     }
 
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        if !self.list(path)?.is_empty() || !self.list_non_files(path)?.is_empty() {
+            return Err(io::ErrorKind::DirectoryNotEmpty.into());
+        }
+        let mut state = self.state();
+        state.check_writable(path)?;
+        state.directories.remove(path);
+        Ok(())
+    }
+
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         let mut state = self.state();
         state.faults.check_alive()?;

@@ -54,6 +54,10 @@ impl FileSystem for FdLimitedFs {
         self.files.remove(path)
     }
 
+    fn remove_directory(&self, path: &Path) -> io::Result<()> {
+        self.files.remove_directory(path)
+    }
+
     fn sync_directory(&self, directory: &Path) -> io::Result<()> {
         self.take()?;
         self.files.sync_directory(directory)
