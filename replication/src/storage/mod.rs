@@ -235,7 +235,12 @@ impl Storage {
 pub async fn promote(files: Arc<dyn FileSystem>, mut options: JournalOptions) -> Result<Vec<String>, Error> {
     let directory = options.directory.clone();
     let no_member = || Error::Options(format!("{} does not hold the data of a cluster", directory.display()));
-    options.max_file_length = segment_length(&*files, &directory).ok_or_else(no_member)?;
+    if files.list(&directory.join(JOURNAL_DIRECTORY)).is_err() {
+        return Err(no_member());
+    }
+    if let Some(length) = segment_length(&*files, &directory) {
+        options.max_file_length = length;
+    }
     let storage = Storage::open_journals(files, options, &Failure::default()).await?;
     let (name, cluster) = (storage.log.state().name, storage.machine.cluster().await);
     let names = if !name.is_empty() {

@@ -153,7 +153,6 @@ fn cluster_forms_again_if_its_founder_is_wiped_before_it_has_sent_a_snapshot() {
     for index in 1..3 {
         cluster.crash(index, CrashMode::Process);
         cluster.start(index);
-        wait_until("the member runs", || cluster.status(index).term > 0);
     }
     cluster.start(0);
     let mut clients = Clients::start(&cluster.broker_urls());

@@ -105,8 +105,8 @@ impl Options {
                 ))?;
                 let others = corriere_replication::promote(Arc::new(Disk), JournalOptions::new(dir)).await?;
                 let text = format!(
-                    "Promoted the member. Start it now. Former members join when their directories have been moved \
-                     away: {}.",
+                    "Promoted the member. Start it now. The other former members join when their directories have \
+                     been moved away: {}.",
                     others.join(", ")
                 );
                 terminal.print(&json!({ "former_members": others }), text)
