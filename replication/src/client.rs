@@ -12,6 +12,8 @@ const CHANGE_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// A client for operators. It connects to the members' replication addresses, and finds the leader itself.
 ///
+/// With TLS, a change requires a certificate that is valid for the host of a member.
+///
 /// All methods are cancel safe, but a cancelled or failed change may still take effect.
 ///
 /// ```no_run

@@ -55,7 +55,7 @@ pub struct Tls {
     pub certificate: PathBuf,
     /// The unencrypted private key.
     pub private_key: PathBuf,
-    /// The CA of the cluster. Every certificate that it issues gives full access.
+    /// The CA of the cluster. A certificate that it issues for a member's host gives full access.
     pub ca: PathBuf,
 }
 

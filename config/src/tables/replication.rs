@@ -29,7 +29,7 @@ pub struct ReplicationConfig {
     pub certificate: Option<PathBuf>,
     /// The PEM file with the unencrypted private key. If unset, the key is read from the `certificate` file.
     pub private_key: Option<PathBuf>,
-    /// The PEM file with the CA that issues the members' certificates. Every certificate from this CA gives full
+    /// The PEM file with the CA that issues the members' certificates. Its certificates for a member's host give full
     /// access to the cluster, so do not use the CA for clients.
     pub ca: Option<PathBuf>,
 }

@@ -37,9 +37,8 @@ impl Dialer {
             Some(Tls { certificate, private_key, ca }) => {
                 let files =
                     TlsFiles { ca: Some(ca), certificate: Some(certificate), private_key: Some(private_key) };
-                let host =
-                    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']']);
-                corriere_net::tls::connect(TcpStream::connect(&resolved[..]).await?, host, files).await?
+                corriere_net::tls::connect(TcpStream::connect(&resolved[..]).await?, host(address), files)
+                    .await?
             }
             None => {
                 resolved.iter().copied().try_for_each(require_loopback).map_err(io::Error::other)?;
@@ -85,6 +84,11 @@ impl Dialer {
         }
         Ok(())
     }
+}
+
+/// Returns the host of `HOST:PORT`, as a certificate names it.
+pub(crate) fn host(address: &str) -> &str {
+    address.rsplit_once(':').map_or(address, |(host, _)| host).trim_matches(['[', ']'])
 }
 
 /// Logs problems that recur with every retry, at a limited rate for each subject.

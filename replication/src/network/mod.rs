@@ -4,13 +4,15 @@
 
 mod dialer;
 mod frames;
+mod handshakes;
 mod peer;
 
 use openraft::raft::{AppendEntriesRequest, SnapshotResponse, TransferLeaderRequest, VoteRequest};
 use serde::{Deserialize, Serialize};
 
-pub(crate) use self::dialer::{Dialer, Warnings};
+pub(crate) use self::dialer::{Dialer, Warnings, host};
 pub(crate) use self::frames::{Connection, HELLO_BYTES, IDLE_TIMEOUT, MAX_FRAME_BYTES};
+pub(crate) use self::handshakes::Handshakes;
 pub(crate) use self::peer::Peers;
 use crate::storage::Chunk;
 use crate::types::{Lineage, NodeId, SnapshotMeta, Types, Vote};

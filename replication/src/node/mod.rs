@@ -1,5 +1,6 @@
 //! A member of a cluster, and the thread that runs it.
 
+mod access;
 mod discovery;
 mod leader;
 mod membership;

@@ -9,21 +9,20 @@ use openraft::Snapshot;
 use openraft::raft::AppendEntriesResponse;
 use serde::Serialize;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::oneshot;
 use tokio::time::{sleep, timeout};
 
+use super::access::Credentials;
 use super::{Context, Running, membership};
 use crate::network::{
-    Connection, HELLO_BYTES, Hello, IDLE_TIMEOUT, Installation, MAX_FRAME_BYTES, PROTOCOL_VERSION,
-    RaftRequest, Reply, Request,
+    Connection, HELLO_BYTES, Handshakes, Hello, IDLE_TIMEOUT, Installation, MAX_FRAME_BYTES,
+    PROTOCOL_VERSION, RaftRequest, Reply, Request,
 };
 use crate::options::require_loopback;
 use crate::storage::{Chunk, Incoming, SnapshotData, blocking};
 use crate::types::{SnapshotMeta, Vote};
 use crate::{Error, Options};
 
-/// The number of connections that may be waiting to authenticate. Strangers must not use up the file descriptors.
-const MAX_HANDSHAKES: usize = 64;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 const CERTIFICATE_RELOAD_INTERVAL: Duration = Duration::from_secs(10);
@@ -69,10 +68,15 @@ async fn reload_certificates(tls: ServerTls, context: Arc<Context>) {
 }
 
 async fn accept(listener: TcpListener, tls: Option<ServerTls>, context: Arc<Context>) {
-    let handshakes = Arc::new(Semaphore::new(MAX_HANDSHAKES));
-    while let Ok(permit) = Arc::clone(&handshakes).acquire_owned().await {
+    let mut handshakes = Handshakes::default();
+    loop {
         match listener.accept().await {
-            Ok((socket, _)) => drop(tokio::spawn(serve(Arc::clone(&context), socket, tls.clone(), permit))),
+            Ok((socket, peer)) => {
+                let evicted = handshakes.begin(peer.ip());
+                tokio::spawn(serve(Arc::clone(&context), socket, tls.clone(), evicted));
+                // An evicted handshake closes its socket only when its task runs.
+                tokio::task::yield_now().await;
+            }
             Err(error) => {
                 context.warnings.log("cannot accept a replication connection", &error);
                 sleep(ACCEPT_RETRY_DELAY).await;
@@ -85,10 +89,12 @@ async fn serve(
     context: Arc<Context>,
     socket: TcpStream,
     tls: Option<ServerTls>,
-    permit: OwnedSemaphorePermit,
+    evicted: oneshot::Receiver<()>,
 ) {
-    let greeted = timeout(HANDSHAKE_TIMEOUT, greet(&context, socket, tls)).await;
-    drop(permit);
+    let greeted = tokio::select! {
+        greeted = timeout(HANDSHAKE_TIMEOUT, Box::pin(greet(&context, socket, tls))) => greeted,
+        _ = evicted => return,
+    };
     match greeted.unwrap_or_else(|elapsed| Err(elapsed.into())) {
         // The caller reports why an established connection failed.
         Ok(Some(mut session)) => while session.answer(&context).await.is_ok() {},
@@ -102,10 +108,13 @@ async fn serve(
 
 /// Authenticates the caller. Returns `None` after telling it why it is rejected.
 async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> io::Result<Option<Caller>> {
-    let mut connection = Connection::new(match tls {
-        Some(tls) => tls.accept(socket, true).await?,
-        None => socket.into(),
-    })?;
+    let (credentials, mut connection) = match tls {
+        Some(tls) => {
+            let stream = tls.accept(socket, true).await?;
+            (Credentials::from_tls(&stream), Connection::new(stream)?)
+        }
+        None => (Credentials::Loopback, Connection::new(socket.into())?),
+    };
     let version: u32 = connection.read(HELLO_BYTES).await?;
     if version != PROTOCOL_VERSION {
         let reason =
@@ -113,14 +122,20 @@ async fn greet(context: &Context, socket: TcpStream, tls: Option<ServerTls>) -> 
         return connection.write(&Reply::<()>::Err(reason)).await.map(|()| None);
     }
     let hello: Hello = connection.read(HELLO_BYTES).await?;
-    let verdict = check_target(context, &hello);
+    let verdict = check_target(context, &hello, &credentials).await;
     connection.write(&verdict).await?;
-    Ok(verdict.ok().map(|()| Caller { connection, is_member: hello.target.is_some(), snapshot: None }))
+    Ok(verdict.ok().map(|()| Caller {
+        connection,
+        credentials,
+        is_member: hello.target.is_some(),
+        snapshot: None,
+    }))
 }
 
-fn check_target(context: &Context, hello: &Hello) -> Reply<()> {
+async fn check_target(context: &Context, hello: &Hello, credentials: &Credentials) -> Reply<()> {
     let Some((cluster, id)) = &hello.target else { return Ok(()) };
     let running = context.running.get().ok_or(NOT_RUNNING)?;
+    credentials.check_member(context, running, &hello.name).await?;
     if cluster.supersedes(&running.cluster) {
         let directory = context.journal.directory.clone();
         context.failure.set(Error::Superseded { directory, member: hello.name.clone() });
@@ -138,6 +153,7 @@ fn check_target(context: &Context, hello: &Hello) -> Reply<()> {
 
 struct Caller {
     connection: Connection,
+    credentials: Credentials,
     /// Whether the caller belongs to this cluster and has addressed this node.
     is_member: bool,
     snapshot: Option<Incoming>,
@@ -150,7 +166,11 @@ impl Caller {
         match (request, context.running.get()) {
             (Request::Report, _) => self.reply(context.report().ok_or(NOT_RUNNING)).await,
             (Request::Change(change), Some(running)) => {
-                self.reply(membership::apply(running, change).await).await
+                let result = match self.credentials.check_change(running, &change) {
+                    Ok(()) => membership::apply(running, change).await,
+                    Err(reason) => Err(reason),
+                };
+                self.reply(result).await
             }
             (Request::Raft(request), Some(running)) if self.is_member => {
                 self.answer_raft(context, running, request).await

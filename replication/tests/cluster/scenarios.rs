@@ -11,7 +11,7 @@ use corriere_broker::store::{
     StoredId,
 };
 use corriere_core::{ConnectionId, Destination, Message};
-use corriere_replication::{ClusterClient, Error, Node, ReplicatedStore, Tls, promote};
+use corriere_replication::{ClusterClient, Error, Member, Node, ReplicatedStore, Tls, promote};
 
 use crate::certificates::Certificates;
 use crate::cluster::{Cluster, Machine};
@@ -56,6 +56,11 @@ fn add_old_message(cluster: &Cluster, index: usize) -> Id {
     assert!(write(&journal, append(1, Message::text(body(id)), None)));
     journal.close().unwrap();
     id
+}
+
+fn tls(certificates: &Certificates, name: &str) -> Option<Tls> {
+    let [certificate, ca] = [name, "ca"].map(|it| PathBuf::from(certificates.path(it)));
+    Some(Tls { private_key: certificate.clone(), certificate, ca })
 }
 
 /// Starts the only member of `cluster` without a broker.
@@ -182,10 +187,7 @@ fn new_member_joins_only_after_it_has_been_added() {
 #[test]
 fn members_with_tls_answer_only_certificates_of_their_ca() {
     let certificates = Certificates::generate();
-    let tls = |name| {
-        let [certificate, ca] = [name, "ca"].map(|it| PathBuf::from(certificates.path(it)));
-        Some(Tls { private_key: certificate.clone(), certificate, ca })
-    };
+    let tls = |name| tls(&certificates, name);
     let mut cluster = Cluster::new("tls", 2);
     cluster.options.tls = tls("valid");
     cluster.start_all();
@@ -197,6 +199,47 @@ fn members_with_tls_answer_only_certificates_of_their_ca() {
     for tls in [None, tls("untrusted"), tls("expired")] {
         assert!(status(tls.clone()).is_err(), "{tls:?}");
     }
+}
+
+#[test]
+fn only_the_certificate_of_a_member_may_change_the_cluster() {
+    let (certificates, mut cluster) = (Certificates::generate(), Cluster::new("admin", 1));
+    cluster.options.tls = tls(&certificates, "valid");
+    let _leader = lead(&cluster);
+    let Member { name, address } = cluster.machines[0].member.clone();
+    let stranger = ClusterClient::new(vec![address], tls(&certificates, "other-host"));
+    let is_refused = |result: Result<(), Error>| {
+        result.is_err_and(|error| error.to_string().contains("not valid for the host of any member"))
+    };
+    let added: Member = "evil=other.example:1".parse().unwrap();
+    wait_until("`add` is refused", || is_refused(RUNTIME.block_on(stranger.add(added.clone()))));
+    wait_until("`remove` is refused", || is_refused(RUNTIME.block_on(stranger.remove(&name))));
+    wait_until("`transfer` is refused", || is_refused(RUNTIME.block_on(stranger.transfer(None))));
+    wait_until("a member may transfer", || {
+        RUNTIME.block_on(cluster.operator().transfer(Some(&name))).is_ok()
+    });
+}
+
+#[test]
+fn member_with_tls_accepts_a_leader_that_was_added_while_it_was_down() {
+    let (certificates, mut cluster) = (Certificates::generate(), Cluster::new("missed", 3));
+    cluster.options.tls = tls(&certificates, "valid");
+    cluster.start_all();
+    cluster.settle();
+    cluster.crash(0, CrashMode::Process);
+    cluster.machines.push(Machine::new("missed-3"));
+    let (operator, added) = (cluster.operator(), cluster.machines[3].member.clone());
+    wait_until("the member is added", || {
+        RUNTIME
+            .block_on(operator.add(added.clone()))
+            .is_err_and(|it| it.to_string().contains("already exists"))
+    });
+    cluster.options.members.push(added.clone());
+    cluster.start(3);
+    wait_until("the new member leads", || RUNTIME.block_on(operator.transfer(Some(&added.name))).is_ok());
+    cluster.options.members.pop();
+    cluster.start(0);
+    cluster.settle();
 }
 
 #[test]

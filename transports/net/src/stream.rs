@@ -44,8 +44,9 @@ impl Stream {
     }
 
     /// Returns the DER encoding of the peer's certificate, which the handshake has verified.
-    #[cfg(all(feature = "tls", feature = "security"))]
-    pub(crate) fn peer_certificate(&self) -> Option<&[u8]> {
+    #[cfg(feature = "tls")]
+    #[must_use]
+    pub fn peer_certificate(&self) -> Option<&[u8]> {
         let Transport::Tls(stream) = &self.transport else { return None };
         Some(stream.get_ref().1.peer_certificates()?.first()?.as_ref())
     }

@@ -13,4 +13,4 @@ pub use client::{client_config, connect};
 #[cfg(feature = "oidc")]
 pub(crate) use crypto::provider;
 pub use pem::TlsError;
-pub use server::ServerTls;
+pub use server::{ServerTls, is_valid_for_host};

@@ -7,7 +7,9 @@ use std::{fmt, fs, io};
 
 use parking_lot::Mutex;
 use rustls::ServerConfig;
-use rustls::server::{NoServerSessionStorage, WebPkiClientVerifier};
+use rustls::client::verify_server_name;
+use rustls::pki_types::{CertificateDer, ServerName};
+use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -115,6 +117,17 @@ impl ServerTls {
             }
         }
     }
+}
+
+/// Returns whether a DER-encoded certificate names `host`, which is a DNS name or an IP address. Only the handshake
+/// checks the issuer and the dates.
+#[must_use]
+pub fn is_valid_for_host(certificate: &[u8], host: &str) -> bool {
+    let der = CertificateDer::from(certificate);
+    let (Ok(parsed), Ok(name)) = (ParsedCertificate::try_from(&der), ServerName::try_from(host)) else {
+        return false;
+    };
+    verify_server_name(&parsed, &name).is_ok()
 }
 
 impl Files {
