@@ -2,6 +2,7 @@
 
 mod api;
 mod commands;
+#[cfg(feature = "replication")]
 mod member;
 mod memory;
 mod terminal;
@@ -13,8 +14,7 @@ use anyhow::Result;
 use clap::{CommandFactory, Parser, Subcommand};
 
 use crate::commands::{
-    Incomplete, backup, broker, cluster, messages, operations, perf, resources, scheduled, store,
-    transactions, user,
+    Incomplete, backup, broker, messages, operations, perf, resources, scheduled, store, transactions, user,
 };
 use crate::terminal::Terminal;
 
@@ -39,7 +39,8 @@ enum Command {
     /// Validate the broker's configuration and print the effective settings.
     Check(broker::Options),
     /// Inspect or change a replicated cluster.
-    Cluster(cluster::Options),
+    #[cfg(feature = "replication")]
+    Cluster(commands::cluster::Options),
     /// Send messages to a queue or topic.
     Send(messages::Send),
     /// Remove messages from a queue and print them.
@@ -93,6 +94,7 @@ fn run(command: Command, terminal: Terminal) -> Result<()> {
     match command {
         Command::Broker(options) => options.run(terminal),
         Command::Check(options) => options.check(terminal),
+        #[cfg(feature = "replication")]
         Command::Cluster(options) => options.run(terminal),
         Command::Send(command) => command.run(terminal),
         Command::Receive(command) => command.run(terminal),

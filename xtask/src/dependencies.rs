@@ -60,7 +60,7 @@ fn layer_violations(package: &Package) -> Vec<String> {
             &[BROKER, NET, OPENWIRE, ADMIN, SQL, STOMP, AMQP, HTTP, RABBITMQ, BRIDGE],
         ),
         FACADE => (&[CORE, TEMPLATES, CONFIG, CONTAINER, MACROS], &[BROKER, NET, ADMIN, SQL]),
-        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, REPLICATION, CONTAINER, FACADE], &[]),
+        "corriere-server" => (&[CORE, BROKER, NET, ADMIN, FACADE], &[REPLICATION, CONTAINER]),
         "corriere-examples" | "checkout" | "web_shop" => (&[FACADE], &[]),
         "corriere-benches" => (&[CORE, BROKER, SQL, ADMIN, FACADE], &[]),
         "corriere-tests" => {

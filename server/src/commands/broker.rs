@@ -3,6 +3,7 @@
 
 use std::io::{self, IsTerminal};
 use std::path::PathBuf;
+#[cfg(feature = "replication")]
 use std::sync::Arc;
 
 use anyhow::{Result, ensure};
@@ -12,7 +13,9 @@ use serde_json::json;
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::prelude::*;
 
+#[cfg(feature = "replication")]
 use super::cluster::Certificates;
+#[cfg(feature = "replication")]
 use crate::member::Member;
 use crate::memory;
 use crate::terminal::Terminal;
@@ -45,6 +48,7 @@ pub(crate) struct Options {
     /// Name and replication address of a member. Repeat the option for every member, including this one.
     #[arg(long, value_name = "NAME=HOST:PORT", help_heading = "Cluster")]
     member: Vec<String>,
+    #[cfg(feature = "replication")]
     #[command(flatten)]
     certificates: Certificates,
 }
@@ -71,6 +75,7 @@ impl Options {
         }
         tracing_subscriber::registry().with(log).with(filter).init();
         let document = self.document()?;
+        #[cfg(feature = "replication")]
         if document.contains(&["broker", "replication"]) {
             tokio::spawn(memory::release_periodically());
             return Member::run(document, |app| announce(app, terminal)()).await;
@@ -86,8 +91,10 @@ impl Options {
     }
 
     pub(crate) fn check(self, terminal: Terminal) -> Result<()> {
-        let report =
-            Application::from_document(self.document()?).cluster(Arc::new(Member::default())).check()?;
+        let builder = Application::from_document(self.document()?);
+        #[cfg(feature = "replication")]
+        let builder = builder.cluster(Arc::new(Member::default()));
+        let report = builder.check()?;
         let notices: Vec<_> = report.notices.iter().map(ToString::to_string).collect();
         let settings = report.configuration.to_string();
         let comments = notices.iter().fold(String::new(), |text, notice| text + "# " + notice + "\n");
@@ -122,12 +129,22 @@ impl Options {
         if !self.member.is_empty() {
             document.set("broker.replication.members", self.member);
         }
-        let Certificates { cluster_cert, cluster_key, cluster_ca } = self.certificates;
-        for (key, path) in [("certificate", cluster_cert), ("private_key", cluster_key), ("ca", cluster_ca)] {
-            if let Some(path) = path {
-                document.set(format!("broker.replication.{key}"), path.to_str());
+        #[cfg(feature = "replication")]
+        {
+            let Certificates { cluster_cert, cluster_key, cluster_ca } = self.certificates;
+            for (key, path) in
+                [("certificate", cluster_cert), ("private_key", cluster_key), ("ca", cluster_ca)]
+            {
+                if let Some(path) = path {
+                    document.set(format!("broker.replication.{key}"), path.to_str());
+                }
             }
         }
+        #[cfg(not(feature = "replication"))]
+        ensure!(
+            !document.contains(&["broker", "replication"]),
+            "`broker.replication` requires the Cargo feature `replication` of `corriere-server`"
+        );
         let has_directory = document.contains(&["broker", "data_directory"]);
         if self.in_memory {
             ensure!(!has_directory, "--in-memory conflicts with the configured `broker.data_directory`");
