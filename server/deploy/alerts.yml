@@ -1,4 +1,5 @@
-# Sample Prometheus alert rules. They assume that the scrape job is named `corriere`.
+# Sample Prometheus alert rules. They assume that the scrape job is named `corriere`. Name the job of a replicated cluster
+# `corriere-cluster` instead, because only its leader answers.
 groups:
   - name: corriere
     rules:
@@ -40,6 +41,12 @@ groups:
         labels: { severity: warning }
         annotations:
           summary: "{{ $labels.destination }} holds {{ $value }} dead letters."
+      - alert: CorriereClusterDown
+        expr: max by (job) (up{job=~"corriere-cluster.*"}) == 0
+        for: 1m
+        labels: { severity: critical }
+        annotations:
+          summary: "No member of {{ $labels.job }} serves clients."
       - alert: CorriereMemberDown
         expr: corriere_cluster_member_up == 0
         for: 2m

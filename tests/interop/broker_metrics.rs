@@ -56,3 +56,10 @@ async fn prometheus_scrapes_the_depth_of_a_stalled_queue() {
     })
     .await;
 }
+
+#[test]
+#[ignore = "needs Prometheus"]
+fn sample_alerts_report_the_failures_of_a_cluster_but_not_its_followers() {
+    let cases = concat!(env!("CARGO_MANIFEST_DIR"), "/interop/cluster_alerts.yml");
+    assert!(Command::new("promtool").args(["test", "rules", cases]).status().unwrap().success());
+}

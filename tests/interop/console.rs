@@ -1,11 +1,18 @@
 //! Tests the web console by driving it with Chromium. The steps are in `node/console.js`.
 
 use std::process::Command;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use anyhow::ensure;
 use corriere::prelude::*;
+use corriere_admin::model::MemberInfo;
+use corriere_broker::fs::Disk;
+use corriere_broker::journal::{JournalOptions, JournalStore};
+use corriere_broker::store::MessageStore;
+use corriere_container::application::Cluster;
+use corriere_container::config::ReplicationConfig;
 use corriere_core::{AcknowledgeMode, ConnectionFactory, Destination, Xid};
 use corriere_tests::admin_client::admin_application;
 use corriere_tests::client_helpers::{queue, send_text};
@@ -106,5 +113,52 @@ async fn operator_can_find_retry_and_abort_a_saga_instance() {
         .set("broker.store.max_file_length", "1MiB");
     let app = builder.listeners(Parcel::DEFS).start().await.unwrap();
     run_script(&app, "sagas");
+    app.stop().await;
+}
+
+/// A leader with a follower that lags and a learner that has never answered.
+#[derive(Debug)]
+struct FakeCluster;
+
+#[async_trait::async_trait]
+impl Cluster for FakeCluster {
+    fn check(&self, _: &ReplicationConfig) -> Result<(), String> {
+        Ok(())
+    }
+
+    async fn lead(
+        &self,
+        _: &ReplicationConfig,
+        journal: JournalOptions,
+    ) -> Result<Arc<dyn MessageStore>, String> {
+        Ok(Arc::new(JournalStore::open(Arc::new(Disk), journal).unwrap()))
+    }
+
+    fn members(&self) -> Vec<MemberInfo> {
+        let member = |name: &str, role: &str, lag: Option<u64>| MemberInfo {
+            name: name.to_owned(),
+            address: format!("{name}.example:61620"),
+            role: role.to_owned(),
+            is_up: lag.is_some(),
+            lag,
+        };
+        vec![
+            member("mq1", "leader", Some(0)),
+            member("mq2", "follower", Some(42)),
+            member("mq3", "learner", None),
+        ]
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Chromium, Node.js and playwright-core"]
+async fn operator_sees_the_role_state_and_lag_of_each_member() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = admin_application(CONFIG)
+        .data_directory(directory.path())
+        .set("broker.store.max_file_length", "1MiB")
+        .set("broker.replication.node", "mq1");
+    let app = builder.cluster(Arc::new(FakeCluster)).start().await.unwrap();
+    run_script(&app, "cluster");
     app.stop().await;
 }

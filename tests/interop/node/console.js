@@ -1,4 +1,4 @@
-// Drives the web console of an application in `../console.rs`. Usage: node console.js URL broker|sagas
+// Drives the web console of an application in `../console.rs`. Usage: node console.js URL broker|sagas|cluster
 //
 // If CONSOLE_SCREENSHOTS names a directory, the script first generates a minute of traffic for the charts, and
 // then saves a screenshot of every page.
@@ -249,9 +249,18 @@ async function retryAndAbortSaga() {
   assert.equal(await page.getByRole("button", { name: /^(Retry|Abort)$/ }).count(), 0);
 }
 
+async function inspectMembers() {
+  await open("Cluster");
+  await see(/^Leader$/, row("mq1.example"));
+  await see("42 entries", row("mq2.example"));
+  for (const text of ["Learner", "Not responding", "Unknown"]) await see(text, row("mq3.example"));
+  await see(/mq3.* does not respond/, page.locator("#problems"));
+}
+
 const SCENARIOS = {
   broker: [seed, signIn, resolveTransaction, visitEveryPage, retryDeadLetters, browseMoveAndPurge, displayHostileContent, changeAppearance],
   sagas: [seedFailingSaga, signIn, retryAndAbortSaga],
+  cluster: [signIn, inspectMembers],
 };
 
 async function main() {
