@@ -14,6 +14,8 @@ use crate::Member;
 use crate::network::{Change, Reply, Report, Request, host};
 
 const REPORT_TIMEOUT: Duration = Duration::from_secs(2);
+const NOT_AN_OPERATOR: &str =
+    "the certificate is not valid for the host of any member; pass a member's as --cluster-cert";
 
 /// What a caller has proved about itself.
 pub(super) enum Credentials {
@@ -77,11 +79,7 @@ impl Credentials {
             Change::Join { name, .. } if !certified.iter().any(|it| it.name == *name) => {
                 Err(not_a_member(name))
             }
-            _ if certified.is_empty() => {
-                Err("the certificate is not valid for the host of any member; pass a \
-                                              member's certificate as --cluster-cert"
-                    .to_owned())
-            }
+            _ if certified.is_empty() => Err(NOT_AN_OPERATOR.to_owned()),
             _ => Ok(()),
         }
     }
