@@ -96,11 +96,12 @@ impl Section {
         rows.chain(charts).chain(self.ratios.clone()).collect()
     }
 
-    /// Removes the charts, and every measurement of another broker or client.
+    /// Removes the charts, every measurement of another broker or client, and the clusters, which the stand-in
+    /// server cannot form.
     pub(crate) fn keep_only_corriere(&mut self) {
         let is_peer = |command: &String| command.split(' ').any(|word| PEERS.contains(&word));
         self.charts.clear();
-        self.rows.retain(|row| !is_peer(&row.ours));
+        self.rows.retain(|row| !is_peer(&row.ours) && !row.ours.starts_with("cluster "));
         for row in &mut self.rows {
             if row.baselines.iter().any(is_peer) {
                 row.baselines.clear();

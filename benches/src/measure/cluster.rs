@@ -9,23 +9,23 @@ use clap::{Subcommand, ValueEnum};
 use corriere::core::ConnectionFactory;
 use corriere::prelude::*;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::framework;
 use super::options::Load;
-use super::programs::built;
+use super::programs::corriere_server;
 use super::rabbitmq::fixture::{RabbitMq, free_port};
 use crate::process::{Background, memory_mib, run, run_for_json};
 
 const MEMBERS: usize = 3;
 const KILLS: usize = 5;
-const SETTLE_TIMEOUT: Duration = Duration::from_secs(600);
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(180);
 const WARM_UP_SECONDS: f64 = 2.0;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Scenario {
     /// Measure throughput from a template to a listener.
-    Load {
+    Throughput {
         product: Product,
         #[command(flatten)]
         load: Load,
@@ -47,11 +47,11 @@ pub(crate) enum Product {
 impl Scenario {
     pub(super) async fn measure(self, directory: &Path) -> Result<Value> {
         match self {
-            Self::Load { product: Product::Corriere, load } => {
+            Self::Throughput { product: Product::Corriere, load } => {
                 let cluster = Cluster::start(directory).await?;
                 throughput(load, cluster.url(), directory).await
             }
-            Self::Load { product: Product::Rabbitmq, load } => {
+            Self::Throughput { product: Product::Rabbitmq, load } => {
                 let cluster = RabbitMq::start(MEMBERS, directory, "");
                 throughput(load, cluster.url(0), directory).await
             }
@@ -91,7 +91,7 @@ impl Cluster {
             .enumerate()
             .map(|(name, [port, _])| format!("--member={name}=127.0.0.1:{port}"));
         Background::spawn(
-            Command::new(built("../dist/corriere")?)
+            Command::new(corriere_server()?)
                 .args(["broker", "--admin=off", &format!("--node={index}")])
                 .arg(format!("--listen=tcp://127.0.0.1:{}", self.ports[index][1]))
                 .args(members)
@@ -107,7 +107,7 @@ impl Cluster {
 
     /// Returns the leader if all members are voters that respond.
     fn leader(&self) -> Result<Option<usize>> {
-        let mut command = Command::new(built("../dist/corriere")?);
+        let mut command = Command::new(corriere_server()?);
         command
             .args(["cluster", "--json"])
             .args(self.ports.map(|[port, _]| format!("--address=127.0.0.1:{port}")));
@@ -183,9 +183,12 @@ async fn outage(url: &str, kill_leader: impl FnOnce()) -> Result<Duration> {
     }
     let killed_at = Instant::now();
     kill_leader();
-    while let Err(error) = template.to("orders").send(&message).await {
-        ensure!(killed_at.elapsed() < SETTLE_TIMEOUT, "no send succeeded after the kill: {error}");
-    }
+    let sent = async {
+        while template.to("orders").send(&message).await.is_err() {
+            sleep(Duration::from_millis(1)).await;
+        }
+    };
+    timeout(SETTLE_TIMEOUT, Box::pin(sent)).await.context("no send succeeded after the kill")?;
     Ok(killed_at.elapsed())
 }
 

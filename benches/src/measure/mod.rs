@@ -55,6 +55,9 @@ pub(crate) enum Workload {
     /// Measure a stream on a NATS server that fsyncs each message.
     Nats {
         retention: nats::Retention,
+        /// Number of servers, each with a replica of the stream.
+        #[arg(long, default_value_t = 1)]
+        replicas: usize,
         #[command(flatten)]
         shape: Shape,
     },
@@ -128,7 +131,9 @@ impl Workload {
                 Ok(summary)
             }
             Self::Rabbitmq(load) => rabbitmq::measure(load, directory).await,
-            Self::Nats { retention, shape } => nats::measure(&shape, retention, directory).await,
+            Self::Nats { retention, replicas, shape } => {
+                nats::measure(&shape, retention, replicas, directory).await
+            }
             Self::Fsync(shape) => {
                 let duration = Duration::from_secs_f64(shape.seconds);
                 Ok(summarize(disk::paced(directory, shape.rate.unwrap_or(1_000.0), duration)?, duration))

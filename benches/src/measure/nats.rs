@@ -1,18 +1,23 @@
-//! Measures a NATS stream on one node that fsyncs each message, with a minimal client for its text protocol.
+//! Measures a NATS stream that fsyncs each message, with a minimal client for its text protocol.
 
 use std::path::Path;
+use std::time::{Duration, Instant};
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::ValueEnum;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
+use tokio::time::{sleep, timeout};
 
 use super::programs::Server;
 use crate::driver::{self, Meter, Producer, Shape, Stamp};
 
 const READ_BUFFER_BYTES: usize = 64 * 1024;
 const DELIVERY_SUBJECT: &str = "deliveries";
+const SETUP_TIMEOUT: Duration = Duration::from_secs(60);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(2);
+const RETRY_DELAY: Duration = Duration::from_millis(200);
 
 /// The retention policy of the stream.
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -60,13 +65,28 @@ impl Connection {
         Ok((words.nth(3).unwrap_or_default(), str::from_utf8(&self.body[..length])?))
     }
 
-    /// Publishes `body` and waits until the server confirms it.
-    async fn request(&mut self, subject: &str, body: &str) -> Result<()> {
+    /// Publishes `body`, and returns the server's confirmation.
+    async fn request(&mut self, subject: &str, body: &str) -> Result<&str> {
         let frame = format!("PUB {subject} {} {}\r\n{body}\r\n", self.subject, body.len());
         self.stream.write_all(frame.as_bytes()).await?;
         let (_, response) = self.read().await?;
         ensure!(!response.contains("\"error\""), "NATS rejected a message to `{subject}`: {response}");
-        Ok(())
+        Ok(response)
+    }
+}
+
+/// Creates a stream or a consumer, and returns its description. A cluster ignores or rejects the request until it
+/// has elected a leader.
+async fn create(address: &str, subject: &str, definition: &Value) -> Result<Value> {
+    let (start, definition) = (Instant::now(), definition.to_string());
+    loop {
+        let mut admin = Connection::subscribe(address, "responses".to_owned()).await?;
+        let response = timeout(REQUEST_TIMEOUT, admin.request(subject, &definition)).await;
+        match response.context("NATS did not respond").and_then(|response| response) {
+            Ok(response) => return Ok(serde_json::from_str(response)?),
+            Err(error) if start.elapsed() > SETUP_TIMEOUT => return Err(error),
+            Err(_) => sleep(RETRY_DELAY).await,
+        }
     }
 }
 
@@ -77,7 +97,7 @@ struct Sender {
 
 impl Producer for Sender {
     async fn send(&mut self, stamp: Stamp) -> Result<()> {
-        self.connection.request("bench", &stamp.to_text(self.padding)).await
+        self.connection.request("bench", &stamp.to_text(self.padding)).await.map(drop)
     }
 }
 
@@ -96,21 +116,32 @@ async fn consume(mut connection: Connection, meter: &Meter) -> Result<Value> {
     }
 }
 
-/// Measures one durable consumer and the configured number of producers, each on its own connection.
-pub(super) async fn measure(shape: &Shape, retention: Retention, directory: &Path) -> Result<Value> {
+/// Measures one durable consumer and the configured number of producers, each on its own connection to the
+/// stream's leader.
+pub(super) async fn measure(
+    shape: &Shape,
+    retention: Retention,
+    replicas: usize,
+    directory: &Path,
+) -> Result<Value> {
     ensure!(
         shape.persistent && shape.batch == 1 && shape.url.is_none(),
         "the NATS client requires --persistent, and supports neither --batch nor --url"
     );
-    let server = Server::start_nats(directory)?;
-    let address = server.url.trim_start_matches("nats://");
-    let receiver = Connection::subscribe(address, DELIVERY_SUBJECT.to_owned()).await?;
+    let servers = Server::start_nats(replicas, directory)?;
+    let addresses: Vec<_> = servers.iter().map(|server| server.url.trim_start_matches("nats://")).collect();
 
     let retention = match retention {
         Retention::Workqueue => "workqueue",
         Retention::Limits => "limits",
     };
-    let stream = json!({ "name": "bench", "subjects": ["bench"], "storage": "file", "retention": retention });
+    let stream = json!({
+        "name": "bench",
+        "subjects": ["bench"],
+        "storage": "file",
+        "retention": retention,
+        "num_replicas": replicas,
+    });
     let consumer = json!({
         "stream_name": "bench",
         "config": {
@@ -120,9 +151,13 @@ pub(super) async fn measure(shape: &Shape, retention: Retention, directory: &Pat
             "max_ack_pending": shape.window,
         },
     });
-    let mut admin = Connection::subscribe(address, "responses".to_owned()).await?;
-    admin.request("$JS.API.STREAM.CREATE.bench", &stream.to_string()).await?;
-    admin.request("$JS.API.CONSUMER.DURABLE.CREATE.bench.bench", &consumer.to_string()).await?;
+    let first = addresses.first().context("--replicas must be at least 1")?;
+    let created = create(first, "$JS.API.STREAM.CREATE.bench", &stream).await?;
+    // A single server reports no leader.
+    let leader = created["cluster"]["leader"].as_str().unwrap_or("node0");
+    let address = addresses[leader.trim_start_matches("node").parse::<usize>()?];
+    let receiver = Connection::subscribe(address, DELIVERY_SUBJECT.to_owned()).await?;
+    create(address, "$JS.API.CONSUMER.DURABLE.CREATE.bench.bench", &consumer).await?;
 
     let meter = Meter::leak(shape.payload, shape.window, 1);
     let receiver = tokio::spawn(consume(receiver, meter));

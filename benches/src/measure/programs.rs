@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, Result, ensure};
 
 use super::options::{Safeguards, ServerKind};
+use super::rabbitmq::fixture::free_port;
 use crate::process::{Background, run};
 
 /// The environment variable that names a program to run instead of the `dist` build of the server.
@@ -76,8 +77,9 @@ impl Server {
         Ok(Self { process, url, admin, startup })
     }
 
-    /// Starts a NATS server whose streams fsync each message before they confirm it.
-    pub(super) fn start_nats(directory: &Path) -> Result<Self> {
+    /// Starts `count` NATS servers whose streams fsync each message before they confirm it. Each server is named
+    /// `node` followed by its index.
+    pub(super) fn start_nats(count: usize, directory: &Path) -> Result<Vec<Self>> {
         let program = built("peers/bin/nats-server")?;
         if !program.exists() {
             run(Command::new("sh").arg(Path::new(PEERS).join("install-nats.sh")).arg(&program))
@@ -85,13 +87,26 @@ impl Server {
                     format!("cannot install NATS; copy version 2.10 or later to {}", program.display())
                 })?;
         }
-        let (address, file) = (free_address()?, directory.join("nats.conf"));
-        let jetstream = format!("store_dir: '{}', sync_interval: always", directory.display());
-        fs::write(&file, format!("listen: '{address}'\njetstream {{ {jetstream} }}\n"))?;
-        let mut command = Command::new(program);
-        command.arg("--config").arg(file).arg("--log").arg(directory.join("nats.log"));
-        let (process, startup) = launch(&mut command, address)?;
-        Ok(Self { process, url: format!("nats://{address}"), admin: address, startup })
+        let ports: Vec<_> = (0..count).map(|_| free_port()).collect();
+        let routes = Vec::from_iter(ports.iter().map(|port| format!("'nats://127.0.0.1:{port}'"))).join(", ");
+        let mut servers = Vec::new();
+        for (index, port) in ports.iter().enumerate() {
+            let (address, store) = (free_address()?, directory.join(index.to_string()));
+            let jetstream = format!("store_dir: '{}', sync_interval: always", store.display());
+            let mut config =
+                format!("listen: '{address}'\nserver_name: node{index}\njetstream {{ {jetstream} }}\n");
+            if count > 1 {
+                config +=
+                    &format!("cluster {{ name: bench, listen: '127.0.0.1:{port}', routes: [{routes}] }}\n");
+            }
+            let file = store.with_extension("conf");
+            fs::write(&file, config)?;
+            let mut command = Command::new(&program);
+            command.arg("--config").arg(file).arg("--log").arg(store.with_extension("log"));
+            let (process, startup) = launch(&mut command, address)?;
+            servers.push(Self { process, url: format!("nats://{address}"), admin: address, startup });
+        }
+        Ok(servers)
     }
 }
 
@@ -107,7 +122,7 @@ fn launch(command: &mut Command, address: SocketAddr) -> Result<(Background, Dur
     Ok((process, start.elapsed()))
 }
 
-fn corriere_server() -> Result<PathBuf> {
+pub(super) fn corriere_server() -> Result<PathBuf> {
     match std::env::var_os(SERVER_VARIABLE) {
         Some(program) => Ok(program.into()),
         None => built("../dist/corriere"),
