@@ -31,6 +31,8 @@ pub(crate) struct Cluster {
     pub(crate) journal: JournalOptions,
     /// Whether the next brokers confirm a batch without waiting for the store, which is a bug.
     pub(crate) confirms_early: bool,
+    /// The clock of the next brokers.
+    pub(crate) clock: Clock,
 }
 
 pub(crate) struct Machine {
@@ -49,18 +51,23 @@ struct Process {
 #[derive(Debug)]
 pub(crate) struct Network(Mutex<Links>);
 
-#[derive(Debug)]
+#[derive(Debug, Default)]
 struct Links {
     /// The pairs `(caller, callee)` whose requests are lost.
     blocked: BTreeSet<(String, String)>,
     /// If set, requests and replies are lost and delayed at random.
     noise: Option<Random>,
+    /// A member and its disk. Requests to it are lost once the disk holds a part of a snapshot.
+    stalled: Option<(String, SimFileSystem)>,
 }
 
 impl LinkFaults for Network {
     fn delay(&self, caller: &str, callee: &str) -> Option<Duration> {
         let mut links = self.0.lock().unwrap();
         if links.blocked.contains(&(caller.to_owned(), callee.to_owned())) {
+            return None;
+        }
+        if links.stalled.as_ref().is_some_and(|(name, files)| name == callee && has_partial_snapshot(files)) {
             return None;
         }
         let Some(random) = &mut links.noise else { return Some(Duration::ZERO) };
@@ -74,8 +81,13 @@ impl Network {
     }
 
     pub(crate) fn heal(&self) {
-        *self.0.lock().unwrap() = Links { blocked: BTreeSet::new(), noise: None };
+        *self.0.lock().unwrap() = Links::default();
     }
+}
+
+fn has_partial_snapshot(files: &SimFileSystem) -> bool {
+    let incoming = Path::new(DIRECTORY).join("replication/incoming");
+    files.paths().iter().any(|path| path.starts_with(&incoming))
 }
 
 impl Cluster {
@@ -86,7 +98,7 @@ impl Cluster {
             let filter: tracing_subscriber::filter::Targets = filter.parse().unwrap();
             _ = tracing_subscriber::registry().with(tracing_subscriber::fmt::layer()).with(filter).try_init();
         }
-        let network = Arc::new(Network(Mutex::new(Links { blocked: BTreeSet::new(), noise: None })));
+        let network = Arc::new(Network(Mutex::default()));
         let machines: Vec<_> = (0..size).map(|index| Machine::new(&format!("{name}-{index}"))).collect();
         let mut options = Options::new("", machines.iter().map(|it| it.member.clone()).collect());
         // A member that misses a few dozen entries needs a snapshot.
@@ -95,7 +107,7 @@ impl Cluster {
         let mut journal = JournalOptions::new(DIRECTORY);
         (journal.max_file_length, journal.resident_messages) = (64 << 10, 64);
         journal.cleanup_interval = Duration::from_secs(1);
-        Self { machines, network, options, journal, confirms_early: false }
+        Self { machines, network, options, journal, confirms_early: false, clock: Clock::system() }
     }
 
     /// Starts the members that are not running.
@@ -117,9 +129,19 @@ impl Cluster {
             Arc::clone(&node),
             machine.member.name.clone(),
             self.confirms_early,
+            self.clock.clone(),
             stopped,
         ));
         machine.process = Some(Process { node, stop, task });
+    }
+
+    /// Starts a member without data, and waits until it has the first chunk of a snapshot. It receives no more
+    /// until the network is healed.
+    pub(crate) fn start_with_stalled_snapshot(&mut self, index: usize) {
+        let (name, files) = (self.machines[index].member.name.clone(), self.machines[index].files.clone());
+        self.network.0.lock().unwrap().stalled = Some((name, files.clone()));
+        self.start(index);
+        wait_until("a snapshot arrives", || has_partial_snapshot(&files));
     }
 
     pub(crate) fn crash(&mut self, index: usize, mode: CrashMode) {
@@ -221,6 +243,7 @@ async fn serve(
     node: Arc<Node>,
     name: String,
     confirms_early: bool,
+    clock: Clock,
     mut stopped: oneshot::Receiver<()>,
 ) -> Result<(), Error> {
     // A delayed message would be overtaken, and a dead letter would look lost.
@@ -233,14 +256,19 @@ async fn serve(
     let config =
         BrokerConfig { redelivery, send_timeout: crate::workload::DEADLINE, ..BrokerConfig::default() };
     loop {
-        let mut store: Arc<dyn MessageStore> = tokio::select! {
+        let replicated = tokio::select! {
             store = node.lead() => Arc::new(store?),
             _ = &mut stopped => return Ok(()),
         };
+        let mut store: Arc<dyn MessageStore> = replicated.clone();
         if confirms_early {
             store = Arc::new(EarlyConfirmation(store));
         }
-        let broker = Broker::start(&name, config.clone(), store, Clock::system()).unwrap();
+        let broker = match Broker::start(&name, config.clone(), store, clock.clone()) {
+            // The term has ended during startup.
+            Err(_) if replicated.has_failed() => continue,
+            started => started.unwrap(),
+        };
         let is_stopped = tokio::select! {
             _ = broker.failed() => false,
             _ = &mut stopped => true,

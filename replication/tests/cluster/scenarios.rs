@@ -1,5 +1,6 @@
 //! Forming a cluster, changing its members, and rejecting the wrong ones.
 
+use std::collections::BTreeSet;
 use std::path::PathBuf;
 use std::sync::{Arc, mpsc};
 use std::time::Duration;
@@ -10,13 +11,14 @@ use corriere_broker::store::{
     Addressee, Completion, EnqueueReason, MessageStore, StoreEvent, StoreOperation, StoreTransaction,
     StoredId,
 };
-use corriere_core::{ConnectionId, Destination, Message};
+use corriere_core::message::DUPLICATE_ID;
+use corriere_core::{AcknowledgeMode, Clock, ConnectionId, Destination, Message, Schedule, SendOptions};
 use corriere_replication::{ClusterClient, Error, Node, ReplicatedStore, Tls, promote};
 
 use crate::certificates::Certificates;
 use crate::cluster::{Cluster, Machine};
 use crate::history::{Id, Violation};
-use crate::workload::{Clients, DEADLINE, RUNTIME, body, wait_until};
+use crate::workload::{Clients, DEADLINE, RUNTIME, body, failover, open_session, wait_until};
 
 fn started(name: &str, size: usize) -> (Cluster, Clients) {
     let mut cluster = Cluster::new(name, size);
@@ -30,6 +32,12 @@ fn started(name: &str, size: usize) -> (Cluster, Clients) {
 fn serve(clients: &mut Clients) {
     clients.allow(40);
     wait_until("the cluster serves the clients", || clients.outstanding() == 0);
+}
+
+#[track_caller]
+fn run<T>(future: impl Future<Output = T>) -> T {
+    let future = Box::pin(future);
+    RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, future).await }).unwrap()
 }
 
 fn append(stored: u64, message: Message, transaction: Option<StoreTransaction>) -> StoreOperation {
@@ -80,6 +88,39 @@ fn member_that_lost_its_directory_returns_and_can_lead() {
     });
     serve(&mut clients);
     assert_eq!(cluster.check(clients), []);
+}
+
+/// The store conformance suite covers subscriptions, delivery counts and prepared transactions across takeovers.
+#[test]
+fn schedules_and_duplicate_ids_survive_the_loss_of_the_leader() {
+    let (mut cluster, delay) = (Cluster::new("scheduled", 3), Duration::from_secs(3_600));
+    cluster.clock = Clock::manual(Clock::system().now());
+    cluster.start_all();
+    let session = run(open_session(&failover(&cluster.broker_urls()), AcknowledgeMode::Client));
+    let (queue, options) = (Destination::queue("orders").unwrap(), SendOptions::default());
+    let send = |message: &Message| _ = run(session.send(&queue, message, &options)).unwrap();
+    let (mut once, mut scheduled) = (Message::text("once"), Message::text("scheduled"));
+    once.set_property(DUPLICATE_ID, "order-1").unwrap();
+    Schedule::after(delay).apply_to(&mut scheduled);
+    send(&scheduled);
+    send(&once);
+
+    let leader = cluster.settle();
+    cluster.wipe(leader);
+    send(&once);
+    send(&Message::text("plain"));
+    cluster.clock.advance(delay);
+    let consumer = run(session.create_consumer(&queue)).unwrap();
+    let (mut ids, mut texts) = (BTreeSet::new(), Vec::new());
+    while texts.len() < 3 {
+        let message = run(consumer.receive()).unwrap().unwrap().into_message();
+        // Another election would redeliver the messages.
+        if ids.insert(message.headers().message_id.clone()) {
+            texts.push(message.as_text().unwrap().unwrap().to_owned());
+        }
+    }
+    assert_eq!(texts, ["once", "plain", "scheduled"]);
+    _ = run(session.connection().close());
 }
 
 #[test]
@@ -165,9 +206,13 @@ fn survivor_of_a_pair_is_promoted_and_the_former_member_joins_only_after_a_wipe(
 
 #[test]
 fn new_member_joins_only_after_it_has_been_added() {
-    let (mut cluster, mut clients) = started("growing", 1);
+    let mut cluster = Cluster::new("growing", 1);
     cluster.machines.push(Machine::new("growing-1"));
     let (operator, member) = (cluster.operator(), cluster.machines[1].member.clone());
+    cluster.start(0);
+    // The clients know both brokers, because either may lead in the end.
+    let mut clients = Clients::start(&cluster.broker_urls());
+    serve(&mut clients);
     cluster.options.members.push(member.clone());
     cluster.start(1);
     serve(&mut clients);

@@ -9,7 +9,7 @@ use corriere_broker::fs::CrashMode;
 use corriere_replication::Error;
 
 use crate::cluster::{Cluster, DIRECTORY};
-use crate::history::Violation;
+use crate::history::{Id, Violation};
 use crate::random::{Random, env_u64};
 use crate::workload::{Clients, RUNTIME, body, wait_until};
 
@@ -54,6 +54,8 @@ struct Simulation {
     cluster: Cluster,
     clients: Clients,
     random: Random,
+    /// A message that every member holds.
+    archived: Id,
 }
 
 impl Simulation {
@@ -113,12 +115,11 @@ impl Simulation {
             Fault::DeletedDirectory => self.cluster.wipe(victim),
             Fault::InterruptedSnapshot => {
                 self.cluster.wipe(victim);
-                self.cluster.start(victim);
-                let files = self.cluster.machines[victim].files.clone();
-                let is_incoming =
-                    |path: &std::path::PathBuf| path.starts_with(format!("{DIRECTORY}/replication/incoming"));
-                wait_until("a snapshot arrives", || files.paths().iter().any(is_incoming));
+                self.cluster.start_with_stalled_snapshot(victim);
+                // The disk then fails during the next attempt.
+                let files = &self.cluster.machines[victim].files;
                 files.crash_at(files.operations() + self.random.below(100), self.random.next());
+                self.cluster.network.heal();
                 self.serve();
                 self.power_failure(victim);
             }
@@ -169,7 +170,7 @@ impl Simulation {
 
     /// Flips a bit in every copy of an archived message in the victim's message journal.
     fn corrupt(&self, victim: usize) {
-        let (files, body) = (&self.cluster.machines[victim].files, body(self.clients.archived()[0]));
+        let (files, body) = (&self.cluster.machines[victim].files, body(self.archived));
         for path in files.paths().into_iter().filter(|path| path.starts_with(format!("{DIRECTORY}/journal")))
         {
             for (offset, window) in files.contents(&path).windows(body.len()).enumerate() {
@@ -186,21 +187,20 @@ impl Simulation {
 fn simulated_cluster_keeps_its_guarantees_despite_faults() {
     let (seed, count) = (env_u64("CORRIERE_SEED").unwrap_or(1), env_u64("CORRIERE_FAULTS"));
     let mut cluster = Cluster::new("simulation", 3);
+    // Most of the test's time passes in elections, and it tolerates those that no fault has caused.
+    cluster.options.election_timeout = Duration::from_millis(600);
     cluster.start_all();
     cluster.settle();
-    let clients = Clients::start(&cluster.broker_urls());
-    let mut simulation = Simulation { cluster, clients, random: Random::new(seed) };
-    simulation.serve();
+    let mut clients = Clients::start(&cluster.broker_urls());
+    let archived = clients.archive();
+    let mut simulation = Simulation { cluster, clients, random: Random::new(seed), archived };
     let mut faults = Vec::new();
     for number in 1..=count.unwrap_or(FAULTS.len() as u64) {
         if faults.is_empty() {
             faults = FAULTS.to_vec();
             simulation.random.shuffle(&mut faults);
         }
-        let (mut fault, leader) = (faults.pop().unwrap(), simulation.cluster.settle());
-        if matches!(fault, Fault::CorruptFile) && simulation.clients.archived().is_empty() {
-            fault = Fault::DeletedDirectory;
-        }
+        let (fault, leader) = (faults.pop().unwrap(), simulation.cluster.settle());
         let victim = if simulation.random.one_in(3) { (leader + 1) % 3 } else { leader };
         println!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
         simulation.begin_traffic();
@@ -226,11 +226,7 @@ fn checker_finds_the_loss_if_sends_are_confirmed_before_a_majority_has_them() {
     clients.allow(10);
     wait_until("the leader runs a broker", || clients.outstanding() == 0);
     cluster.cut(leader, true, true);
-    let archived = clients.archived().len();
-    while clients.archived().len() == archived {
-        clients.allow(SENDS_PER_STEP);
-        wait_until("the leader has confirmed the sends", || clients.outstanding() == 0);
-    }
+    clients.archive();
 
     cluster.wipe(leader);
     (0..3).for_each(|index| cluster.crash(index, CrashMode::Process));

@@ -46,8 +46,7 @@ struct Shared {
 impl Clients {
     /// Starts clients that fail over between `brokers`.
     pub(crate) fn start(brokers: &[String]) -> Self {
-        let url = format!("failover:({})?maxReconnectDelay=100", brokers.join(","));
-        let factory = ConnectionFactory::from_url(&url).unwrap();
+        let factory = failover(brokers);
         let shared = Arc::new(Shared { factory, permits: Semaphore::new(0), history: Mutex::default() });
         let mut tasks: Vec<_> =
             (0..PRODUCERS).map(|it| RUNTIME.spawn(produce(Arc::clone(&shared), it))).collect();
@@ -68,10 +67,25 @@ impl Clients {
     }
 
     /// Returns the confirmed messages in `archive`.
-    pub(crate) fn archived(&self) -> Vec<Id> {
+    fn archived(&self) -> Vec<Id> {
         let sends = &self.shared.history.lock().unwrap().sends;
         let confirmed = sends.iter().filter(|(_, outcome)| *outcome == Outcome::Confirmed);
         confirmed.flat_map(|(messages, _)| messages).filter(|it| it.0 == "archive").map(|it| it.1).collect()
+    }
+
+    /// Sends until one more transaction has been confirmed, and returns one of its messages in `archive`.
+    pub(crate) fn archive(&mut self) -> Id {
+        let known = self.archived().len();
+        wait_for("a transaction is confirmed", || {
+            if self.outstanding() > 0 {
+                return None;
+            }
+            let id = self.archived().get(known).copied();
+            if id.is_none() {
+                self.allow(10);
+            }
+            id
+        })
     }
 
     /// Waits until the consumer has received everything, and disconnects.
@@ -80,7 +94,7 @@ impl Clients {
         self.shared.permits.close();
         let shared = Arc::clone(&self.shared);
         self.tasks.push(RUNTIME.spawn(async move {
-            let session = shared.session(AcknowledgeMode::Auto).await;
+            let session = open_session(&shared.factory, AcknowledgeMode::Auto).await;
             send(&session, "orders", LAST).await.unwrap();
             shared.history.lock().unwrap().sends.push((vec![("orders", LAST)], Outcome::Confirmed));
         }));
@@ -98,12 +112,14 @@ impl Drop for Clients {
     }
 }
 
-impl Shared {
-    async fn session(&self, mode: AcknowledgeMode) -> Session {
-        let connection = self.factory.create_connection().await.unwrap();
-        connection.start().unwrap();
-        connection.create_session(mode).await.unwrap()
-    }
+pub(crate) fn failover(brokers: &[String]) -> ConnectionFactory {
+    ConnectionFactory::from_url(&format!("failover:({})?maxReconnectDelay=100", brokers.join(","))).unwrap()
+}
+
+pub(crate) async fn open_session(factory: &ConnectionFactory, mode: AcknowledgeMode) -> Session {
+    let connection = factory.create_connection().await.unwrap();
+    connection.start().unwrap();
+    connection.create_session(mode).await.unwrap()
 }
 
 async fn send(session: &Session, queue: &str, id: Id) -> Result<(), Error> {
@@ -113,8 +129,8 @@ async fn send(session: &Session, queue: &str, id: Id) -> Result<(), Error> {
 
 async fn produce(shared: Arc<Shared>, producer: u32) {
     let is_transacted = producer == TRANSACTED_PRODUCER;
-    let session =
-        shared.session(if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto }).await;
+    let mode = if is_transacted { AcknowledgeMode::Transacted } else { AcknowledgeMode::Auto };
+    let session = open_session(&shared.factory, mode).await;
     let queues: &[_] = if is_transacted { &["orders", "archive", "archive"] } else { &["orders"] };
     let mut number = 0;
     while let Ok(permit) = shared.permits.acquire().await {
@@ -149,7 +165,7 @@ async fn transact(session: &Session, messages: &[(&str, Id)], mut must_roll_back
 }
 
 async fn consume(shared: Arc<Shared>) {
-    let session = shared.session(AcknowledgeMode::Client).await;
+    let session = open_session(&shared.factory, AcknowledgeMode::Client).await;
     let consumer = session.create_consumer(&Destination::queue("orders").unwrap()).await.unwrap();
     let record = |event| shared.history.lock().unwrap().events.push(event);
     for count in 1_usize.. {

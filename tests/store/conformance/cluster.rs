@@ -34,7 +34,14 @@ impl Cluster {
             let mut options = Options::new(&member.name, members.clone());
             // An election that the test has not asked for would fail the store.
             options.election_timeout = Duration::from_secs(45);
-            Node::start(Arc::new(Disk), journal, options).unwrap()
+            // A process that another test is starting can briefly inherit the socket that probed the port.
+            let mut node = None;
+            wait_until(|| {
+                let started = Node::start(Arc::new(Disk), journal.clone(), options.clone());
+                node = started.inspect_err(|error| println!("{error}")).ok();
+                node.is_some()
+            });
+            node.unwrap()
         };
         let operator = ClusterClient::new(members.iter().map(|it| it.address.clone()).collect(), None);
         Self { nodes: members.iter().map(start).collect(), operator, has_led: AtomicBool::new(false) }
@@ -43,10 +50,13 @@ impl Cluster {
     /// Returns a store on another member than the last time, so that it has only what was replicated.
     pub(crate) fn take_over(&self) -> ReplicatedStore {
         if self.has_led.swap(true, Ordering::Relaxed) {
-            let is_current =
-                |node: &Node| node.status().members.iter().all(|it| it.lag == Some(0) && it.is_up);
+            let is_current = |node: &Node| {
+                let status = node.status();
+                status.is_leader && status.members.iter().all(|it| it.lag == Some(0) && it.is_up)
+            };
             wait_until(|| self.nodes.iter().any(is_current));
-            RUNTIME.block_on(self.operator.transfer(None)).unwrap();
+            // A request times out if the machine stalls.
+            wait_until(|| RUNTIME.block_on(self.operator.transfer(None)).is_ok());
         }
         let leading = select_all(self.nodes.iter().map(|node| Box::pin(node.lead())));
         RUNTIME.block_on(async { tokio::time::timeout(DEADLINE, leading).await }).unwrap().0.unwrap()

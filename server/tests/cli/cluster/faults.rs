@@ -6,8 +6,9 @@ use std::fs;
 
 use nix::sys::signal::Signal;
 
-use super::members::Members;
-use super::namespaces::{Isolation, Namespaces};
+use super::history::Id;
+use super::members::{Members, NAMES};
+use super::namespaces::{Isolation, Namespaces, enlarge_disk, fill_disk};
 use super::random::{Random, env_u64};
 use super::workload::{Clients, body, wait_until};
 
@@ -22,10 +23,12 @@ enum Fault {
     DeletedDirectory,
     CorruptFile,
     Transfer,
+    RemoveAndAdd,
+    FullDisk,
     Partition { outgoing: bool, incoming: bool },
 }
 
-const PROCESS_FAULTS: [Fault; 7] = [
+const PROCESS_FAULTS: [Fault; 8] = [
     Fault::Kill,
     Fault::KillAll,
     Fault::Pause,
@@ -33,8 +36,10 @@ const PROCESS_FAULTS: [Fault; 7] = [
     Fault::DeletedDirectory,
     Fault::CorruptFile,
     Fault::Transfer,
+    Fault::RemoveAndAdd,
 ];
-const NETWORK_FAULTS: [Fault; 3] = [
+const NAMESPACE_FAULTS: [Fault; 4] = [
+    Fault::FullDisk,
     Fault::Partition { outgoing: true, incoming: true },
     Fault::Partition { outgoing: true, incoming: false },
     Fault::Partition { outgoing: false, incoming: true },
@@ -48,11 +53,11 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
     let namespaces = match Namespaces::isolate(name, 3) {
         Isolation::Finished => return,
         Isolation::Inside(namespaces) => {
-            kinds.extend(NETWORK_FAULTS);
+            kinds.extend(NAMESPACE_FAULTS);
             Some(namespaces)
         }
         Isolation::Unavailable => {
-            println!("cannot create network namespaces; leaving out the partitions");
+            println!("cannot create namespaces; leaving out the partitions and the full disk");
             None
         }
     };
@@ -61,23 +66,20 @@ fn real_cluster_keeps_its_guarantees_despite_faults() {
     members.start_all();
     members.settle();
     let mut clients = Clients::start(&members.broker_urls());
-    serve(&mut clients);
+    let archived = clients.archive();
     let mut faults = Vec::new();
     for number in 1..=count.unwrap_or(kinds.len() as u64) {
         if faults.is_empty() {
             faults.clone_from(&kinds);
             random.shuffle(&mut faults);
         }
-        let (mut fault, leader) = (faults.pop().unwrap(), members.settle());
-        if matches!(fault, Fault::CorruptFile) && clients.archived().is_empty() {
-            fault = Fault::DeletedDirectory;
-        }
+        let (fault, leader) = (faults.pop().unwrap(), members.settle());
         let victim = if random.one_in(4) { (leader + 1) % 3 } else { leader };
-        println!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
+        eprintln!("seed {seed}, fault {number}: {fault:?} on member {victim}; the leader is {leader}");
         clients.allow(SENDS_PER_STEP);
         wait_until("the clients are sending", || clients.outstanding() < SENDS_PER_STEP);
         clients.allow(SENDS_PER_STEP);
-        inject(&mut members, &clients, fault, victim);
+        inject(&mut members, &mut clients, archived, fault, victim);
         serve(&mut clients);
         clients.allow(SENDS_PER_STEP);
         if let Some(namespaces) = &members.namespaces {
@@ -95,7 +97,8 @@ fn serve(clients: &mut Clients) {
     wait_until("the cluster serves the clients", || clients.outstanding() == 0);
 }
 
-fn inject(members: &mut Members, clients: &Clients, fault: Fault, victim: usize) {
+/// `archived` is a message that every member holds.
+fn inject(members: &mut Members, clients: &mut Clients, archived: Id, fault: Fault, victim: usize) {
     let others = [(victim + 1) % 3, (victim + 2) % 3];
     let wait_for_another_leader = |members: &Members| {
         wait_until("another member leads", || others.iter().any(|other| members.status(*other).is_leader));
@@ -116,7 +119,7 @@ fn inject(members: &mut Members, clients: &Clients, fault: Fault, victim: usize)
         Fault::DeletedDirectory => members.wipe(victim),
         Fault::CorruptFile => {
             members.terminate(victim);
-            corrupt(members, victim, &body(clients.archived()[0]));
+            corrupt(members, victim, &body(archived));
             members.kill(others[0]);
             members.start(victim);
             assert!(members.failure(victim).contains("is corrupt or incomplete"));
@@ -125,6 +128,28 @@ fn inject(members: &mut Members, clients: &Clients, fault: Fault, victim: usize)
         }
         Fault::Transfer => {
             wait_until("leadership is transferred", || members.operate("transfer").0 == Some(0));
+        }
+        Fault::RemoveAndAdd => {
+            let name = NAMES[victim];
+            // The leader cannot be removed, and an election can interrupt either request.
+            wait_until("the victim is removed", || {
+                members.operate(&format!("transfer {}", NAMES[others[0]]));
+                members.operate(&format!("remove {name} --yes")).1.contains("is not a member")
+            });
+            serve(clients);
+            members.wipe(victim);
+            members.operate_until(&format!("add {name}={}", members.address(victim)), "already exists");
+        }
+        Fault::FullDisk => {
+            let disk = members.disk(victim);
+            wait_until("the disk is full", || fill_disk(&disk));
+            // The member first uses up its preallocated segments.
+            wait_until("the victim exits", || {
+                serve(clients);
+                members.has_exited(victim)
+            });
+            members.failure(victim);
+            enlarge_disk(&disk);
         }
         Fault::Partition { outgoing, incoming } => {
             let namespaces = members.namespaces.as_ref().unwrap();

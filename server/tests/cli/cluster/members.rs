@@ -13,11 +13,11 @@ use rcgen::{BasicConstraints, CertificateParams, CertifiedIssuer, IsCa, KeyPair}
 use tempfile::TempDir;
 
 use super::history::Violation;
-use super::namespaces::Namespaces;
-use super::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for};
+use super::namespaces::{Namespaces, mount_disk, unmount_disk};
+use super::workload::{Clients, RUNTIME, free_port, settled_leader, stored_messages, wait_for, wait_until};
 use crate::support::corriere;
 
-const NAMES: [&str; 3] = ["a", "b", "c"];
+pub(super) const NAMES: [&str; 3] = ["a", "b", "c"];
 /// A delayed message would be overtaken, and a dead letter would look lost.
 const CONFIG: &str = "
 [broker]
@@ -64,6 +64,9 @@ impl Members {
             let certificate =
                 CertificateParams::new([members.host(index)]).unwrap().signed_by(&key, &ca).unwrap();
             write(&format!("{name}.pem"), &(certificate.pem() + &key.serialize_pem()));
+            if members.namespaces.is_some() {
+                mount_disk(&members.disk(index));
+            }
         }
         members
     }
@@ -72,7 +75,7 @@ impl Members {
         if self.namespaces.is_some() { Namespaces::host(index) } else { "127.0.0.1".to_owned() }
     }
 
-    fn address(&self, index: usize) -> String {
+    pub(super) fn address(&self, index: usize) -> String {
         format!("{}:{}", self.host(index), self.ports[index].replication)
     }
 
@@ -84,8 +87,12 @@ impl Members {
             .collect()
     }
 
+    pub(super) fn disk(&self, index: usize) -> PathBuf {
+        self.directory.path().join(NAMES[index])
+    }
+
     pub(super) fn store(&self, index: usize) -> PathBuf {
-        self.directory.path().join(NAMES[index]).join("local")
+        self.disk(index).join("local")
     }
 
     fn log(&self, index: usize) -> PathBuf {
@@ -144,6 +151,10 @@ impl Members {
         assert_eq!(self.exit_code(index), Some(0));
     }
 
+    pub(super) fn has_exited(&mut self, index: usize) -> bool {
+        self.processes[index].as_mut().unwrap().try_wait().unwrap().is_some()
+    }
+
     /// Waits until the member exits with an error, and returns its log.
     #[track_caller]
     pub(super) fn failure(&mut self, index: usize) -> String {
@@ -168,6 +179,12 @@ impl Members {
         }
         let output = command.output().unwrap();
         (output.status.code(), String::from_utf8([output.stdout, output.stderr].concat()).unwrap())
+    }
+
+    /// Repeats a command until its output contains `expected`, because an election can interrupt it.
+    #[track_caller]
+    pub(super) fn operate_until(&self, arguments: &str, expected: &str) {
+        wait_until(arguments, || self.operate(arguments).1.contains(expected));
     }
 
     pub(super) fn status(&self, index: usize) -> ClusterStatus {
@@ -207,6 +224,9 @@ impl Drop for Members {
     fn drop(&mut self) {
         for index in 0..self.ports.len() {
             self.kill(index);
+            if self.namespaces.is_some() {
+                unmount_disk(&self.disk(index));
+            }
             if std::thread::panicking() {
                 println!(
                     "log of member {index}:\n{}",

@@ -38,8 +38,9 @@ fn rolling_restart_fails_no_send_and_only_the_leader_is_ready() {
     let mut clients = Clients::start(&members.broker_urls());
     for _ in 0..2 {
         let leader = members.settle();
+        clients.allow(20);
+        wait_until("the clients are sending", || clients.outstanding() < 20);
         clients.allow(100);
-        wait_until("the clients are sending", || clients.outstanding() < 90);
         members.terminate(leader);
         wait_until("the sends have finished", || clients.outstanding() == 0);
         members.start_all();
@@ -53,9 +54,10 @@ fn rolling_restart_fails_no_send_and_only_the_leader_is_ready() {
         let (_, listed) = get(members.ports[leader].admin, "/api/v1/members")?;
         let listed: Value = serde_json::from_str(&listed).ok()?;
         let is_listed = listed[leader]["role"] == "leader" && listed[follower]["lag"] == 0;
-        if is_ready && is_listed { get(members.ports[leader].admin, "/metrics") } else { None }
+        let (code, metrics) = get(members.ports[leader].admin, "/metrics")?;
+        (is_ready && is_listed && code == 200).then_some(metrics)
     });
-    assert!(metrics.1.contains("corriere_cluster_member_up{member=\"a\",role="), "{}", metrics.1);
+    assert!(metrics.contains("corriere_cluster_member_up{member=\"a\",role="), "{metrics}");
     assert_eq!(members.check(clients), []);
 }
 
@@ -64,14 +66,10 @@ fn operator_changes_the_members_and_promotes_a_survivor() {
     let mut members = Members::new(2, None);
     members.start_all();
     members.settle();
-    // An election can interrupt a request.
-    let run_until = |members: &Members, arguments: &str, expected: &str| {
-        wait_until(arguments, || members.operate(arguments).1.contains(expected));
-    };
-    run_until(&members, "transfer b", "Transferred");
-    run_until(&members, "add c=127.0.0.1:1", "member `c` at 127.0.0.1:1 already exists");
-    run_until(&members, "status", "learner");
-    run_until(&members, "remove c --yes", "`c` is not a member");
+    members.operate_until("transfer b", "Transferred");
+    members.operate_until("add c=127.0.0.1:1", "member `c` at 127.0.0.1:1 already exists");
+    members.operate_until("status", "learner");
+    members.operate_until("remove c --yes", "`c` is not a member");
     let mut clients = Clients::start(&members.broker_urls());
     clients.allow(30);
     wait_until("the sends have finished", || clients.outstanding() == 0);

@@ -1,10 +1,14 @@
 //! Gives each member a network namespace. The test's own namespace routes between them, and can drop packets.
+//! The test also has a mount namespace, in which it gives each member a disk that can be filled.
 
 use std::io::{BufRead, BufReader};
+use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 /// Set in the copy of the test that runs in a namespace of its own.
 const INSIDE_VARIABLE: &str = "CORRIERE_TEST_IN_NAMESPACE";
+/// The capacity of a member's disk. Only the files use memory.
+const DISK_SIZE: &str = "2g";
 
 /// The processes that keep the namespaces alive. They exit when their input is closed.
 pub(super) struct Namespaces(Vec<Child>);
@@ -24,15 +28,16 @@ fn succeeds(script: &str) -> bool {
 }
 
 impl Namespaces {
-    /// Runs the test `name` again in a new namespace, so that it does not change the host's network.
+    /// Runs the test `name` again in a new namespace, so that it does not change the host's network and mounts.
     pub(super) fn isolate(name: &str, count: usize) -> Isolation {
         if std::env::var_os(INSIDE_VARIABLE).is_some() {
             return Isolation::Inside(Self::create(count));
         }
         let probe = "ip link add probe type veth peer name peer && ip rule add iif probe blackhole && \
-                     echo 1 > /proc/sys/net/ipv4/ip_forward && unshare -n true && nsenter --version";
+                     echo 1 > /proc/sys/net/ipv4/ip_forward && unshare -n true && nsenter --version && \
+                     mount -t tmpfs probe /tmp && mount -o remount,size=1m /tmp";
         let is_usable = |flags: &&str| succeeds(&format!("unshare {flags} sh -c '{probe}' > /dev/null 2>&1"));
-        let Some(flags) = ["-n", "-rn"].into_iter().find(is_usable) else { return Isolation::Unavailable };
+        let Some(flags) = ["-nm", "-rnm"].into_iter().find(is_usable) else { return Isolation::Unavailable };
         let mut test = Command::new("unshare");
         test.arg(flags).arg(std::env::current_exe().unwrap()).args([
             "--ignored",
@@ -89,6 +94,28 @@ impl Namespaces {
     pub(super) fn heal(&self) {
         assert!(succeeds("while ip rule delete priority 100 2> /dev/null; do :; done"));
     }
+}
+
+/// Mounts an empty file system on the new directory `path`.
+pub(super) fn mount_disk(path: &Path) {
+    assert!(succeeds(&format!("mkdir '{0}'; mount -t tmpfs -o size={DISK_SIZE} disk '{0}'", path.display())));
+}
+
+/// Shrinks a disk to the size of its files. Returns `false` if they have grown meanwhile.
+pub(super) fn fill_disk(path: &Path) -> bool {
+    succeeds(&format!(
+        "mount -o remount,size=$(($(df -k --output=used '{0}' | tail -n 1)))k '{0}'",
+        path.display()
+    ))
+}
+
+pub(super) fn enlarge_disk(path: &Path) {
+    assert!(succeeds(&format!("mount -o remount,size={DISK_SIZE} '{}'", path.display())));
+}
+
+pub(super) fn unmount_disk(path: &Path) {
+    // A failure only leaves an empty directory behind.
+    succeeds(&format!("umount '{}'", path.display()));
 }
 
 impl Drop for Namespaces {
