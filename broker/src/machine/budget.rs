@@ -4,13 +4,16 @@
 //!
 //! - Work that can be interrupted is charged to the step's [`WorkBudget`]. When the budget is spent, the handler
 //!   calls `Timers::postpone`, and a later step continues. This covers dispatch, browsing, publishing to
-//!   non-durable subscriptions, admitting blocked sends, and scheduled deliveries. Expiry, send timeouts, the end of
-//!   redelivery delays and freeing deleted queues are charged too, and continue from their own timers.
+//!   non-durable subscriptions, admitting blocked sends, retrying dead letters, and scheduled deliveries. Expiry, send
+//!   timeouts, the end of redelivery delays and freeing deleted queues are charged too, and continue from their own
+//!   timers.
 //! - Work that cannot be interrupted may cost at most [`MAX_ATOMIC_COST`]. A request that needs more is rejected
 //!   before it has any effect. See `handlers/complexity.rs`.
 //!
 //! Acknowledgements, closes, commits and rollbacks follow neither rule. They cannot be rejected for their size, and
 //! later commands must see their whole effect, so they take time in proportion to the messages that they settle.
+//! `unsettled.rs` limits those messages for each consumer and for each connection's transactions, but by default to
+//! far more than one step's budget. Closing a session or connection still takes that time for each of its consumers.
 
 /// The work after which a step postpones what it can.
 const STEP_COST: u64 = 2_000_000;

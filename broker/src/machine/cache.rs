@@ -292,6 +292,11 @@ impl MessageCache {
         }
     }
 
+    /// Returns the number of destinations that [`Self::largest_users`] visits.
+    pub(crate) fn target_count(&self) -> u64 {
+        self.used_by_target.len() as u64
+    }
+
     /// Returns the `count` destinations that use the most bytes, largest first.
     pub(crate) fn largest_users(&self, count: usize) -> impl Iterator<Item = (Target, u64)> {
         let mut largest = Vec::with_capacity(count + 1);

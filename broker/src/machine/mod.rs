@@ -32,6 +32,7 @@ mod timers;
 mod transactions;
 mod transfers;
 mod uncommitted;
+mod unsettled;
 mod usage;
 mod warnings;
 

@@ -18,6 +18,8 @@ pub(crate) enum Timer {
     Redelivery(EntryKey),
     /// Retries moving messages to a dead-letter queue after the store rejected the earlier write.
     RetryDeadLetters,
+    /// Continues that retry after it yielded to other work.
+    ResumeDeadLetters,
     /// Resumes spilling messages to temporary storage after a failed write.
     RetrySpill,
     /// Frees the next batch of messages from deleted queues.

@@ -19,6 +19,7 @@ use super::ids::{
     ConnectionKey, ConsumerKey, EntryKey, NO_CONNECTION, RequestId, Target, TransactionKey, transaction_key,
 };
 use super::uncommitted::{CopyKey, UncommittedSends};
+use super::unsettled::UncommittedShare;
 use crate::admin::status::{BranchState, BranchStatus};
 use crate::store::{StoreOperation, StoreTransaction, StoredId};
 
@@ -87,6 +88,8 @@ pub(crate) struct Transaction {
     failure: Option<String>,
     /// The quota charge of the remote client that began the transaction.
     _charge: Option<Charge>,
+    /// Counts the messages towards the limit of the connection that began the transaction, if it has one.
+    share: Option<UncommittedShare>,
 }
 
 impl Transaction {
@@ -101,6 +104,7 @@ impl Transaction {
             work,
             failure: None,
             _charge: None,
+            share: None,
         }
     }
 
@@ -126,6 +130,18 @@ impl Transaction {
 
     pub(crate) fn add_ack(&mut self, ack: TransactedAck) {
         self.work.acks.push(ack);
+        self.count_messages(1);
+    }
+
+    fn count_messages(&mut self, messages: u64) {
+        if let Some(share) = &mut self.share {
+            share.add(messages);
+        }
+    }
+
+    /// Fails if the transaction may not take another send or acknowledgement.
+    pub(crate) fn check_room(&self) -> Result<(), ProviderError> {
+        self.share.as_ref().map_or(Ok(()), UncommittedShare::check_room)
     }
 
     pub(crate) fn add_blocked_send(&mut self, number: u64) {
@@ -250,9 +266,10 @@ impl Transactions {
     pub(crate) fn begin(
         &mut self,
         connection: ConnectionKey,
-        connection_id: &ConnectionId,
+        connection_id: ConnectionId,
         id: TransactionId,
         _charge: Option<Charge>,
+        share: Option<UncommittedShare>,
     ) -> Result<(), ProviderError> {
         let key = transaction_key(connection, &id);
         let is_joinable = |it: &Transaction| it.is_xa() && it.phase == Phase::Active;
@@ -260,7 +277,7 @@ impl Transactions {
             return Err(already_exists("transaction", id));
         }
         let store_id = match id {
-            TransactionId::Local(number) => StoreTransaction::Local(connection_id.clone(), number),
+            TransactionId::Local(number) => StoreTransaction::Local(connection_id, number),
             TransactionId::Xa(xid) if xid.global.len().max(xid.branch.len()) > MAX_XID_PART_BYTES => {
                 let reason = format!("a part of the branch id is longer than {MAX_XID_PART_BYTES} bytes");
                 return Err(ProviderError::Xa { code: XaCode::InvalidId, reason });
@@ -268,10 +285,11 @@ impl Transactions {
             TransactionId::Xa(xid) => StoreTransaction::Xa(xid),
         };
         let work = Work { origin: Some(connection), ..Work::default() };
-        let transaction = self
-            .by_key
-            .entry(key)
-            .or_insert_with(|| Transaction { _charge, ..Transaction::new(store_id, work) });
+        let transaction = self.by_key.entry(key).or_insert_with(|| Transaction {
+            _charge,
+            share,
+            ..Transaction::new(store_id, work)
+        });
         if transaction.is_xa() {
             *transaction.participants.entry(connection).or_default() += 1;
         }
@@ -451,16 +469,18 @@ impl Transactions {
         })
     }
 
-    /// Adds the parts of a send, which use `bytes` of memory together. A part has a message id if it is being
-    /// written to the store.
+    /// Adds the parts of a send, which use `bytes` of memory and count as `messages` messages together. A part has a
+    /// message id if it is being written to the store.
     pub(crate) fn add_send(
         &mut self,
         key: &TransactionKey,
         bytes: u64,
+        messages: u64,
         parts: impl Iterator<Item = (RoutedMessage, Option<MessageId>)>,
     ) {
         let Some(transaction) = self.by_key.get_mut(key).expected() else { return };
         transaction.work.sends.charge(bytes);
+        transaction.count_messages(messages);
         let mut needs_eviction = false;
         for (routed, id) in parts {
             needs_eviction |= transaction.work.sends.push(routed, id);

@@ -61,6 +61,9 @@ pub(crate) enum Deferred {
 #[derive(Debug, Default)]
 pub(crate) struct Transfers {
     deferred: Vec<Deferred>,
+    /// The unfinished retries. The last one goes first, because it holds what the store has rejected again, which is
+    /// older than what the others have left.
+    retries: Vec<std::vec::IntoIter<Deferred>>,
     /// The rejected messages that must be paged in before they can be dead-lettered, and the acks that wait for them.
     pub(crate) awaiting_page_in: BTreeMap<EntryKey, RequestId>,
     /// The partial results of admin requests in progress.
@@ -77,8 +80,24 @@ impl Transfers {
         self.deferred.push(dead_letter);
     }
 
-    pub(crate) fn take_deferred(&mut self) -> Vec<Deferred> {
-        std::mem::take(&mut self.deferred)
+    /// Makes the deferred moves available to [`Self::next_retry`].
+    pub(crate) fn begin_retry(&mut self) {
+        if !self.deferred.is_empty() {
+            self.retries.push(std::mem::take(&mut self.deferred).into_iter());
+        }
+    }
+
+    pub(crate) fn next_retry(&mut self) -> Option<Deferred> {
+        let retry = self.retries.last_mut()?;
+        let next = retry.next();
+        if retry.as_slice().is_empty() {
+            self.retries.pop();
+        }
+        next
+    }
+
+    pub(crate) fn is_retrying(&self) -> bool {
+        !self.retries.is_empty()
     }
 
     pub(crate) fn begin_request(&mut self, request: RequestId) {

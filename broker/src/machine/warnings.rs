@@ -13,6 +13,7 @@ pub(crate) enum WarningKind {
     Full,
     Eviction,
     Spill,
+    Unacknowledged,
 }
 
 #[derive(Debug, Default)]

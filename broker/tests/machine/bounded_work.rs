@@ -5,7 +5,7 @@ use std::time::Duration;
 use corriere_broker::machine::{ConnectionKey, Input, Machine, RequestId};
 use corriere_broker::store::{
     DeliveryState, LifetimeStats, Recovered, RecoveredMessage, RecoveredQueue, RecoveredSubscription,
-    StoredId, SubscriptionName,
+    StoreError, StoredId, SubscriptionName,
 };
 use corriere_broker::{BrokerConfig, DeadLetterStrategy, DestinationLimits};
 use corriere_core::message::RETAIN;
@@ -520,4 +520,46 @@ fn review_of_blocked_sends_leaves_the_budget_for_dispatch() {
     harness.send(bystander, non_persistent(&queue("other"), 1));
     assert_eq!(sequences(&harness.received(consumer)), [1]);
     harness.finish_postponed();
+}
+
+#[test]
+fn dead_letters_that_a_full_store_rejected_are_retried_in_order_over_several_steps() {
+    const COUNT: u64 = 3_000;
+    let mut harness = Harness::new();
+    let (connection, orders, dlq) = (harness.connect(), queue("orders"), queue("DLQ.orders"));
+    (1..=COUNT).for_each(|n| _ = harness.send(connection, message(&orders, n)));
+    let consumer = harness.consumer(connection, &orders, window(u32::MAX));
+    harness.store_paused = true;
+    harness.submit(connection, acknowledge(consumer, 1, COUNT, poison(), None));
+    while !harness.pending_batches.is_empty() {
+        let full = StoreError::Full { reason: "all segments are in use".into() };
+        let outcome = if harness.is_move_next() { Err(full) } else { Ok(()) };
+        harness.complete_batch(outcome);
+    }
+    harness.store_paused = false;
+    harness.step(Input::StoreSpaceAvailable);
+    assert!((1..COUNT / 2).contains(&harness.stats(&dlq).pending));
+    harness.finish_postponed();
+    assert!(harness.pending(&dlq).into_iter().eq(1..=COUNT));
+    assert!(harness.pending(&orders).is_empty());
+}
+
+#[test]
+fn send_timeouts_are_charged_for_finding_the_destinations_that_hold_the_memory() {
+    let mut harness = Harness::with_config(BrokerConfig { memory_limit: 8 << 20, ..BrokerConfig::default() });
+    harness.checks_counters = false;
+    let connection = harness.connect();
+    (0..2_000).for_each(|n| _ = harness.send(connection, non_persistent(&queue(&format!("q{n}")), 1)));
+    let mut big = Message::text("x".repeat(8 << 20));
+    *big.headers_mut() = non_persistent(&queue("late"), 1).headers().clone();
+    let sends: Vec<_> = (0..20).map(|_| harness.send(connection, big.clone())).collect();
+    harness.finish_postponed();
+    harness.skip_seconds(30);
+    harness.step(Input::Tick);
+    assert!(harness.outcome(sends[0]).is_some());
+    assert_eq!(harness.outcome(sends[19]), None, "one step visited 40,000 destinations");
+    harness.finish_postponed();
+    assert!(
+        sends.iter().all(|it| matches!(harness.outcome(*it), Some(Err(ProviderError::MemoryFull { .. }))))
+    );
 }

@@ -6,7 +6,7 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::provider::{
-    AcknowledgeMode, Command, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
+    AckKind, AcknowledgeMode, Command, Credit, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
 };
 use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
@@ -344,4 +344,71 @@ fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
     assert_eq!(Resource::ALL.map(|resource| eve.used(resource)), [0; Resource::ALL.len()]);
     assert!(harness.machine.schedules().is_empty());
     assert!(matches!(harness.operations.last(), Some(StoreOperation::RemoveQueue(_))));
+}
+
+/// The unsettled messages that [`start_with_small_budget`] allows.
+const MAX_UNSETTLED: u64 = 1_024;
+
+fn start_with_small_budget() -> Harness {
+    start(Resource::BufferedBytes, MAX_UNSETTLED * 1_024).0
+}
+
+fn transacted(destination: &Destination, transaction: u64) -> Command {
+    send(non_persistent(destination, 1), Some(TransactionId::Local(transaction)))
+}
+
+#[test]
+fn consumer_pauses_at_its_limit_of_unacknowledged_messages() {
+    for credit in [window(u32::MAX), Credit::Explicit] {
+        let (mut harness, q) = (start_with_small_budget(), queue("q"));
+        let producer = harness.connect();
+        (1..=MAX_UNSETTLED + 5).for_each(|n| _ = harness.send(producer, non_persistent(&q, n)));
+        let is_explicit = matches!(credit, Credit::Explicit);
+        let consumer = harness.consumer(EVE, &q, credit);
+        if is_explicit {
+            harness.grant(consumer, u32::MAX);
+        }
+        harness.finish_postponed();
+        assert!(sequences(&harness.received(consumer)).into_iter().eq(1..=MAX_UNSETTLED));
+        assert!(harness.warnings.iter().any(|it| it.text.contains("`broker.quotas.buffered_bytes`")));
+        harness.ack(consumer, 1, 2, AckKind::Standard);
+        assert_eq!(sequences(&harness.received(consumer)), [MAX_UNSETTLED + 1, MAX_UNSETTLED + 2]);
+    }
+}
+
+#[test]
+fn transactions_of_a_connection_share_a_limit_of_sends_and_acknowledgements() {
+    let (mut harness, q, out) = (start_with_small_budget(), queue("q"), queue("out"));
+    (1..=3).for_each(|n| _ = harness.send(EVE, non_persistent(&q, n)));
+    let consumer = harness.consumer(EVE, &q, window(9));
+    (1..=3).for_each(|transaction| harness.begin(EVE, transaction));
+    harness.ack_in(consumer, 1, 1, 2);
+    (2..MAX_UNSETTLED).for_each(|_| harness.call_ok(EVE, transacted(&out, 1)));
+    assert_exceeds(&mut harness, transacted(&out, 2), Resource::BufferedBytes);
+    let ack = acknowledge(consumer, 3, 3, AckKind::Standard, Some(TransactionId::Local(3)));
+    assert_exceeds(&mut harness, ack, Resource::BufferedBytes);
+    for transaction in [2, 3] {
+        let commit = harness.commit(EVE, transaction);
+        assert!(matches!(harness.outcome(commit), Some(Err(ProviderError::RolledBack { .. }))));
+    }
+    harness.commit(EVE, 1);
+    assert_eq!((harness.pending(&q), harness.stats(&out).pending), (vec![3], MAX_UNSETTLED - 2));
+    harness.begin(EVE, 4);
+    harness.call_ok(EVE, transacted(&out, 4));
+}
+
+#[test]
+fn transacted_send_counts_only_the_senders_own_durable_subscriptions() {
+    let (mut harness, prices) = (start_with_small_budget(), Destination::topic("prices").unwrap());
+    let other = harness.connect_as(Some("other"));
+    for connection in [EVE, other] {
+        for name in ["a", "b", "c", "d"] {
+            harness.custom_consumer(connection, &prices, window(1), |it| {
+                it.kind = SubscriptionKind::Durable(name.into());
+            });
+        }
+    }
+    harness.begin(EVE, 1);
+    (0..MAX_UNSETTLED / 4).for_each(|_| harness.call_ok(EVE, transacted(&prices, 1)));
+    assert_exceeds(&mut harness, transacted(&prices, 1), Resource::BufferedBytes);
 }

@@ -21,6 +21,7 @@ use super::errors::{Expected, already_exists, not_found};
 use super::footprint::weight;
 use super::ids::{ConnectionKey, ConsumerKey, ProducerKey, QueueKey, RequestId};
 use super::queue::Queue;
+use super::unsettled::{UncommittedCount, UncommittedShare, max_unsettled};
 use crate::admin::status::ConnectionStatus;
 use crate::store::SubscriptionName;
 
@@ -52,6 +53,8 @@ struct Connection {
     peer: Option<Box<RemotePeer>>,
     connected_at: Timestamp,
     deliveries: Vec<Dispatch>,
+    /// `None` until a user begins a transaction.
+    uncommitted: Option<UncommittedCount>,
 }
 
 #[derive(Debug, Default)]
@@ -87,6 +90,7 @@ impl Clients {
             peer,
             connected_at,
             deliveries: Vec::new(),
+            uncommitted: None,
         });
     }
 
@@ -125,6 +129,12 @@ impl Clients {
         bytes: usize,
     ) -> Result<Option<Charge>, ProviderError> {
         self.account(key).map(|account| account.charge(resource, weight(bytes))).transpose()
+    }
+
+    /// Returns the share for a new transaction of a connection, or `None` if its transactions have no limit.
+    pub(crate) fn uncommitted_share(&mut self, key: ConnectionKey) -> Option<UncommittedShare> {
+        let limit = max_unsettled(self.account(key)?)?;
+        Some(self.connections.get_mut(&key)?.uncommitted.get_or_insert_default().share(limit))
     }
 
     pub(crate) fn connection_count(&self) -> usize {

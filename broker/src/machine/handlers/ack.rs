@@ -26,8 +26,11 @@ impl Machine {
         request: RequestId,
         ack: &Ack,
     ) -> Result<bool, ProviderError> {
-        if let Some(transaction) = &ack.transaction {
-            self.transactions.active(connection, transaction)?;
+        if let Some(id) = &ack.transaction {
+            let transaction = self.transactions.active(connection, id)?;
+            if matches!(ack.kind, AckKind::Standard | AckKind::Individual | AckKind::Unmatched) {
+                transaction.check_room()?;
+            }
         }
         let (key, range) = ((connection, ack.subscription), ack.first..=ack.last);
         if self.clients.is_browser(key) {

@@ -15,6 +15,7 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 use crate::store::{EnqueueReason, RemoveReason};
 
@@ -169,11 +170,28 @@ impl Machine {
     }
 
     pub(super) fn retry_dead_letters(&mut self) {
-        for deferred in self.transfers.take_deferred() {
+        self.transfers.begin_retry();
+        self.resume_dead_letters();
+    }
+
+    /// Retries deferred moves to dead-letter queues until the step's budget is spent.
+    pub(super) fn resume_dead_letters(&mut self) {
+        while !self.context.budget().is_spent()
+            && let Some(deferred) = self.transfers.next_retry()
+        {
+            self.context.budget().charge(TIMER_COST + COPY_COST);
             match deferred {
                 Deferred::Copy(routed) => self.store_dead_letter(routed, None),
-                Deferred::Source(at) => _ = self.resume_dead_letter(at),
+                Deferred::Source(at) => {
+                    // Dead-lettering copies the headers.
+                    let body = self.destinations.entry(at).and_then(Entry::body);
+                    self.context.budget().charge(body.map_or(0, |it| it.header_size()) as u64);
+                    self.resume_dead_letter(at);
+                }
             }
+        }
+        if self.transfers.is_retrying() {
+            self.timers.postpone(Timer::ResumeDeadLetters);
         }
     }
 

@@ -7,7 +7,7 @@ use corriere_core::provider::{MemoryHolder, ProviderError, SendMessage};
 
 use crate::internal::public_name;
 use crate::machine::admission::{BlockedSend, Demand, Lane, Limit, Resource, SendRequest};
-use crate::machine::budget::ADMISSION_COST;
+use crate::machine::budget::{ADMISSION_COST, VISIT_COST};
 use crate::machine::errors::Expected;
 use crate::machine::ids::{ConnectionKey, TransactionKey};
 use crate::machine::state::Machine;
@@ -232,6 +232,7 @@ impl Machine {
                 }
             }
             (Resource::Memory, _) => {
+                self.context.budget().charge_admission(VISIT_COST * self.cache.target_count());
                 let holders =
                     self.cache.largest_users(REPORTED_DESTINATIONS).filter_map(|(target, bytes)| {
                         Some(MemoryHolder { destination: self.destinations.name(target)?.to_string(), bytes })

@@ -73,10 +73,12 @@ impl Machine {
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
-        if let Some(id) = &send.transaction
-            && let Some(reason) = self.transactions.active(connection, id)?.failure()
-        {
-            return Err(rolled_back(&transaction_key(connection, id), &reason));
+        if let Some(id) = &send.transaction {
+            let transaction = self.transactions.active(connection, id)?;
+            if let Some(reason) = transaction.failure() {
+                return Err(rolled_back(&transaction_key(connection, id), &reason));
+            }
+            transaction.check_room()?;
         }
         if !self.clients.has_producer((connection, send.producer)) {
             return Err(not_found("producer", send.producer));
@@ -192,6 +194,7 @@ impl Machine {
         id: &MessageId,
         used_before: u64,
     ) {
+        let messages = self.counted_messages(request.connection, &routed, message);
         let Some(transaction) = self.transactions.get_mut(key).expected() else {
             self.cache.release_routed(routed);
             return self.confirm(request.id, Err(not_found("transaction", &key.1)));
@@ -209,8 +212,30 @@ impl Machine {
             self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
             (routed, Some(qualify(sender(message), id)))
         });
-        self.transactions.add_send(key, self.cache.used() - used_before, parts);
+        self.transactions.add_send(key, self.cache.used() - used_before, messages, parts);
         self.confirm(request.id, Ok(Confirmation::Done));
+    }
+
+    /// Returns how many times a transacted send counts: the destinations that it names, or the sender's own queues
+    /// and durable subscriptions that it reaches. Other users' subscriptions must not be able to make a send fail.
+    fn counted_messages(&self, sender: ConnectionKey, routed: &RoutedMessage, message: &Message) -> u64 {
+        if routed.copies.is_empty() && routed.forwards.is_empty() {
+            return 1;
+        }
+        let Some(account) = self.clients.account(sender).filter(|it| it.user().is_some()) else { return 1 };
+        let is_own = |key: QueueKey| {
+            let charge = self.destinations.queue(key).and_then(|it| it.usage().charge());
+            charge.is_some_and(|it| it.account() == account)
+        };
+        let mut own = 0;
+        for part in std::iter::once(routed).chain(&routed.forwards) {
+            own += match part.target {
+                Target::Queue(queue) => usize::from(is_own(queue)),
+                Target::Topic(_) => part.copies.iter().filter(|(queue, _)| is_own(*queue)).count(),
+            };
+        }
+        let named = message.headers().destination.as_ref().map_or(1, |to| to.members().count());
+        named.max(own) as u64
     }
 
     /// Determines the recipients of a message and adds the message to the cache. Each matching durable

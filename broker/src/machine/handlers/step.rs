@@ -157,6 +157,7 @@ impl Machine {
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
+            Timer::ResumeDeadLetters => self.resume_dead_letters(),
             Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
             Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
             Timer::ResumePublish(topic) => self.resume_publications(topic),
@@ -253,7 +254,9 @@ impl Machine {
             }
             Command::Begin { transaction } => {
                 let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
-                self.transactions.begin(connection, store_id, transaction, charge)?;
+                let store_id = store_id.clone();
+                let share = self.clients.uncommitted_share(connection);
+                self.transactions.begin(connection, store_id, transaction, charge, share)?;
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
