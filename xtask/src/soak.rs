@@ -61,6 +61,12 @@ pub(crate) fn run(workspace: &Workspace, options: &Options) -> Result<()> {
         timed.run().with_context(reproduce)?;
     }
 
+    if minutes > 0 {
+        eprintln!("\n==> quotas with a backlog of a million messages");
+        let test = ["--test=protocols", "backlog_above_a_lowered_quota"];
+        workspace.cargo_test().args(test).envs([("CORRIERE_BACKLOG", 1_000_000.to_string())]).run()?;
+    }
+
     if chaos_minutes > 0 {
         eprintln!("\n==> chaos test, {chaos_minutes} minutes, seed {first_seed}");
         let seconds = chaos_minutes.saturating_mul(60) / CHAOS_SCENARIOS;

@@ -6,7 +6,9 @@ use corriere_core::provider::ProviderError;
 use corriere_core::{AcknowledgeMode, Destination, Message, Schedule, SendOptions, Session};
 use corriere_openwire::structures::{SessionInfo, TransactionOperation};
 use corriere_tests::admin_client::AdminClient;
-use corriere_tests::client_helpers::{queue, wait_until};
+use corriere_tests::client_helpers::{next, or_timeout, queue, send_text, text, wait_until};
+use corriere_tests::fault_proxy::FaultProxy;
+use corriere_tests::random::env_u64;
 
 use super::*;
 
@@ -123,6 +125,91 @@ async fn durable_subscriptions_and_schedules_still_count_after_a_restart() {
     assert!(!metrics.contains("user=\"ada\""), "{metrics}");
     schedule(&eve, &orders).await.unwrap();
     assert_exceeds(schedule(&eve, &orders).await, "schedules");
+}
+
+/// Waits until `user` uses `expected` of `resource`. The time limit restarts whenever the usage changes.
+async fn wait_for_usage(app: &Application, user: &str, resource: &str, expected: u64) {
+    let admin = AdminClient::new(app).as_user(user, PASSWORD);
+    let used = || {
+        let quotas = admin.get("quotas");
+        let quota = quotas.as_array().unwrap().iter().find(|it| it["resource"] == resource);
+        quota.map_or(0, |it| it["used"].as_u64().unwrap())
+    };
+    loop {
+        let before = used();
+        if before == expected {
+            return;
+        }
+        wait_until(&format!("{user} uses {expected} {resource}, not {before}"), || used() != before).await;
+    }
+}
+
+/// `CORRIERE_BACKLOG` sets the number of scheduled messages. `cargo xtask soak` uses a million.
+#[tokio::test(flavor = "multi_thread")]
+async fn backlog_above_a_lowered_quota_is_recovered_charged_and_released_on_each_store() {
+    let count = env_u64("CORRIERE_BACKLOG").unwrap_or(2_500);
+    let directory = tempfile::tempdir().unwrap();
+    let (topic, orders, path) =
+        (Destination::topic("news").unwrap(), queue("orders"), directory.path().display());
+    for store in [format!("data_directory = '{path}'"), format!("store.url = 'sqlite:{path}/store.db'")] {
+        let keys = format!("{USERS}admin = '127.0.0.1:0'\n{store}\n");
+        let app = start("lowered-quota", &keys).await;
+        let connection = connect_as(&app, "eve").await.unwrap();
+        let eve = connection.create_session(AcknowledgeMode::Transacted).await.unwrap();
+        for name in ["first", "second"] {
+            eve.create_durable_consumer(&topic, name).await.unwrap();
+        }
+        schedule(&session_of(&app, "ada").await, &orders).await.unwrap();
+        for number in 1..=count {
+            schedule(&eve, &orders).await.unwrap();
+            if number.is_multiple_of(500) || number == count {
+                eve.commit().await.unwrap();
+            }
+        }
+        drop(app.stop().await);
+
+        let lowered = format!("{keys}quotas = {{ durable_subscriptions = 1, schedules = 1 }}");
+        let app = start("lowered-quota", &lowered).await;
+        let eve = session_of(&app, "eve").await;
+        wait_for_usage(&app, "eve", "durable_subscriptions", 2).await;
+        wait_for_usage(&app, "eve", "schedules", count).await;
+        wait_for_usage(&app, "ada", "schedules", 1).await;
+        assert_exceeds(schedule(&eve, &orders).await, "schedules");
+        eve.create_durable_consumer(&topic, "first").await.unwrap();
+
+        eve.unsubscribe("second").await.unwrap();
+        app.broker().unwrap().scheduled(&orders).unwrap().purge(corriere_broker::all).await.unwrap();
+        wait_for_usage(&app, "eve", "durable_subscriptions", 1).await;
+        wait_for_usage(&app, "eve", "schedules", 0).await;
+        schedule(&eve, &orders).await.unwrap();
+        drop(app.stop().await);
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn failover_client_at_its_quotas_resumes_on_the_broker_that_takes_over_the_store() {
+    let directory = tempfile::tempdir().unwrap();
+    let keys = format!(
+        "{USERS}data_directory = '{}'\nquotas = {{ connections = 1, durable_subscriptions = 1 }}",
+        directory.path().display()
+    );
+    let master = start("failover-quota", &keys).await;
+    let proxy = FaultProxy::start(&master.listen_urls()[0]).await;
+    let options = format!("maxReconnectDelay=50&jms.userName=eve&jms.password={PASSWORD}&jms.clientID=shop");
+    let factory = ConnectionFactory::from_url(&format!("failover:({})?{options}", proxy.url())).unwrap();
+    let connection = or_timeout(factory.create_connection()).await.unwrap();
+    connection.start().unwrap();
+    let eve = connection.create_session(AcknowledgeMode::Auto).await.unwrap();
+    let topic = Destination::topic("news").unwrap();
+    let consumer = eve.create_durable_consumer(&topic, "own").await.unwrap();
+
+    proxy.go_offline();
+    drop(master.stop().await);
+    let successor = start("failover-quota", &keys).await;
+    proxy.set_target(&successor.listen_urls()[0]);
+    send_text(&eve, &topic, "resumed").await;
+    assert_eq!(text(next(&consumer).await.message()), "resumed");
+    assert_exceeds(eve.create_durable_consumer(&topic, "second").await, "durable_subscriptions");
 }
 
 #[tokio::test(flavor = "multi_thread")]
