@@ -26,6 +26,8 @@ pub(crate) struct Status {
     /// While this is `Some`, every send fails with the stored error. It is set when the store first rejects a
     /// send, and cleared by `resume_appends`.
     send_rejection: Mutex<Option<StoreError>>,
+    /// The size in the latest [`StoreEvent::Reserve`]. When both locks are needed, lock this before `events`.
+    reserve: Mutex<Option<u64>>,
     watchers: Mutex<Vec<Arc<StoreWatcher>>>,
     /// Events not yet delivered to the watchers. When both locks are needed, lock `full` before `events`.
     events: Mutex<Events>,
@@ -106,6 +108,19 @@ impl Status {
             tracing::info!("store has free space again");
             self.queue_event(StoreEvent::SpaceAvailable);
         }
+    }
+
+    /// Reports the reserve in use if it has changed. Returns `true` if the store has started using it. `measure` runs
+    /// under a lock, so that an older result cannot replace a newer one.
+    pub(crate) fn update_reserve(&self, measure: impl FnOnce() -> Option<u64>) -> bool {
+        let mut reported = self.reserve.lock();
+        let bytes = measure();
+        if *reported == bytes {
+            return false;
+        }
+        *reported = bytes;
+        self.queue_event(StoreEvent::Reserve { bytes });
+        bytes.is_some()
     }
 
     /// Registers a watcher, and notifies it immediately if the store is full or has failed.

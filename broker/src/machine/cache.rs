@@ -111,10 +111,19 @@ pub(crate) struct RoutedMessage {
     pub(crate) forwards: Vec<RoutedMessage>,
     /// The quota charge of a scheduled message, which its queue takes over.
     pub(crate) charge: Option<Box<Charge>>,
+    /// The charge to the sender's share of a nearly full store. Each queue that stores the message keeps a reference.
+    pub(crate) store_charge: Option<Arc<Charge>>,
     pub(crate) _usage: UsageToken,
 }
 
 impl RoutedMessage {
+    pub(crate) fn set_store_charge(&mut self, charge: Option<&Arc<Charge>>) {
+        self.store_charge = charge.cloned();
+        for forward in &mut self.forwards {
+            forward.store_charge = charge.cloned();
+        }
+    }
+
     /// Splits the message into one `RoutedMessage` per destination.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
         let forwards = std::mem::take(&mut self.forwards);

@@ -85,6 +85,11 @@ pub enum Input {
     },
     /// The store has free space again.
     StoreSpaceAvailable,
+    /// The store has started or stopped using its reserve, of which each user may fill only a share.
+    StoreReserve {
+        /// The size of the reserve, or `None` if the store no longer uses it.
+        bytes: Option<u64>,
+    },
     /// An administrator requested an operation.
     Admin {
         /// Correlates the request with its result in `Effects::admin_results`.

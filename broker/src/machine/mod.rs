@@ -27,6 +27,7 @@ mod queue;
 mod scheduler;
 mod sequence_map;
 mod state;
+mod store_shares;
 mod store_writes;
 mod timers;
 mod transactions;

@@ -16,6 +16,7 @@ use super::ids::{ConnectionKey, transaction_key};
 use super::paging::Pager;
 use super::queue::{BrowseCursor, BrowsedMessage, Queue};
 use super::scheduler::Scheduler;
+use super::store_shares::StoreShares;
 use super::store_writes::StoreWrites;
 use super::timers::Timers;
 use super::transactions::Transactions;
@@ -65,6 +66,7 @@ pub struct Machine {
     pub(super) publications: Publications,
     pub(super) reaper: Reaper,
     pub(super) admission: Admission,
+    pub(super) store_shares: StoreShares,
     pub(super) dedup: DuplicateDetector,
     pub(super) duplicate_ids: DuplicateIds,
     /// `None` unless the duplicate ids are still being loaded after a restart.
@@ -94,6 +96,7 @@ impl Machine {
             publications: Publications::default(),
             reaper: Reaper::default(),
             admission: Admission::new(config.send_timeout),
+            store_shares: StoreShares::new(),
             dedup: DuplicateDetector::default(),
             duplicate_ids: DuplicateIds::default(),
             held: None,

@@ -133,6 +133,10 @@ impl BrokerRuntime {
         }
         target.0 = Some(Arc::downgrade(&runtime));
         drop(target);
+        // Only a broker with users has a schedule guard.
+        if runtime.schedule_guard.is_some() {
+            runtime.store.report_reserve();
+        }
         // This first step also expires messages whose expiration passed while the broker was down.
         runtime.post(Input::StartCleanup);
         if let Some(records) = records {
@@ -152,6 +156,7 @@ impl BrokerRuntime {
                 self.lock().pending.end_outage();
                 self.post(Input::StoreSpaceAvailable);
             }
+            StoreEvent::Reserve { bytes } => self.post(Input::StoreReserve { bytes }),
             StoreEvent::Failed(error) => self.on_store_failure(&error.to_string()),
         }
     }

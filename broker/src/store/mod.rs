@@ -69,6 +69,10 @@ pub trait MessageStore: Debug + Send + Sync {
     /// subscription does not exist.
     fn scan(&self, range: ScanRange, completion: ScanCallback);
 
+    /// Asks the store to send [`StoreEvent::Reserve`] from now on. A broker with users calls this once, after `open`.
+    /// A store without a size limit need not implement it.
+    fn report_reserve(&self) {}
+
     /// Closes the store, blocking until all submitted batches are durable.
     ///
     /// # Errors
@@ -580,6 +584,12 @@ pub enum StoreEvent {
     },
     /// The store has free space again, or its outage has ended.
     SpaceAvailable,
+    /// The store has started or stopped using its *reserve*, the last part of its space, which the broker divides
+    /// between its users. See [`MessageStore::report_reserve`].
+    Reserve {
+        /// The size of the reserve, or `None` if the store no longer uses it.
+        bytes: Option<u64>,
+    },
     /// The store has failed permanently. No further batch will succeed.
     Failed(StoreError),
 }

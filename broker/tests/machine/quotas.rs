@@ -6,7 +6,8 @@ use corriere_broker::machine::{ConnectionKey, Input, RequestId};
 use corriere_broker::store::StoreOperation;
 use corriere_broker::{BrokerConfig, ScheduleGuard};
 use corriere_core::provider::{
-    AcknowledgeMode, Command, Event, ProviderError, RemotePeer, Subscribe, SubscriptionKind,
+    AckKind, AcknowledgeMode, Command, Confirmation, Event, ProviderError, RemotePeer, Subscribe,
+    SubscriptionKind,
 };
 use corriere_core::quota::{Account, Ledger, Quotas, Resource};
 use corriere_core::{
@@ -344,4 +345,56 @@ fn deleting_a_temporary_queue_releases_it_and_its_schedules() {
     assert_eq!(Resource::ALL.map(|resource| eve.used(resource)), [0; Resource::ALL.len()]);
     assert!(harness.machine.schedules().is_empty());
     assert!(matches!(harness.operations.last(), Some(StoreOperation::RemoveQueue(_))));
+}
+
+/// Starts a broker whose store is so full that each user's share holds one [`half_share`] message, but not two.
+fn start_nearly_full() -> Harness {
+    let (mut harness, _) = start(Resource::Consumers, 10);
+    connect_user(&mut harness, ADA, "ada", Resource::Consumers, 10);
+    harness.step(Input::StoreReserve { bytes: Some(16 * 20_000) });
+    harness
+}
+
+fn half_share(mut message: Message) -> Message {
+    message.set_property("padding", "x".repeat(10_000)).unwrap();
+    message
+}
+
+#[test]
+fn user_who_fills_the_store_blocks_only_its_own_persistent_sends() {
+    let (mut harness, q, other) = (start_nearly_full(), queue("q"), queue("other"));
+    harness.call_ok(EVE, send(half_share(message(&q, 1)), None));
+    harness.call_ok(EVE, send(half_share(non_persistent(&other, 2)), None));
+    let blocked = harness.send(EVE, half_share(message(&other, 3)));
+    harness.call_ok(ADA, send(half_share(message(&other, 4)), None));
+    assert_eq!(harness.outcome(blocked), None);
+    harness.advance(MINUTE);
+    let outcome = harness.outcome(blocked);
+    assert!(
+        matches!(outcome, Some(Err(ProviderError::StoreFull { reason, .. })) if reason.contains("store_limit")),
+        "{outcome:?}"
+    );
+
+    let blocked = harness.send(EVE, half_share(message(&other, 5)));
+    harness.step(Input::StoreReserve { bytes: None });
+    assert_eq!(harness.outcome(blocked), Some(&Ok(Confirmation::Done)));
+}
+
+#[test]
+fn message_takes_a_share_of_the_store_until_it_is_rolled_back_or_consumed() {
+    let (mut harness, q) = (start_nearly_full(), queue("q"));
+    harness.begin(EVE, 1);
+    harness.send_in(EVE, 1, half_share(message(&q, 1)));
+    harness.roll_back(EVE, 1);
+    // Neither the commit nor the scheduled delivery releases the share.
+    harness.begin(EVE, 2);
+    harness.call_ok(EVE, send(half_share(scheduled(&q, 2)), Some(TransactionId::Local(2))));
+    harness.commit(EVE, 2);
+    harness.advance(MINUTE);
+    let blocked = harness.send(EVE, half_share(message(&q, 3)));
+    let reader = harness.connect();
+    let consumer = harness.consumer(reader, &q, window(1));
+    assert_eq!((harness.received(consumer).len(), harness.outcome(blocked)), (1, None));
+    harness.ack(consumer, 1, 1, AckKind::Standard);
+    assert_eq!(harness.outcome(blocked), Some(&Ok(Confirmation::Done)));
 }

@@ -53,6 +53,7 @@ impl Model {
             }
             Input::StoreSpaceAvailable => self.space_available = true,
             Input::Tick
+            | Input::StoreReserve { .. }
             | Input::Scanned { .. }
             | Input::Spilled { .. }
             | Input::DuplicateIdsLoaded { .. }

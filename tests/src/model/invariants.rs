@@ -53,6 +53,7 @@ impl Model {
             | Input::Scanned { .. }
             | Input::StoreFull { .. }
             | Input::StoreSpaceAvailable
+            | Input::StoreReserve { .. }
             | Input::Admin { .. }
             | Input::SetPrefetch { .. } => false,
         };

@@ -70,6 +70,15 @@ impl Segments {
         }
     }
 
+    /// Returns the size of the reserve if it is in use. The reserve is the last eighth of the space for sends.
+    pub(crate) fn reserve_in_use(&self) -> Option<u64> {
+        let limit = self.limit?;
+        let capacity = limit.bytes.saturating_sub(limit.overhead);
+        // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
+        let reserve = (capacity / 8).max(2 * self.max_file_length).min(capacity / 2);
+        self.check_growth(reserve, 0).is_err().then_some(reserve)
+    }
+
     fn check_growth(&self, added: u64, checkpoint_bytes: u64) -> io::Result<()> {
         let Some(Limit { bytes: limit, overhead, checkpoint_allowance }) = self.limit else { return Ok(()) };
         let state = self.state.lock();

@@ -79,6 +79,8 @@ struct Core {
     /// Set if the store is dropped without being closed. Once the flag is set, the store writes nothing more
     /// to disk.
     crashed: Arc<AtomicBool>,
+    /// Whether [`MessageStore::report_reserve`] was called.
+    reports_reserve: AtomicBool,
     stepwise: bool,
 }
 
@@ -175,6 +177,11 @@ impl MessageStore for JournalStore {
         self.core.shared_index.request(ReadRequest::Scan(range, completion));
     }
 
+    fn report_reserve(&self) {
+        self.core.reports_reserve.store(true, Ordering::Release);
+        self.core.report_reserve();
+    }
+
     fn close(&self) -> Result<(), StoreError> {
         let mut is_closed = self.is_closed.lock();
         if !std::mem::replace(&mut *is_closed, true) {
@@ -240,6 +247,7 @@ impl Core {
             recovered: Mutex::new(Some(opened.recovered)),
             dir_lock: opened.dir_lock,
             crashed,
+            reports_reserve: AtomicBool::new(false),
             stepwise,
             options,
         };
@@ -315,6 +323,7 @@ impl Core {
     /// empty on return.
     fn commit_group(&self, batch: &mut WriteGroup, may_checkpoint: bool) {
         let done = self.commit_reclaiming_space(batch, may_checkpoint);
+        self.report_reserve();
         self.status.notify_watchers();
         batch.clear();
         let CommitResult { mut finished, unsynced } = done;
@@ -379,10 +388,23 @@ impl Core {
             tracing::debug!(%error, "cannot reserve space for the checkpoint");
         }
         self.preallocate_spares(Segments::RESERVED_SPARES + extra);
+        self.report_reserve();
         if self.segments.has_space() && self.reserve.has_space() {
             self.status.clear_full();
             self.status.notify_watchers();
         }
+    }
+
+    /// Tells the watchers if the store has started or stopped using the reserve for sends.
+    fn report_reserve(&self) {
+        if !self.reports_reserve.load(Ordering::Acquire) {
+            return;
+        }
+        if self.status.update_reserve(|| self.segments.reserve_in_use()) {
+            // Much of the space may hold messages that have been consumed.
+            self.housekeeper.request_checkpoint();
+        }
+        self.status.notify_watchers();
     }
 
     /// Returns whether to write a checkpoint ahead of schedule, so that obsolete segments can be reused as

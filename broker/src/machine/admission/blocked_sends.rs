@@ -31,7 +31,7 @@ impl SendRequest {
 /// The resource that a blocked send is waiting for.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Resource {
-    /// Broker memory, or free capacity in a destination that has reached its own limit.
+    /// Broker memory, or free capacity in a destination or in the sender's share of a nearly full store.
     Memory,
     Store,
 }
@@ -46,6 +46,8 @@ pub(crate) struct Demand {
     pub(crate) is_from_handler: bool,
     /// The user whose allowance the send may use, if any.
     pub(crate) user: Option<Arc<str>>,
+    /// Whether the send must fit its user's share of a nearly full store.
+    pub(crate) needs_store_share: bool,
 }
 
 #[derive(Debug)]

@@ -34,6 +34,8 @@ pub(crate) enum Limit {
     BrokerMemory,
     DestinationMemory(u64),
     DestinationLength(u64),
+    /// The sender's share of a nearly full store, in bytes.
+    StoreShare(u64),
 }
 
 /// The progress and findings of a *review*, which tries to admit the first send of each lane that waits for memory.

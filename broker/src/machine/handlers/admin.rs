@@ -131,6 +131,7 @@ impl Machine {
                 copies,
                 forwards: Vec::new(),
                 charge: None,
+                store_charge: None,
                 _usage: self.destinations.add_incoming(target),
             };
             match self.destinations.append_operation(&routed, EnqueueReason::Copied, || None) {

@@ -39,6 +39,7 @@ impl Machine {
     fn must_wait_for_memory(&mut self, request: &SendRequest, send: &SendMessage) -> bool {
         if self.admission.memory_waiters().is_empty()
             && !self.destinations.has_send_limits()
+            && !self.store_shares.is_enforced()
             && self.cache.fits(send.message.size() as u64)
         {
             return false;
@@ -59,6 +60,8 @@ impl Machine {
             size: send.message.size() as u64,
             is_from_handler: self.clients.session_has_unacked(request.producer_key()),
             user: self.clients.allowance_user(request.connection),
+            needs_store_share: self.store_shares.is_enforced()
+                && self.needs_store(request.connection, &send.message),
         })
     }
 
@@ -224,6 +227,12 @@ impl Machine {
                 let reason = self.admission.store_full_reason().unwrap_or_default().to_owned();
                 ProviderError::StoreFull { message_id, destination, waited, reason }
             }
+            (Resource::Memory, Some(limit @ Limit::StoreShare(_))) => ProviderError::StoreFull {
+                message_id,
+                destination,
+                waited,
+                reason: self.describe_limit(limit),
+            },
             (Resource::Memory, Some(limit)) if limit != Limit::BrokerMemory => {
                 ProviderError::ResourceExhausted {
                     message_id,

@@ -77,6 +77,9 @@ impl Machine {
     /// If `is_memory_claimed` is set, an older blocked send has priority for the shared memory, so this send
     /// can use only the reserve, the overdraft and its allowance.
     pub(super) fn reached_limit(&mut self, whole: &Demand, is_memory_claimed: bool) -> Option<Limit> {
+        if let Some(limit) = self.reached_store_share(whole) {
+            return Some(limit);
+        }
         let demand = &self.deciding_demand(whole);
         let target = self.destinations.find(&demand.destination);
         if let Some(limit) = target.and_then(|target| self.reached_destination_limit(demand, target)) {
@@ -92,6 +95,27 @@ impl Machine {
             || self.fits_reserve_or_overdraft(demand, target)
             || self.fits_allowance(whole, target);
         (!fits).then_some(Limit::BrokerMemory)
+    }
+
+    pub(super) fn reached_store_share(&self, demand: &Demand) -> Option<Limit> {
+        if !demand.needs_store_share {
+            return None;
+        }
+        self.store_shares.exceeded(demand.user.as_deref(), demand.size + ENTRY_BYTES).map(Limit::StoreShare)
+    }
+
+    /// Charges an accepted message to its sender's share of the store, if the store is nearly full.
+    pub(super) fn charge_store_share(&self, sender: ConnectionKey, routed: &mut RoutedMessage) {
+        if !self.store_shares.is_enforced() {
+            return;
+        }
+        let parts = std::iter::once(&*routed).chain(&routed.forwards);
+        let copies = parts.map(|part| self.destinations.stored_copies(part).count() as u64).sum::<u64>();
+        if copies > 0 {
+            let (user, bytes) =
+                (self.clients.allowance_user(sender), routed.message.size() + ENTRY_BYTES * copies);
+            routed.set_store_charge(Some(&self.store_shares.charge(user.as_deref(), bytes)));
+        }
     }
 
     fn reached_destination_limit(&mut self, demand: &Demand, target: Target) -> Option<Limit> {
@@ -188,6 +212,7 @@ impl Machine {
         let can_free_memory = self.pager.is_enabled() && (sends.is_being_stored() || is_binding);
         let is_filled = match limit {
             Limit::DestinationLength(limit) => sends.has_messages_for(target?, allowed(limit)),
+            Limit::StoreShare(_) => false,
             _ if can_free_memory => false,
             Limit::DestinationMemory(limit) => sends.holds_bytes_for(target?, allowed(limit)),
             Limit::BrokerMemory => {
@@ -264,6 +289,8 @@ impl Machine {
             Limit::BrokerMemory => is_storing || is_spilling || (is_store_busy && others_use_most),
             Limit::DestinationMemory(_) => is_storing || (is_spilling && policy == FullPolicy::Block),
             Limit::DestinationLength(_) => false,
+            // As with a full store, the destination's policy does not apply.
+            Limit::StoreShare(_) => return Some(FullPolicy::Block),
         };
         (!is_transient).then_some(policy)
     }
@@ -412,6 +439,12 @@ impl Machine {
             }
             Limit::DestinationLength(count) => {
                 return format!("the policy's `max_messages` is reached ({count})");
+            }
+            Limit::StoreShare(bytes) => {
+                return format!(
+                    "`broker.store.store_limit` is nearly reached, and the sender's share of the rest ({bytes} bytes) \
+                     has no room"
+                );
             }
         };
         match self.pager.spills().and_then(|spills| spills.error.as_ref()) {

@@ -154,6 +154,7 @@ impl Machine {
                     copies: Vec::new(),
                     forwards: Vec::new(),
                     charge: None,
+                    store_charge: None,
                     _usage,
                 };
                 work.sends.push_recovered(routed, id);

@@ -273,8 +273,12 @@ impl Machine {
         if !self.make_space_for_firing(&message, target, next.is_none()) {
             return false;
         }
-        let routed = self.route_send(Arc::new(message), NO_CONNECTION);
-        if routed.is_none() {
+        let mut routed = self.route_send(Arc::new(message), NO_CONNECTION);
+        if let Some(routed) = &mut routed {
+            routed.set_store_charge(
+                self.destinations.queue(at.queue).and_then(|it| it.store_charge(at.position)),
+            );
+        } else {
             self.report_discard(target, DiscardReason::TemporaryDeleted);
             next = None;
         }
@@ -315,6 +319,7 @@ impl Machine {
             size: message.size() as u64,
             is_from_handler: false,
             user: None,
+            needs_store_share: false,
         };
         match self.reached_limit(&demand, false) {
             None => true,

@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
+use corriere_core::quota::Charge;
 use corriere_core::{DiscardReason, Message, MessageId};
 
 use super::routing::check_sendable;
@@ -168,6 +169,7 @@ impl Machine {
         };
         routed.charge = self.charge_job(request.connection, &message);
         self.charge_allowance(request.connection, &routed);
+        self.charge_store_share(request.connection, &mut routed);
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
@@ -229,7 +231,15 @@ impl Machine {
 
     pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
         let _usage = self.destinations.add_incoming(target);
-        RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), charge: None, _usage }
+        RoutedMessage {
+            target,
+            message,
+            copies: Vec::new(),
+            forwards: Vec::new(),
+            charge: None,
+            store_charge: None,
+            _usage,
+        }
     }
 
     pub(super) fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
@@ -294,11 +304,11 @@ impl Machine {
         let has_recipient =
             !copies.is_empty() || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
         for (queue, copy) in copies {
-            self.enqueue(queue, copy, reason);
+            self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
         }
         match routed.target {
             Target::Queue(queue) => {
-                self.enqueue(queue, routed.message, reason);
+                self.enqueue_charged(queue, routed.message, reason, routed.store_charge.as_ref());
                 if let Some(charge) = routed.charge
                     && let Some(jobs) = self.destinations.queue_mut(queue).and_then(Queue::job_ids_mut)
                 {
@@ -320,6 +330,17 @@ impl Machine {
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
     /// message was routed, discards the message.
     pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
+        self.enqueue_charged(key, message, reason, None);
+    }
+
+    /// Like [`Self::enqueue`], but the queue keeps `store_charge` for as long as it stores the message.
+    pub(super) fn enqueue_charged(
+        &mut self,
+        key: QueueKey,
+        message: Arc<MessageRef>,
+        reason: EnqueueReason,
+        store_charge: Option<&Arc<Charge>>,
+    ) {
         let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else {
             // A destination that awaits a message can be deleted only if it is temporary.
@@ -333,6 +354,9 @@ impl Machine {
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
         let at = key.at(queue.push(message, reason));
+        if let Some(charge) = store_charge {
+            queue.keep_store_charge(at.position, charge);
+        }
         if spill_state == SpillState::Writing
             && let Some(spills) = self.pager.spills_mut().expected()
         {

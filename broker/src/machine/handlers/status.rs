@@ -94,6 +94,9 @@ impl Machine {
             limits.max_messages.filter(|limit| length + self.destinations.incoming(target) >= *limit);
         let memory = limits.memory_limit.filter(|limit| self.cache.used_by(target) >= *limit);
         let own_limit = length.map(Limit::DestinationLength).or(memory.map(Limit::DestinationMemory));
+        let mut blocked =
+            self.admission.memory_waiters().iter().filter(|it| it.demand.destination == *destination);
+        let own_limit = own_limit.or_else(|| blocked.find_map(|it| self.reached_store_share(&it.demand)));
         match (own_limit, self.admission.store_full_reason()) {
             (None, Some(reason)) => format!("the store is full: {reason}"),
             (limit, _) => self.describe_limit(limit.unwrap_or(Limit::BrokerMemory)),

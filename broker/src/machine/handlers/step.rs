@@ -200,6 +200,7 @@ impl Machine {
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
+            Input::StoreReserve { bytes } => self.store_shares.set_reserve(bytes),
             Input::Admin { request_id, request } => self.handle_admin_request(request_id, request),
             Input::SetPrefetch { queue, prefetch } => self.set_default_prefetch(&queue, prefetch),
             Input::DeleteDestination { request_id, destination } => {

@@ -143,7 +143,7 @@ impl Machine {
         self.report_if_unmatched(&routed);
         for (queue, copy) in routed.copies {
             if self.destinations.queue(queue).is_some_and(|queue| !queue.is_closed()) {
-                self.enqueue(queue, copy, EnqueueReason::Sent);
+                self.enqueue_charged(queue, copy, EnqueueReason::Sent, routed.store_charge.as_ref());
                 continue;
             }
             if let Some(topic) = self.destinations.name(routed.target).cloned() {

@@ -15,9 +15,11 @@ mod last_values;
 mod pages;
 mod policy;
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use corriere_core::provider::Subscribe;
+use corriere_core::quota::Charge;
 use corriere_core::{Destination, Message, Timestamp};
 
 pub use backlog::BrowseCursor;
@@ -81,6 +83,8 @@ pub(crate) struct Queue {
     policy: Arc<Policy>,
     /// `None` unless the queue holds scheduled messages.
     job_ids: Option<Box<JobIds>>,
+    /// The charges of the messages that were sent while the store was nearly full. They outlast unloaded entries.
+    store_charges: BTreeMap<Position, Arc<Charge>>,
     usage: Usage,
     /// Whether this is a non-durable subscription whose consumer has closed. Requeued messages are discarded.
     is_closed: bool,
@@ -120,6 +124,7 @@ impl Queue {
             backlog: Backlog::new(config.prioritized_messages, has_groups, drops_oldest)
                 .with_last_value_key(last_value_key),
             kind,
+            store_charges: BTreeMap::new(),
             usage: Usage::default(),
             is_closed: false,
             last_store_sequence: Some(0),
@@ -206,6 +211,17 @@ impl Queue {
             && let Some(entry) = self.backlog.get(position).expected()
         {
             ids.insert(entry.message().job_key(), position);
+        }
+    }
+
+    pub(crate) fn store_charge(&self, position: Position) -> Option<&Arc<Charge>> {
+        self.store_charges.get(&position)
+    }
+
+    /// Keeps `charge` until the message at `position` is removed, if that message is stored.
+    pub(crate) fn keep_store_charge(&mut self, position: Position, charge: &Arc<Charge>) {
+        if self.stored_entry(position).is_some() {
+            self.store_charges.insert(position, Arc::clone(charge));
         }
     }
 
@@ -420,6 +436,10 @@ impl Queue {
         self.counters(&entry, reason).for_each(|counter| *counter += 1);
         if let Some(ids) = &mut self.job_ids {
             ids.remove(entry.message().job_key(), position);
+        }
+        if self.store_charges.remove(&position).is_some() && self.store_charges.is_empty() {
+            // An emptied map keeps its last node.
+            self.store_charges = BTreeMap::new();
         }
         self.shrink_if_empty();
         Some(entry)

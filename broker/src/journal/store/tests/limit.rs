@@ -70,3 +70,18 @@ fn large_send_eventually_succeeds_no_matter_how_full_the_active_segment_is() {
         assert_eq!(stored_ids(&store.store.recover()), [1_000]);
     }
 }
+
+#[test]
+fn store_reports_when_it_starts_and_stops_using_its_reserve() {
+    let store = TestStore::open(SimFileSystem::new(), limited(16 << 10, 64 << 10)).unwrap();
+    let events = watch(&store.store);
+    store.store.report_reserve();
+    store.ok(send_large(1));
+    assert!(events.try_recv().is_err(), "more than the reserve should be free");
+    (2..=3).for_each(|stored| store.ok(send_large(stored)));
+    assert_eq!(Vec::from_iter(events.try_iter()), [StoreEvent::Reserve { bytes: Some(32 << 10) }]);
+    (1..=3).for_each(|stored| store.ok(remove(stored)));
+    store.store.checkpoint().unwrap();
+    store.store.housekeep();
+    assert_eq!(Vec::from_iter(events.try_iter()), [StoreEvent::Reserve { bytes: None }]);
+}
