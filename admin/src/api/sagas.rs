@@ -24,7 +24,8 @@ pub(super) struct InstanceKey {
     key: String,
 }
 
-/// Counts the instances of each saga by status and state. This reads all instances.
+/// Counts the instances of each saga by status and state. The counts of a status with 10,000 instances or more can be a
+/// minute old.
 #[utoipa::path(get, path = "/sagas", tag = "sagas", responses((status = 200, body = Vec<SagaCount>)))]
 pub(super) async fn count_sagas(caller: Caller) -> ApiResult<Json<Vec<SagaCount>>> {
     caller.require_monitor()?;

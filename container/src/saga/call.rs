@@ -2,10 +2,12 @@
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
+use std::time::Duration;
 
 use corriere_core::{Destination, DiscardReason, Message, SendOptions};
 use corriere_sql::saga::{
-    EARLY_MESSAGE_LIMIT, EventKind, Instance, SagaStore, Status, Step, has_waited, timeout_key,
+    EARLY_MESSAGE_LIMIT, EventKind, Instance, MAX_DEFERRED_MESSAGES, SagaStore, Status, Step, has_waited,
+    timeout_key,
 };
 use corriere_sql::{Inbox, Outbox};
 use corriere_templates::DestinationResolver;
@@ -18,9 +20,12 @@ use tracing::{Instrument, Span, info_span};
 use super::state::{read_state, write_state};
 use super::{Saga, SagaState};
 use crate::beans::{Bean, BeanRequest};
-use crate::listener::inbox::{WAIT_FOR_DATABASE, begin_error};
+use crate::listener::inbox::begin_error;
 use crate::listener::{Disposition, Invocation, ListenerError, Outcome};
 use crate::listener_container::ContainerSettings;
+
+/// The time after which a message that reached an outdated program is delivered again.
+const NEWER_PROGRAM_WAIT: Duration = Duration::from_secs(60);
 
 /// A method of a saga.
 #[derive(Debug)]
@@ -92,7 +97,9 @@ impl SagaContext {
         let queue = if self.destination.is_physical() {
             &self.destination
         } else {
-            message.headers().destination.as_ref()?
+            // A broker that forwards a message can keep the sender's destination, which has other consumers.
+            let sent_to = message.headers().destination.as_ref();
+            sent_to.filter(|queue| queue.is_physical() && self.destination.includes(queue))?
         };
         Destination::queue(queue.name()).ok()
     }
@@ -156,6 +163,14 @@ impl SagaCall {
         invocation.begin_unit_of_work(outbox);
         let instance = &mut step.instance;
         let key = instance.key().to_owned();
+        let target = Target { store, saga: S::NAME, method, key: key.clone() };
+        if instance.record.is_damaged {
+            context(invocation)?.target = Some(target);
+            return Err(ListenerError::dead_letter(format!(
+                "instance {key:?} of saga `{}` had a corrupt `record` column; check its state, and retry or abort it",
+                S::NAME
+            )));
+        }
         match admit(instance, method, invocation.message()) {
             Admission::Call => {}
             Admission::Ignore(reason) => {
@@ -173,19 +188,20 @@ impl SagaCall {
                 return Ok(None);
             }
         }
+        context(invocation)?.target = Some(target);
         if instance.version > S::VERSION {
-            // During a rolling upgrade, the message waits for a process that can read the state.
             let reason = format!(
                 "the state of saga `{}` has version {}, but this program supports only version {}",
                 S::NAME,
                 instance.version,
                 S::VERSION
             );
-            return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
+            wait_for_newer_program(invocation, method, instance, &reason)?;
+            tracing::warn!(saga = S::NAME, key, method = method.name, "message deferred: {reason}");
+            commit(invocation, S::NAME, method, step, EventKind::Failed, &reason);
+            return Ok(None);
         }
-        let context = context(invocation)?;
-        *context.inbox.get_mut() = Some(inbox);
-        context.target = Some(Target { store, saga: S::NAME, method, key: key.clone() });
+        *context(invocation)?.inbox.get_mut() = Some(inbox);
         let state = if method.role == SagaRole::Start { None } else { Some(read_state(instance)?) };
         let span = start_span(S::NAME, method, instance, invocation.message());
         let saga = Saga {
@@ -286,17 +302,53 @@ fn hold_early(
     method: &SagaMethod,
     instance: &mut Instance,
 ) -> Result<(), ListenerError> {
-    let message = invocation.message();
-    let queue = invocation.saga.as_ref().and_then(|context| context.return_queue(method, message));
-    let reason = match queue {
-        Some(queue) if !has_waited(message) => {
-            return instance.hold_early(message, &queue).map_err(ListenerError::dead_letter);
-        }
-        Some(_) => format!("did not start within {EARLY_MESSAGE_LIMIT:?} of this message"),
-        None => "has not started, and a topic's message can wait only if the method's attribute has `topic`"
-            .to_owned(),
+    let reason = if has_waited(invocation.message()) {
+        format!("did not start within {EARLY_MESSAGE_LIMIT:?} of this message")
+    } else {
+        let Err(obstacle) = defer(invocation, method, instance, EARLY_MESSAGE_LIMIT) else { return Ok(()) };
+        format!("has not started, and {obstacle}")
     };
     Err(ListenerError::dead_letter(format!("instance {:?} of saga `{saga}` {reason}", instance.key())))
+}
+
+/// Makes the message return later, when a newer program may take it. Leaving it in the broker would hold up the messages
+/// of other instances.
+fn wait_for_newer_program(
+    invocation: &Invocation,
+    method: &SagaMethod,
+    instance: &mut Instance,
+    reason: &str,
+) -> Result<(), ListenerError> {
+    instance.record.needs_newer_program = true;
+    if method.role == SagaRole::Timeout
+        && let Some(queue) = method.own_queue()
+    {
+        instance.set_timeout(method.name, &queue, NEWER_PROGRAM_WAIT)?;
+        return Ok(());
+    }
+    defer(invocation, method, instance, NEWER_PROGRAM_WAIT)
+        .map_err(|obstacle| ListenerError::dead_letter(format!("{reason}, and {obstacle}")))
+}
+
+/// Stores the message with its instance for at most `limit`, or returns the reason why that is impossible.
+fn defer(
+    invocation: &Invocation,
+    method: &SagaMethod,
+    instance: &mut Instance,
+    limit: Duration,
+) -> Result<(), String> {
+    let message = invocation.message();
+    let Some(queue) = invocation.saga.as_ref().and_then(|context| context.return_queue(method, message))
+    else {
+        let obstacle = "a message from a topic or a forwarding destination can wait only if the method's \
+                        attribute has `topic` or a single queue";
+        return Err(obstacle.to_owned());
+    };
+    match instance.defer(message, &queue, limit) {
+        Ok(true) => Ok(()),
+        Ok(false) => Err(format!("{MAX_DEFERRED_MESSAGES} messages are already waiting for it")),
+        Err(error) => Err(format!("the message cannot be stored: {error}")),
+    }
 }
 
 /// Adds an event to the history, and gives the step to the container, which commits it.

@@ -27,7 +27,7 @@ pub(super) fn group_key(message: &Message) -> String {
     property(message, GROUP_ID).map(|group| scoped(message, &group)).unwrap_or_default()
 }
 
-pub(super) fn destination(message: &Message) -> String {
+pub(crate) fn destination(message: &Message) -> String {
     message.headers().destination.as_ref().map(ToString::to_string).unwrap_or_default()
 }
 

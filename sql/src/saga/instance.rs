@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use corriere_broker::journal::decode_message;
 use corriere_core::client::set_send_headers;
 use corriere_core::id::ConnectionId;
 use corriere_core::message::{DELIVERY_TIME, DUPLICATE_ID};
@@ -10,21 +11,28 @@ use corriere_core::{Destination, Message, MessageId, SendOptions, Timestamp, Val
 use sqlx::{Any, AnyConnection, Row};
 
 use super::record::{Event, EventKind, Record, Status};
-use super::tables::{HELD_ROW, column, release, text};
+use super::tables::{
+    HELD_ROW, TIMEOUT_PREFIX, TIMEOUT_RESEND_INTERVAL, blob, column, release, reschedule, text,
+};
 use crate::dialect::Dialect;
 use crate::outbox::{Driver, keys, send};
 
 /// How long a message waits for the start of its instance.
 pub const EARLY_MESSAGE_LIMIT: Duration = Duration::from_hours(1);
+/// The number of messages that can wait for the start of one instance, or for a program that can read its state.
+pub const MAX_DEFERRED_MESSAGES: usize = 1_000;
 /// The number of failed messages that an instance keeps for a retry. The others are only in the dead-letter queue.
 const MAX_FAILED_MESSAGES: usize = 100;
 const MAX_DETAIL_CHARS: usize = 500;
 const NEVER: Timestamp = Timestamp(u64::MAX);
+const DEFERRED_PREFIX: &str = "deferred ";
 
 /// The property of a timeout message that holds the key of its instance.
 const INSTANCE_KEY: &str = "corriereSagaKey";
 /// The property that marks a message that has been held for the start of its instance.
 const WAITED: &str = "corriereSagaWaited";
+/// The property of a held copy that names the destination of the original.
+const SOURCE: &str = "corriereSagaSource";
 
 /// Returns the key of the instance that the timeout `message` belongs to.
 #[must_use]
@@ -36,6 +44,20 @@ pub fn timeout_key(message: &Message) -> Option<&str> {
 #[must_use]
 pub fn has_waited(message: &Message) -> bool {
     message.properties().get(WAITED).is_some()
+}
+
+/// Returns the deduplication key of `message`. It includes the destination, because a method with a wildcard or a list
+/// receives a copy of one send from each matching destination.
+pub(super) fn deduplication_key(message: &Message) -> Option<String> {
+    keys::message_key(message).map(|key| format!("{} {key}", source(message)))
+}
+
+/// Returns the destination from which `message` first reached its method. A held copy can return through another.
+fn source(message: &Message) -> String {
+    match message.properties().get(SOURCE).and_then(Value::as_str) {
+        Some(source) => source.to_owned(),
+        None => keys::destination(message),
+    }
 }
 
 /// An instance as it was read from the database, with the changes that have not been written yet.
@@ -61,6 +83,7 @@ pub struct Instance {
 enum Change {
     Hold { name: String, due_at: Timestamp, destination: String, group: String, message: Vec<u8> },
     Release(String),
+    Reschedule(String, Timestamp),
     Delete(String),
 }
 
@@ -81,19 +104,53 @@ impl Instance {
              WHERE saga = ? AND instance_key = ? {lock}"
         );
         let select = sqlx::query(dialect.sql(&select)).bind(saga).bind(&key);
-        let Some(row) = select.fetch_optional(connection).await? else { return Ok(None) };
-        let record = serde_json::from_slice(&row.try_get::<Vec<u8>, _>(4)?);
-        Ok(Some(Self {
+        let Some(row) = select.fetch_optional(&mut *connection).await? else { return Ok(None) };
+        let mut instance = Self {
             saga: saga.to_owned(),
             key,
             now,
             stored_status: text(&row, 0)?,
             version: u32::try_from(row.try_get::<i64, _>(1)?).unwrap_or(u32::MAX),
-            state: row.try_get(2)?,
+            state: blob(&row, 2)?,
             state_name: text(&row, 3)?,
-            record: record.map_err(|error| sqlx::Error::Decode(error.into()))?,
+            record: Record::default(),
             changes: Vec::new(),
-        }))
+        };
+        let record = serde_json::from_slice::<Record>(&blob(&row, 4)?);
+        match record {
+            Ok(record) => instance.record = record,
+            Err(error) => {
+                instance.log("", EventKind::Failed, &format!("the `record` column is corrupt: {error}"));
+                Box::pin(instance.rebuild_record(connection)).await?;
+            }
+        }
+        Ok(Some(instance))
+    }
+
+    /// Rebuilds an unreadable record from the status and the held messages. The history is lost, and so is the ending of
+    /// an instance that was failing, so an operator decides whether the instance continues.
+    async fn rebuild_record(&mut self, connection: &mut AnyConnection) -> sqlx::Result<()> {
+        let select = "SELECT name, due_at, message FROM corriere_saga_held \
+                      WHERE saga = ? AND instance_key = ? ORDER BY due_at";
+        let select = sqlx::query(Any::dialect(connection).sql(select)).bind(&self.saga).bind(&self.key);
+        let rows = select.fetch_all(connection).await?;
+        for row in rows {
+            let (name, due_at) = (text(&row, 0)?, row.try_get::<i64, _>(1)?.unsigned_abs());
+            if let Some(method) = name.strip_prefix(TIMEOUT_PREFIX) {
+                let message = decode_message(&blob(&row, 2)?.into());
+                let message_key = message.and_then(|message| keys::message_key(&message)).unwrap_or_default();
+                self.record.timeouts.insert(method.to_owned(), (due_at, message_key));
+            } else if name.starts_with(DEFERRED_PREFIX) {
+                self.record.deferred.push((due_at, name));
+            } else {
+                self.record.failed.push(name);
+            }
+        }
+        self.record.ending = [Status::Completed, Status::Aborted]
+            .into_iter()
+            .find(|ending| ending.name() == self.stored_status);
+        self.record.is_damaged = true;
+        Ok(())
     }
 
     /// Locks an instance. Inserts its row if there is none, so that a start and an early message also wait for each
@@ -137,6 +194,9 @@ impl Instance {
                     insert.execute(&mut *connection).await?;
                 }
                 Change::Release(name) => release(connection, [saga, key, &name]).await?,
+                Change::Reschedule(name, due_at) => {
+                    reschedule(connection, [saga, key, &name], due_at).await?;
+                }
                 Change::Delete(name) => {
                     Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &[saga, key, &name], None)
                         .await?;
@@ -168,8 +228,10 @@ impl Instance {
     /// Returns the stage of the instance's life.
     #[must_use]
     pub fn status(&self) -> Status {
+        if self.record.is_damaged || self.record.needs_newer_program || !self.record.failed.is_empty() {
+            return Status::Failing;
+        }
         match self.record.ending {
-            _ if !self.record.failed.is_empty() => Status::Failing,
             Some(ending) => ending,
             None if self.version == 0 => Status::Waiting,
             None => Status::Running,
@@ -187,16 +249,17 @@ impl Instance {
         });
     }
 
-    /// Replaces the state. The first state releases the messages that have waited for it.
+    /// Replaces the state, and releases the messages that have waited for the start or for this program.
     pub fn set_state(&mut self, version: u32, name: String, json: Vec<u8>) {
         (self.version, self.state_name, self.state) = (version, name, json);
-        self.release_early_messages();
+        self.release_deferred();
     }
 
     /// Ends the instance as `Completed` or `Aborted`, and drops its timeouts and its copies of failed messages.
     pub fn end(&mut self, ending: Status) {
         self.record.ending = Some(ending);
-        self.release_early_messages();
+        self.record.is_damaged = false;
+        self.release_deferred();
         let timeouts =
             std::mem::take(&mut self.record.timeouts).into_keys().map(|method| timeout_row(&method));
         self.changes.extend(timeouts.chain(self.record.failed.drain(..)).map(Change::Delete));
@@ -233,23 +296,31 @@ impl Instance {
         let expected = self.record.timeouts.get(method).map(|(_, message_key)| message_key);
         let is_current = expected.is_some() && expected == keys::message_key(message).as_ref();
         if is_current {
-            self.record.timeouts.remove(method);
+            self.cancel_timeout(method);
         }
         is_current
     }
 
-    /// Keeps `message` until the instance starts or [`EARLY_MESSAGE_LIMIT`] has passed, and then sends it to `queue`.
+    /// Keeps `message` until a method succeeds or `limit` has passed, and then sends it to `queue`. Returns `false` if
+    /// [`MAX_DEFERRED_MESSAGES`] are already waiting.
     ///
     /// # Errors
     /// Fails if the message's headers are too large for the outbox.
-    pub fn hold_early(&mut self, message: &Message, queue: &Destination) -> sqlx::Result<()> {
+    pub fn defer(&mut self, message: &Message, queue: &Destination, limit: Duration) -> sqlx::Result<bool> {
+        // The background task releases the messages that are due, without changing the record.
+        let now = self.now;
+        self.record.deferred.retain(|(due_at, _)| *due_at > now.0);
+        if self.record.deferred.len() >= MAX_DEFERRED_MESSAGES {
+            return Ok(false);
+        }
         let mut copy = message.clone();
         copy.properties_mut_unchecked().set_unchecked(WAITED, true.into());
         // The inbox records the original's key with this transaction, so the copy needs a new one.
-        let (due_at, message_key) = (self.now.saturating_add(EARLY_MESSAGE_LIMIT), ConnectionId::unique());
-        self.hold(early_row(self.record.early), due_at, queue, copy, message_key.as_str())?;
-        self.record.early += 1;
-        Ok(())
+        let (due_at, message_key) = (now.saturating_add(limit), ConnectionId::unique().to_string());
+        let name = keys::bounded(format!("{DEFERRED_PREFIX}{message_key}"));
+        self.hold(name.clone(), due_at, queue, copy, &message_key)?;
+        self.record.deferred.push((due_at.0, name));
+        Ok(true)
     }
 
     /// Keeps a copy of a failed message, which an operator can send to `queue`. The copy has the key of the original,
@@ -258,30 +329,49 @@ impl Instance {
         &mut self,
         method: &str,
         message: &Message,
-        message_key: &str,
         queue: &Destination,
     ) -> sqlx::Result<()> {
-        let name = failed_row(method, message_key);
+        let name = failed_row(method, message);
         if !self.record.failed.contains(&name) && self.record.failed.len() < MAX_FAILED_MESSAGES {
-            self.hold(name.clone(), NEVER, queue, message.clone(), message_key)?;
+            let message_key = keys::message_key(message).unwrap_or_default();
+            self.hold(name.clone(), NEVER, queue, message.clone(), &message_key)?;
             self.record.failed.push(name);
+            // Sending a failed timeout again would bypass the redelivery policy and fill the dead-letter queue.
+            self.reschedule_failed_timeouts(NEVER);
         }
         Ok(())
     }
 
     /// Drops the copy of a message that has been processed after all.
-    pub(super) fn forget_failed(&mut self, method: &str, message_key: &str) {
-        let name = failed_row(method, message_key);
+    pub(super) fn forget_failed(&mut self, method: &str, message: &Message) {
+        if self.record.failed.is_empty() {
+            return;
+        }
+        let name = failed_row(method, message);
         self.changes.extend(self.record.failed.extract_if(.., |failed| *failed == name).map(Change::Delete));
     }
 
-    pub(super) fn release_failed(&mut self) {
+    /// Ends every cause of the status `Failing`, and releases the messages that the instance could not process.
+    pub(super) fn retry(&mut self) {
+        self.record.is_damaged = false;
+        if self.version > 0 {
+            self.release_deferred();
+        }
+        self.reschedule_failed_timeouts(self.now.saturating_add(TIMEOUT_RESEND_INTERVAL));
         self.changes.extend(self.record.failed.drain(..).map(Change::Release));
     }
 
-    fn release_early_messages(&mut self) {
-        let count = std::mem::take(&mut self.record.early);
-        self.changes.extend((0..count).map(|index| Change::Release(early_row(index))));
+    fn reschedule_failed_timeouts(&mut self, due_at: Timestamp) {
+        for (method, (_, message_key)) in &self.record.timeouts {
+            if self.record.failed.iter().any(|name| name.ends_with(message_key.as_str())) {
+                self.changes.push(Change::Reschedule(timeout_row(method), due_at));
+            }
+        }
+    }
+
+    fn release_deferred(&mut self) {
+        self.record.needs_newer_program = false;
+        self.changes.extend(self.record.deferred.drain(..).map(|(_, name)| Change::Release(name)));
     }
 
     fn hold(
@@ -295,6 +385,10 @@ impl Instance {
         // The broker has already acted on these properties. It would delay the copy, or drop it as a duplicate.
         for property in [DUPLICATE_ID, DELIVERY_TIME, DELAY, PERIOD, REPEAT, CRON, JOB_ID] {
             message.properties_mut_unchecked().remove(property);
+        }
+        let original = source(&message);
+        if !original.is_empty() {
+            message.properties_mut_unchecked().set_unchecked(SOURCE, Value::String(original.as_str().into()));
         }
         let id = MessageId { producer: ConnectionId::unique().as_str().into(), sequence: 1 };
         let options = SendOptions { priority: Some(message.headers().priority), ..SendOptions::default() };
@@ -314,13 +408,10 @@ impl Instance {
 }
 
 fn timeout_row(method: &str) -> String {
-    keys::bounded(format!("timeout {method}"))
+    keys::bounded(format!("{TIMEOUT_PREFIX}{method}"))
 }
 
-fn early_row(index: u64) -> String {
-    format!("early {index}")
-}
-
-fn failed_row(method: &str, message_key: &str) -> String {
-    keys::bounded(format!("failed {method} {message_key}"))
+/// The name ends with the message's key, unless it is too long.
+fn failed_row(method: &str, message: &Message) -> String {
+    keys::bounded(format!("failed {method} {}", deduplication_key(message).unwrap_or_default()))
 }

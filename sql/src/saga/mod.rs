@@ -4,8 +4,9 @@
 //! wait for each other instead of failing.
 //!
 //! `corriere_saga_held` has the messages that an instance will receive later: its timeouts, the messages that arrived
-//! before its start, and copies of the messages that it failed to process. Releasing such a message moves its row to
-//! the outbox, so it reaches its listener through the broker like any other message.
+//! before its start or at a program that is too old for its state, and copies of the messages that it failed to process.
+//! Releasing such a message moves its row to the outbox, so it reaches its listener through the broker like any other
+//! message. The row of a timeout is copied instead, and stays until a step has processed it.
 
 mod instance;
 mod operations;
@@ -22,10 +23,12 @@ use sqlx::AnyPool;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 
-pub use self::instance::{EARLY_MESSAGE_LIMIT, Instance, has_waited, timeout_key};
+pub use self::instance::{EARLY_MESSAGE_LIMIT, Instance, MAX_DEFERRED_MESSAGES, has_waited, timeout_key};
+use self::operations::CachedCounts;
 pub use self::operations::{InstanceCount, InstanceSummary};
 pub use self::record::{Event, EventKind, Record, Status};
 pub use self::step::Step;
+use self::step::Turns;
 use self::tables::{SCHEMA, Tables};
 use crate::data_source::DataSource;
 use crate::error::SqlError;
@@ -53,6 +56,9 @@ struct Shared {
     clock: Clock,
     /// The name of each saga of the application, with its number of failing instances at the last measurement.
     failing: Mutex<Vec<(&'static str, u64)>>,
+    turns: Mutex<Turns>,
+    /// Locked while counting, so that concurrent requests do not repeat a slow count.
+    counts: tokio::sync::Mutex<CachedCounts>,
 }
 
 impl SagaStore {
@@ -71,7 +77,8 @@ impl SagaStore {
         SCHEMA.migrate(&source).await?;
         let tables = Tables { pool, dialect: source.dialect() };
         let failing = Mutex::new(sagas.iter().map(|&saga| (saga, 0)).collect());
-        let shared = Arc::new(Shared { source, tables, outbox, clock, failing });
+        let (turns, counts) = (Mutex::default(), tokio::sync::Mutex::default());
+        let shared = Arc::new(Shared { source, tables, outbox, clock, failing, turns, counts });
         let background = Arc::clone(&shared);
         let task = tokio::spawn(async move {
             tokio::join!(

@@ -1,7 +1,9 @@
 //! What an operator can see of the instances, and do to them.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
+use corriere_core::Timestamp;
 use sqlx::Row;
 use sqlx::any::AnyRow;
 
@@ -9,6 +11,13 @@ use super::tables::{millis, text};
 use super::{EventKind, Instance, SagaStore, Status};
 
 const MAX_LISTED_INSTANCES: usize = 500;
+/// Counting by state reads each row, which takes seconds for a million. An index on the state would slow every step
+/// down, so the counts of a status with this many instances are reused instead.
+const MIN_CACHED_INSTANCES: u64 = 10_000;
+const COUNT_LIFETIME: Duration = Duration::from_secs(60);
+
+/// Counts and the time at which they expire, by saga and status.
+pub(super) type CachedCounts = HashMap<(String, &'static str), (Timestamp, Vec<InstanceCount>)>;
 
 /// The number of a saga's instances with one status and state.
 #[derive(Clone, Debug)]
@@ -35,15 +44,37 @@ pub struct InstanceSummary {
 }
 
 impl SagaStore {
-    /// Counts the instances of `saga`. This reads all of them.
+    /// Counts the instances of `saga`. The counts of a status with 10,000 instances or more can be a minute old.
     ///
     /// # Errors
     /// Fails if the database is unavailable.
     pub async fn counts(&self, saga: &str) -> sqlx::Result<Vec<InstanceCount>> {
+        let mut cache = self.shared.counts.lock().await;
+        let now = self.shared.clock.now();
+        cache.retain(|_, (expires_at, _)| expires_at.0 > now.0);
+        let mut all = Vec::new();
+        for status in [Status::Aborted, Status::Completed, Status::Failing, Status::Running, Status::Waiting]
+        {
+            let id = (saga.to_owned(), status.name());
+            if let Some((_, counts)) = cache.get(&id) {
+                all.extend_from_slice(counts);
+                continue;
+            }
+            let counts = self.count_by_state(saga, status).await?;
+            if counts.iter().map(|count| count.instances).sum::<u64>() >= MIN_CACHED_INSTANCES {
+                cache.insert(id, (self.shared.clock.now().saturating_add(COUNT_LIFETIME), counts.clone()));
+            }
+            all.extend(counts);
+        }
+        Ok(all)
+    }
+
+    async fn count_by_state(&self, saga: &str, status: Status) -> sqlx::Result<Vec<InstanceCount>> {
         let tables = &self.shared.tables;
         let select = "SELECT status, state_name, COUNT(*), {now} - MIN(status_since) FROM corriere_saga \
-                      WHERE saga = ? GROUP BY status, state_name ORDER BY status, state_name";
-        let rows = sqlx::query(tables.dialect.sql(select)).bind(saga).fetch_all(&tables.pool).await?;
+                      WHERE status = ? AND saga = ? GROUP BY status, state_name ORDER BY state_name";
+        let select = sqlx::query(tables.dialect.sql(select)).bind(status.name()).bind(saga);
+        let rows = select.fetch_all(&tables.pool).await?;
         let count = |row: &AnyRow| {
             let instances = row.try_get::<i64, _>(2)?.unsigned_abs();
             Ok(InstanceCount { status: text(row, 0)?, state: text(row, 1)?, instances, oldest: age(row, 3)? })
@@ -96,7 +127,7 @@ impl SagaStore {
     pub async fn retry(&self, saga: &str, key: &str) -> sqlx::Result<bool> {
         let retry = |instance: &mut Instance| {
             let is_failing = instance.status() == Status::Failing;
-            instance.release_failed();
+            instance.retry();
             instance.log("", EventKind::Retried, "");
             is_failing
         };

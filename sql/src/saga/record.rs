@@ -16,7 +16,7 @@ pub enum Status {
     Waiting,
     /// The instance has started and has not ended.
     Running,
-    /// A method has failed on a message, and has not processed that message since.
+    /// A method has failed on a message and has not processed that message since, or the instance cannot be read.
     Failing,
     /// A method has completed the instance.
     Completed,
@@ -105,10 +105,17 @@ pub struct Record {
     /// The due time and the message key of each timeout that is neither processed nor cancelled, by method. A
     /// timeout message with another key is stale.
     pub timeouts: BTreeMap<String, (u64, String)>,
-    /// The number of messages that have been held for the start.
-    pub early: u64,
+    /// The due time and the row name of each message that waits for the start or for a newer program, oldest first.
+    pub deferred: Vec<(u64, String)>,
     /// The row names of the held copies of failed messages.
     pub failed: Vec<String>,
+    /// Whether the record was unreadable and has been rebuilt. No method runs until an operator has retried the
+    /// instance.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_damaged: bool,
+    /// Whether a message has reached a program that is too old for the state, and no method has succeeded since.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub needs_newer_program: bool,
     /// The latest events, oldest first.
     pub history: VecDeque<Event>,
 }

@@ -29,6 +29,10 @@ pub(super) const SCHEMA: Schema = Schema {
 
 /// The condition that selects one held message.
 pub(super) const HELD_ROW: &str = "corriere_saga_held WHERE saga = ? AND instance_key = ? AND name = ?";
+/// The start of the row name of a timeout. The name of its method follows.
+pub(super) const TIMEOUT_PREFIX: &str = "timeout ";
+/// The time after which a timeout that no step has processed is sent again, because the broker may have lost it.
+pub(super) const TIMEOUT_RESEND_INTERVAL: Duration = Duration::from_secs(600);
 const MAX_RELEASED_ROWS: usize = 100;
 const MAX_PURGED_ROWS: usize = 100_000;
 
@@ -52,7 +56,7 @@ impl Tables {
         begin(&self.pool, statement).await
     }
 
-    /// Moves a batch of due messages to the outbox. Returns their number, or `None` if none is due.
+    /// Writes a batch of due messages to the outbox. Returns their number, or `None` if none is due.
     pub(super) async fn release_due(&self, now: Timestamp) -> sqlx::Result<Option<usize>> {
         let select = format!(
             "SELECT saga, instance_key, name FROM corriere_saga_held WHERE due_at <= ? \
@@ -71,10 +75,18 @@ impl Tables {
             let query = sqlx::query_scalar(self.dialect.sql(&lock)).bind(&saga).bind(&key).bind(&name);
             let due_at: Option<i64> = query.fetch_optional(&mut *transaction).await?;
             // A step may have cancelled or postponed the timeout in the meantime.
-            if due_at.is_some_and(|due_at| due_at <= column(now)) {
-                release(&mut transaction, [&saga, &key, &name]).await?;
-                released += 1;
+            if due_at.is_none_or(|due_at| due_at > column(now)) {
+                continue;
             }
+            let held = [saga.as_str(), key.as_str(), name.as_str()];
+            if name.starts_with(TIMEOUT_PREFIX) {
+                // The step that processes the timeout deletes the row. All copies have one key, so it fires once.
+                copy_to_outbox(&mut transaction, held).await?;
+                reschedule(&mut transaction, held, now.saturating_add(TIMEOUT_RESEND_INTERVAL)).await?;
+            } else {
+                release(&mut transaction, held).await?;
+            }
+            released += 1;
         }
         transaction.commit().await?;
         Ok(Some(released))
@@ -112,12 +124,32 @@ impl Tables {
 
 /// Moves a held message to the outbox. `row` is its primary key.
 pub(super) async fn release(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
+    copy_to_outbox(connection, row).await?;
+    Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &row, None).await.map(drop)
+}
+
+async fn copy_to_outbox(connection: &mut AnyConnection, row: [&str; 3]) -> sqlx::Result<()> {
     let copy = format!(
         "INSERT INTO corriere_outbox (created_at, message_key, destination, message_group, message) \
          SELECT {{now}}, name, destination, message_group, message FROM {HELD_ROW}"
     );
-    Any::execute(connection, &copy, &row, None).await?;
-    Any::execute(connection, &format!("DELETE FROM {HELD_ROW}"), &row, None).await.map(drop)
+    Any::execute(connection, &copy, &row, None).await.map(drop)
+}
+
+/// Changes the due time of a held message.
+pub(super) async fn reschedule(
+    connection: &mut AnyConnection,
+    [saga, key, name]: [&str; 3],
+    due_at: Timestamp,
+) -> sqlx::Result<()> {
+    let update = "UPDATE corriere_saga_held SET due_at = ? WHERE saga = ? AND instance_key = ? AND name = ?";
+    let update = sqlx::query(Any::dialect(connection).sql(update)).bind(column(due_at));
+    update.bind(saga).bind(key).bind(name).execute(connection).await.map(drop)
+}
+
+/// Reads a binary column. In SQLite, it holds text after someone has edited it with a string literal.
+pub(super) fn blob(row: &AnyRow, index: usize) -> sqlx::Result<Vec<u8>> {
+    row.try_get::<Vec<u8>, _>(index).or_else(|_| row.try_get::<String, _>(index).map(String::into_bytes))
 }
 
 /// Reads a key column, which is binary in MySQL and text in the other databases.

@@ -4,8 +4,10 @@ use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere::testing::RunningTestApp;
 use corriere_core::{Destination, Message};
-use corriere_sql::saga::SagaStore;
+use corriere_sql::saga::{MAX_DEFERRED_MESSAGES, SagaStore};
 use corriere_tests::broker_helpers::vm_factory;
+use corriere_tests::client_helpers::{or_timeout, run_other_tasks};
+use futures_util::future::join_all;
 use sqlx::{AnyPool, Executor};
 
 use super::tally::{
@@ -30,6 +32,12 @@ async fn totals(app: &RunningTestApp) -> Vec<i64> {
 pub(super) async fn count(app: &RunningTestApp, table: &str) -> i64 {
     let select = sqlx::AssertSqlSafe(format!("SELECT COUNT(*) FROM {table}"));
     sqlx::query_scalar(select).fetch_one(&app.bean::<AnyPool>("db")).await.unwrap()
+}
+
+/// Waits until the application is idle, and runs `statement` on its database.
+pub(super) async fn execute(app: &RunningTestApp, statement: &str) {
+    let pool = app.idle().await.bean::<AnyPool>("db");
+    sqlx::query(sqlx::AssertSqlSafe(statement.to_owned())).execute(&pool).await.unwrap();
 }
 
 pub(super) async fn concurrent_starts_create_one_instance(url: &str) {
@@ -202,6 +210,7 @@ pub(super) async fn failure_is_not_recorded_after_a_duplicate_has_succeeded(url:
 
     let (mut failed, queue) = (Message::text(""), Destination::queue("entries").unwrap());
     failed.set_property(MESSAGE_KEY, "once").unwrap();
+    failed.headers_mut().destination = Some(queue.clone());
     let store = app.bean::<Bean<SagaStore>>("db");
     store.record_failure(["tally", "added", "a"], &failed, Some(&queue), "too late").await.unwrap();
     assert_eq!(count(&app, "corriere_saga WHERE status = 'running'").await, 1);
@@ -251,6 +260,126 @@ pub(super) async fn older_state_is_upgraded_and_newer_state_is_left_alone(url: &
     }
     assert!(old.idle().await.dead_letters(ENTRIES).await.is_empty());
     old.is_empty(TOTALS);
+}
+
+pub(super) async fn newer_state_is_failing_and_its_messages_wait_outside_the_broker(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &action("a", Action::SetAlarm(1))).await;
+    execute(&app, "UPDATE corriere_saga SET version = 2").await;
+    app.send(ENTRIES, &entry("a", 10)).await;
+    for seconds in [1, 60] {
+        app.idle().await.advance(secs(seconds));
+        app.idle().await.is_empty(ENTRIES).is_empty("saga.tally.alarm").is_empty(ALARMS);
+        assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+    }
+
+    // From now on, the messages reach a program that can read the state.
+    execute(&app, "UPDATE corriere_saga SET version = 1").await;
+    app.advance(secs(60));
+    assert_eq!(app.take_one(ALARMS).await, "a");
+    assert_eq!(app.saga_state("a").await, Some(Tally::Open(11)));
+    assert_eq!(count(&app, "corriere_saga WHERE status = 'running'").await, 1);
+}
+
+pub(super) async fn corrupt_instance_is_failing_until_it_is_retried_or_aborted(url: &str) {
+    let app = start(url).await;
+    for (id, action_at_start) in
+        [("retried", Action::SetAlarm(60)), ("aborted", Action::SetAlarm(60)), ("sound", Action::CancelAlarm)]
+    {
+        app.send(OPENINGS, &action(id, action_at_start)).await;
+    }
+    execute(&app, "UPDATE corriere_saga SET record = 'garbage' WHERE instance_key <> 'sound'").await;
+    let store = app.bean::<Bean<SagaStore>>("db");
+    assert!(store.abort("tally", "aborted").await.unwrap());
+    for id in ["retried", "sound"] {
+        app.send(ENTRIES, &entry(id, 10)).await;
+    }
+    assert_eq!(app.saga_state("sound").await, Some(Tally::Open(11)));
+    let dead_letters = app.dead_letters(ENTRIES).await;
+    assert!(dead_letters.len() == 1 && format!("{dead_letters:?}").contains("corrupt"), "{dead_letters:?}");
+    assert_eq!(count(&app, "corriere_saga WHERE status = 'failing'").await, 1);
+
+    assert!(store.retry("tally", "retried").await.unwrap());
+    assert_eq!(app.saga_state("retried").await, Some(Tally::Open(11)));
+    app.advance(secs(60));
+    assert_eq!(app.take_one(ALARMS).await, "retried");
+    app.idle().await.is_empty(ALARMS);
+    assert_eq!(count(&app, "corriere_saga_held").await, 0);
+}
+
+pub(super) async fn steps_that_wait_for_one_instance_take_no_connections(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &entry("other", 1)).await;
+    let store = app.idle().await.bean::<Bean<SagaStore>>("db");
+    let mut message = Message::text("");
+    message.set_property(MESSAGE_KEY, "once").unwrap();
+    let begin = || Box::pin(store.begin("tally", "added", "hot", &message));
+    let _first = begin().await.unwrap();
+
+    // The pool has ten connections.
+    let waiting = join_all((0..20).map(|_| begin()));
+    let read_other = or_timeout(async {
+        run_other_tasks().await;
+        store.find("tally", "other").await.unwrap()
+    });
+    tokio::select! {
+        biased;
+        _ = waiting => panic!("the steps did not wait for the first one"),
+        other = read_other => assert!(other.is_some()),
+    }
+}
+
+pub(super) async fn lost_timeout_is_sent_again_and_fires_once(url: &str) {
+    let app = start(url).await;
+    let registry = app.application().listener_registry();
+    registry.stop(Tally::ALARM_DEF.id).await.unwrap();
+    app.send(OPENINGS, &action("a", Action::SetAlarm(1))).await;
+    app.idle().await.advance(secs(1));
+    let queue = app.idle().await.broker().queue("saga.tally.alarm").unwrap();
+    assert_eq!(queue.purge(|_| true).await.unwrap().done, 1);
+
+    for _ in 0..2 {
+        app.advance(secs(600));
+        app.idle().await;
+    }
+    registry.start(Tally::ALARM_DEF.id).await.unwrap();
+    app.settled(Tally::ALARM_DEF).await.acked().times(2);
+    assert_eq!(app.take_one(ALARMS).await, "a");
+    app.idle().await.is_empty(ALARMS);
+    assert_eq!(count(&app, "corriere_saga_held").await, 0);
+}
+
+pub(super) async fn held_copy_reaches_no_other_recipient_of_the_original(url: &str) {
+    let app = start_with(url, [Tally::OPENED, Tally::ADDED.queue("entries.*")]).await;
+    app.send("queue://entries.eu,audit", &entry("a", 10)).await;
+    assert_eq!(app.saga_state::<Tally>("a").await, None);
+    assert_eq!(count(&app, "corriere_saga_held").await, 1);
+
+    app.send(OPENINGS, &entry("a", 1)).await;
+    assert_eq!(totals(&app).await, [1, 11]);
+    app.take_message("audit").await;
+    app.idle().await.is_empty("audit");
+}
+
+pub(super) async fn early_message_beyond_the_limit_is_dead_lettered(url: &str) {
+    let app = start(url).await;
+    app.send(ENTRIES, &entry("a", 1)).await;
+    let record = serde_json::json!({ "deferred": vec![(u64::MAX, "row"); MAX_DEFERRED_MESSAGES - 1] });
+    execute(&app, &format!("UPDATE corriere_saga SET record = '{record}'")).await;
+    for _ in 0..2 {
+        app.send(ENTRIES, &entry("a", 1)).await;
+    }
+    let dead_letters = app.idle().await.dead_letters(ENTRIES).await;
+    assert_eq!(dead_letters.len(), 1);
+    assert!(format!("{dead_letters:?}").contains("1000 messages are already waiting"), "{dead_letters:?}");
+    assert_eq!(count(&app, "corriere_saga_held").await, 2);
+}
+
+pub(super) async fn wildcard_method_receives_the_copy_from_each_destination(url: &str) {
+    let app = start_with(url, [Tally::OPENED, Tally::ADDED.queue("entries.*")]).await;
+    app.send(OPENINGS, &entry("a", 1)).await;
+    app.idle().await.send("queue://entries.eu,entries.us", &entry("a", 10)).await;
+    assert_eq!(totals(&app).await, [1, 11, 21]);
 }
 
 pub(super) async fn any_key_works_except_an_empty_or_missing_one(url: &str) {

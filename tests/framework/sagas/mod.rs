@@ -57,9 +57,17 @@ on_each_database! {
     hard_cases::failure_is_not_recorded_after_a_duplicate_has_succeeded,
     hard_cases::state_timeouts_and_early_messages_survive_a_crash,
     hard_cases::older_state_is_upgraded_and_newer_state_is_left_alone,
+    hard_cases::newer_state_is_failing_and_its_messages_wait_outside_the_broker,
+    hard_cases::corrupt_instance_is_failing_until_it_is_retried_or_aborted,
+    hard_cases::steps_that_wait_for_one_instance_take_no_connections,
+    hard_cases::lost_timeout_is_sent_again_and_fires_once,
+    hard_cases::held_copy_reaches_no_other_recipient_of_the_original,
+    hard_cases::early_message_beyond_the_limit_is_dead_lettered,
+    hard_cases::wildcard_method_receives_the_copy_from_each_destination,
     hard_cases::any_key_works_except_an_empty_or_missing_one,
     operations::operator_finds_retries_and_aborts_instances,
     operations::ended_instances_are_deleted_after_the_retention,
+    operations::only_large_counts_are_reused,
 }
 
 #[tokio::test(flavor = "multi_thread")]

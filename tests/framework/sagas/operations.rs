@@ -3,12 +3,13 @@
 use std::time::Duration;
 
 use corriere::prelude::*;
+use corriere_sql::saga::SagaStore;
 use corriere_tests::admin_client::{AdminClient, admin_application};
 use corriere_tests::client_helpers::{or_timeout, wait_until};
 use serde_json::{Value, json};
 use sqlx::{AnyPool, Executor, Postgres};
 
-use super::hard_cases::count;
+use super::hard_cases::{count, execute};
 use super::start;
 use super::tally::{Action, ENTRIES, Fault, NewTally, OPENINGS, Tally, action, entry};
 
@@ -96,6 +97,28 @@ pub(super) async fn ended_instances_are_deleted_after_the_retention(url: &str) {
     })
     .await;
     assert_eq!(count(&app, "corriere_saga").await, 2);
+}
+
+pub(super) async fn only_large_counts_are_reused(url: &str) {
+    let app = start(url).await;
+    app.send(OPENINGS, &entry("0", 1)).await;
+    // Each of the 14 statements doubles the instances.
+    for suffix in 'a'..='n' {
+        let double = format!(
+            "INSERT INTO corriere_saga SELECT saga, CONCAT(instance_key, '{suffix}'), status, status_since, \
+             state_name, version, state, record FROM corriere_saga"
+        );
+        execute(&app, &double).await;
+    }
+    let store = app.bean::<Bean<SagaStore>>("db");
+    let counts = async || -> Vec<u64> {
+        store.counts("tally").await.unwrap().iter().map(|count| count.instances).collect()
+    };
+    assert_eq!(counts().await, [16_384]);
+    execute(&app, "UPDATE corriere_saga SET status = 'failing' WHERE instance_key = '0'").await;
+    assert_eq!(counts().await, [1, 16_384]);
+    app.advance(secs(60));
+    assert_eq!(counts().await, [1, 16_383]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
