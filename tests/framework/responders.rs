@@ -36,6 +36,21 @@ async fn permanent_failure_reaches_the_caller_without_details(app: TestApp) {
     }
 }
 
+async fn flaky(failures: u32, delivery: Delivery) -> anyhow::Result<u32> {
+    anyhow::ensure!(delivery.delivery_count() > failures, "not yet");
+    Ok(delivery.delivery_count())
+}
+
+#[corriere::test]
+async fn call_fails_when_the_brokers_redelivery_limit_is_reached_and_not_before(app: TestApp) {
+    let app = app.config("[broker.redelivery]\nmaximum_redeliveries = 1\ninitial_delay = '0s'");
+    let app = app.listeners([ListenerDef::new("flaky", flaky).queue("calls")]).start().await;
+    let retried = or_timeout(app.template().to("calls").convert_send_and_receive::<_, u32>(&1)).await;
+    assert_eq!(retried.unwrap(), 2);
+    let exhausted = or_timeout(app.template().to("calls").convert_send_and_receive::<_, u32>(&2)).await;
+    assert!(matches!(exhausted, Err(TemplateError::ResponderFailed { .. })), "{exhausted:?}");
+}
+
 async fn refuse(reason: String) -> Result<(), ListenerError> {
     Err(ListenerError::reject(reason))
 }

@@ -38,6 +38,7 @@ async fn message_is_dead_lettered_with_its_failure_cause_at_the_redelivery_limit
     for count in 1..=3 {
         let delivery = next(&consumer).await;
         assert_eq!(DeliverySummary::of(&delivery), nth("m1", count));
+        assert_eq!(delivery.is_last_attempt(), count == 3);
         or_timeout(delivery.release(redeliver(None))).await.unwrap();
     }
     assert_eq!(receive_summaries(&consumer, 1).await, first_deliveries(2..=2));

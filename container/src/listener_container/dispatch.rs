@@ -308,6 +308,8 @@ async fn requeue_batch(shared: &Shared, session: &Session, size: usize, failure:
 /// Redelivers, dead-letters or discards a message after its handler failed.
 async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: Failure) -> Settlement {
     let (release, outcome) = release_for(shared, &failure);
+    // A handler that has released the message itself may have done so without counting the attempt.
+    let was_last_attempt = delivery.is_last_attempt() && !delivery.is_settled();
     let (released, outcome) = if !delivery.is_settled() {
         (delivery.release(release).await, outcome)
     } else if session.is_transacted() {
@@ -318,7 +320,7 @@ async fn fail(shared: &Shared, session: &Session, delivery: &Delivery, failure: 
     };
     let (outcome, session_state) = match released {
         Ok(()) => {
-            failure.fail_caller(&shared.settings, shared.listener.replies, delivery).await;
+            failure.fail_caller(&shared.settings, shared.listener.replies, delivery, was_last_attempt).await;
             (outcome, SessionState::Usable)
         }
         Err(error) => {

@@ -65,21 +65,18 @@ impl Failure {
     }
 
     /// Tells the template that sent the request `delivery` that no reply will come, unless it will be redelivered.
+    /// `was_last_attempt` says that the container has released the delivery, and that it was the last one allowed.
     pub(super) async fn fail_caller(
         &self,
         settings: &ContainerSettings,
         is_responder: bool,
         delivery: &Delivery,
+        was_last_attempt: bool,
     ) {
         let is_final = match self.disposition {
             Disposition::DeadLetter | Disposition::Discard => true,
             Disposition::Postpone { .. } => false,
-            // Only the broker knows a limit that the listener does not set itself.
-            Disposition::Redeliver { .. } => {
-                let limit = settings.options.redelivery.maximum_redeliveries.flatten();
-                self.kind != CauseKind::Resource
-                    && limit.is_some_and(|limit| delivery.delivery_count() > limit)
-            }
+            Disposition::Redeliver { .. } => was_last_attempt && self.kind == CauseKind::Failure,
         };
         if !is_final {
             return;
@@ -130,7 +127,7 @@ fn classify(error: &(dyn std::error::Error + 'static)) -> CauseKind {
 pub(super) fn log(report: &DeliveryReport) {
     let Some(failure) = &report.failure else { return };
     let outcome = match report.outcome {
-        // Only the broker knows whether this was the last attempt. It logs the move to the dead-letter queue.
+        // After the last attempt, the provider logs the move to the dead-letter queue.
         DeliveryOutcome::Redelivered => "returned to the broker",
         DeliveryOutcome::DeadLettered => "dead-lettered",
         DeliveryOutcome::Discarded => "discarded",

@@ -25,6 +25,7 @@ pub struct Delivery {
     subscription: SubscriptionId,
     number: u64,
     ack_style: AckStyle,
+    is_last_attempt: bool,
 }
 
 /// What [`Delivery::acknowledge`] covers, and whether it waits.
@@ -70,9 +71,9 @@ impl From<Release> for AckKind {
 
 impl Delivery {
     pub(super) fn new(session: Session, dispatch: Dispatch) -> Self {
-        let Dispatch { subscription, number, mut message, delivery_count, .. } = dispatch;
+        let Dispatch { subscription, number, mut message, delivery_count, is_last_attempt, .. } = dispatch;
         Arc::make_mut(&mut message).mark_received(delivery_count);
-        Self { message, session, subscription, number, ack_style: AckStyle::Session }
+        Self { message, session, subscription, number, ack_style: AckStyle::Session, is_last_attempt }
     }
 
     /// Makes [`Delivery::acknowledge`] acknowledge only this message, even in `Client` mode.
@@ -120,6 +121,13 @@ impl Delivery {
     #[must_use]
     pub fn delivery_count(&self) -> u32 {
         self.message.headers().delivery_count
+    }
+
+    /// Returns [`Dispatch::is_last_attempt`].
+    #[doc(hidden)]
+    #[must_use]
+    pub fn is_last_attempt(&self) -> bool {
+        self.is_last_attempt
     }
 
     /// Returns the session that received the message.

@@ -25,6 +25,9 @@ pub struct Dispatch {
     /// The delivery count, normally the number of failed attempts plus one. If an application may already
     /// have seen the message, the count is at least 2, so that `JMSRedelivered` is set.
     pub delivery_count: u32,
+    /// Whether one more failure that counts towards the redelivery limit ends the redeliveries. The delivery count
+    /// cannot tell: it may include an attempt that did not count, and the limit may be known only to the broker.
+    pub is_last_attempt: bool,
 }
 
 /// An asynchronous notification from the provider.

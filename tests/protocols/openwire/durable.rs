@@ -123,7 +123,7 @@ async fn closing_a_session_reports_the_last_delivered_message_of_each_consumer()
         let mut message = Message::text("x");
         message.headers_mut().message_id = Some(MessageId { producer: "ID:p:1:1".into(), sequence: number });
         let message = Arc::new(message);
-        Dispatch { subscription, number, epoch: 0, message, delivery_count: 1 }
+        Dispatch { subscription, number, epoch: 0, message, delivery_count: 1, is_last_attempt: false }
     };
     for (subscription, number) in [(audit, 1), (audit, 2), (plain, 1), (audit, 3)] {
         mock.deliver(dispatch(subscription, number));

@@ -23,7 +23,14 @@ async fn close_from_provider(mock: &MockProvider, peer: &mut Peer, consumer: &Co
 }
 
 fn dispatch(subscription: SubscriptionId) -> Dispatch {
-    Dispatch { subscription, number: 1, epoch: 0, message: Arc::new(Message::text("x")), delivery_count: 1 }
+    Dispatch {
+        subscription,
+        number: 1,
+        epoch: 0,
+        message: Arc::new(Message::text("x")),
+        delivery_count: 1,
+        is_last_attempt: false,
+    }
 }
 
 #[tokio::test]

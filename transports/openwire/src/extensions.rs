@@ -11,6 +11,7 @@
 //! | `MessageAck` POISON with `corriere.Undeliverable` | [`AckKind::Undeliverable`]: the consumer cannot decode the message. The delivery count is unchanged. |
 //! | `MessageDispatch.command_id` | The delivery's [`epoch`](corriere_core::provider::Dispatch::epoch). The field is otherwise unused, because dispatches have no response. |
 //! | `Message.droppable` in a transaction | The broker rejects the send instead of blocking it, and reports that only when the client commits. |
+//! | `Message.droppable` in a dispatch | The delivery is the [last attempt](corriere_core::provider::Dispatch::is_last_attempt). |
 //! | `MessagePull` | A positive timeout grants that much credit. -1 requests a drain, which always ends with an empty dispatch. |
 //! | `ConsumerInfo.additional_predicate` | A `JournalTrace` that holds the [`ConsumerExtensions`]. |
 //! | `ConsumerInfo` for an existing consumer | Updates its prefetch and prefetch extension. |

@@ -159,7 +159,14 @@ impl Browser {
         self.credit.consume();
         self.last_number += 1;
         let (subscription, number) = (self.id, self.last_number);
-        BrowseStep::Deliver(Dispatch { subscription, number, epoch: 0, message, delivery_count })
+        BrowseStep::Deliver(Dispatch {
+            subscription,
+            number,
+            epoch: 0,
+            message,
+            delivery_count,
+            is_last_attempt: false,
+        })
     }
 
     fn finish(&mut self) -> BrowseStep {

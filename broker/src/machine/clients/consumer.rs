@@ -462,12 +462,15 @@ impl Consumer {
         self.unacked.insert(self.last_number, unacked);
         self.is_reported_slow = false;
         self.update_credit(ExplicitCredit::consume);
+        let attempt = entry.failed_deliveries().saturating_add(1);
+        let is_last_attempt = self.sources.get(&at.queue).is_some_and(|it| it.policy.is_exhausted(attempt));
         Some(Dispatch {
             subscription: self.key.1,
             number: self.last_number,
             epoch: self.epoch,
             message,
             delivery_count: entry.delivery_count(),
+            is_last_attempt,
         })
     }
 

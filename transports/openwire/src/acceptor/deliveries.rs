@@ -408,12 +408,13 @@ impl DeliverySink for Deliveries {
 
 impl Delivery {
     /// Converts the delivery into a `MessageDispatch`. For a Corriere client, the command also carries the
-    /// subscription epoch.
+    /// subscription epoch, and says whether this is the last attempt.
     pub(super) fn to_structure(&self, dialect: Dialect) -> Result<Structure, ConversionError> {
-        let Dispatch { message, delivery_count, epoch, .. } = &self.dispatch;
+        let Dispatch { message, delivery_count, epoch, is_last_attempt, .. } = &self.dispatch;
         let redeliveries = i32::try_from(delivery_count.saturating_sub(1)).unwrap_or(i32::MAX);
         let mut message = wire::Message::for_peer(message, dialect.keeps_amqp_sections())?;
         message.redelivery_counter = redeliveries;
+        message.droppable = *is_last_attempt && dialect.has_broker_redelivery();
         message.original_destination = self.dispatch.message.original_destination().as_ref().map(Into::into);
         if let Some(id) = &mut message.message_id {
             id.broker_sequence_id = self.sequence;

@@ -100,7 +100,8 @@ impl State {
                 );
             }
             Ok(converted) => {
-                subscription.push(message.message_id.clone().unwrap_or_default(), converted, failures);
+                let message_id = message.message_id.clone().unwrap_or_default();
+                subscription.push(message_id, converted, failures, message.droppable);
             }
             Err(error) => {
                 tracing::error!(

@@ -251,6 +251,7 @@ impl Dispatcher {
                 epoch: consumer.epoch,
                 message: Arc::clone(&entry.message),
                 delivery_count: entry.attempts.delivery_count(),
+                is_last_attempt: consumer.policy.is_exhausted(failures.saturating_add(1)),
             });
             consumer.prefetched.push_back((consumer.last_number, entry));
         }

@@ -21,7 +21,14 @@ const PRODUCER: &str = "ID:host-1:1:1:1";
 fn dispatch(number: u64, sequence: u64, epoch: u32) -> Dispatch {
     let mut message = Message::text("");
     message.headers_mut().message_id = Some(MessageId { producer: PRODUCER.into(), sequence });
-    Dispatch { subscription: SubscriptionId(1), number, epoch, message: Arc::new(message), delivery_count: 1 }
+    Dispatch {
+        subscription: SubscriptionId(1),
+        number,
+        epoch,
+        message: Arc::new(message),
+        delivery_count: 1,
+        is_last_attempt: false,
+    }
 }
 
 fn id(sequence: u64) -> wire::MessageId {

@@ -19,6 +19,8 @@ pub(super) struct UnackedMessage {
     pub(super) id: MessageId,
     pub(super) message: Arc<Message>,
     pub(super) attempts: Attempts,
+    /// Whether a Corriere broker has dispatched the message as its last attempt.
+    pub(super) is_last_attempt: bool,
     /// The earliest time for redelivery.
     pub(super) not_before: Option<Instant>,
     /// The delivery number that was assigned when the message was last delivered.
@@ -27,11 +29,12 @@ pub(super) struct UnackedMessage {
 }
 
 impl UnackedMessage {
-    pub(super) fn new(id: MessageId, message: Message, failures: u32) -> Self {
+    pub(super) fn new(id: MessageId, message: Message, failures: u32, is_last_attempt: bool) -> Self {
         Self {
             id,
             message: Arc::new(message),
             attempts: Attempts::new(failures),
+            is_last_attempt,
             not_before: None,
             number: 0,
             was_delivered: false,

@@ -159,9 +159,10 @@ impl Subscription {
     }
 
     /// Buffers a message received from the broker. `failures` is the number of its earlier failed deliveries.
-    pub(super) fn push(&mut self, id: MessageId, message: Message, failures: u32) {
+    /// `is_last_attempt` is ignored unless the broker applies the redelivery policy.
+    pub(super) fn push(&mut self, id: MessageId, message: Message, failures: u32, is_last_attempt: bool) {
         self.arrivals += 1;
-        let entry = UnackedMessage::new(id, message, failures);
+        let entry = UnackedMessage::new(id, message, failures, is_last_attempt);
         self.unacked.insert(self.arrivals, entry);
         self.ready.insert(self.arrivals);
     }
@@ -179,12 +180,17 @@ impl Subscription {
         entry.number = self.last_number;
         entry.not_before = None;
         self.numbers.insert(entry.number, arrival);
+        let is_last_attempt = match &self.redelivery {
+            Redelivery::Client(policy) => policy.is_exhausted(entry.attempts.failures().saturating_add(1)),
+            Redelivery::Broker => entry.is_last_attempt,
+        };
         Some(Dispatch {
             subscription: self.id,
             number: entry.number,
             epoch: self.epoch,
             message: Arc::clone(&entry.message),
             delivery_count: entry.attempts.delivery_count(),
+            is_last_attempt,
         })
     }
 
