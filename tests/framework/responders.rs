@@ -84,6 +84,26 @@ async fn request_that_needs_its_callers_sqlite_lock_fails_at_once(app: TestApp) 
     assert_eq!(answer.unwrap(), "answer");
 }
 
+async fn ask_through_relay(_: Inbox, template: Bean<JmsTemplate>) -> Result<String, TemplateError> {
+    template.to("relayed").convert_send_and_receive::<_, String>(&0).await
+}
+
+#[corriere::test]
+async fn request_that_needs_the_sqlite_lock_of_an_indirect_caller_fails_at_once(app: TestApp) {
+    let listeners = [
+        ListenerDef::new("caller", ask_through_relay).queue("calls").set("send_to", "results"),
+        ListenerDef::new("relay", ask).queue("relayed"),
+        ListenerDef::new("responder", async |_: Inbox| "answer".to_owned()).queue("questions"),
+    ];
+    let app = app.config(DATABASE).listeners(listeners).start().await;
+    app.send("calls", &0).await;
+    let error: String = app.take_one("results").await;
+    assert!(error.contains("listener `responder` needs the write lock of the SQLite database"), "{error}");
+
+    let answer = or_timeout(app.template().to("relayed").convert_send_and_receive::<_, String>(&0)).await;
+    assert_eq!(answer.unwrap(), "answer");
+}
+
 #[corriere::test]
 async fn application_is_idle_while_a_handler_awaits_a_reply_that_only_the_test_can_give(app: TestApp) {
     let app = app

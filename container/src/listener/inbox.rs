@@ -1,10 +1,11 @@
 //! The [`Inbox`] handler argument, and the database transaction that the container commits for it.
 
 use std::any::Any;
+use std::sync::Arc;
 use std::time::Duration;
 
 use corriere_core::client::SendCapture;
-use corriere_core::{Delivery, DiscardReason, Session};
+use corriere_core::{Delivery, DiscardReason, Message, Session};
 use corriere_sql::sqlx::Pool;
 use corriere_sql::{Dialect, Driver, Inbox, InboxError, InboxTransaction, Outbox};
 use corriere_templates::requests;
@@ -19,6 +20,12 @@ pub(crate) const WAIT_FOR_DATABASE: Disposition = Disposition::Postpone { delay:
 
 /// The session of each handler that holds the write lock of a SQLite database.
 static SQLITE_WRITERS: Mutex<Vec<(Session, Bean<Outbox>)>> = Mutex::new(Vec::new());
+
+/// The session of each handler that a SQLite writer may be waiting for, and the correlation id of its request.
+static RESPONDERS: Mutex<Vec<(Session, Arc<str>)>> = Mutex::new(Vec::new());
+
+/// How many callers of a request are examined. They form a cycle if a handler's task calls the same listener.
+const MAX_CALL_DEPTH: usize = 32;
 
 /// A handler's open database transaction and the messages that it has sent so far. Dropping this value rolls
 /// back the transaction and discards the messages.
@@ -42,6 +49,50 @@ impl Drop for SqliteWriter {
     fn drop(&mut self) {
         let _entry = SQLITE_WRITERS.lock().extract_if(.., |(session, _)| session.is_same(&self.0)).next();
     }
+}
+
+/// Lists a session in [`RESPONDERS`] until it is dropped.
+pub(crate) struct Responder(Session);
+
+impl Responder {
+    /// Lists the handler if its message is a request that could come from a SQLite writer.
+    pub(crate) fn register(invocation: &Invocation) -> Option<Self> {
+        if !requests::is_request(invocation.message()) || SQLITE_WRITERS.lock().is_empty() {
+            return None;
+        }
+        let id = invocation.message().headers().correlation_id.clone()?;
+        RESPONDERS.lock().push((invocation.session().clone(), id));
+        Some(Self(invocation.session().clone()))
+    }
+}
+
+impl Drop for Responder {
+    fn drop(&mut self) {
+        let _entry = RESPONDERS.lock().extract_if(.., |(session, _)| session.is_same(&self.0)).next();
+    }
+}
+
+/// Returns whether the handler that holds the write lock of `outbox` waits for the reply to `request`, directly or
+/// through other listeners of this process.
+fn is_awaited_by_writer(request: &Message, outbox: &Outbox) -> bool {
+    let mut id = request.headers().correlation_id.clone();
+    for _ in 0..MAX_CALL_DEPTH {
+        let Some(caller) = requests::awaited(|it| Some(&it.correlation_id) == id.as_ref()).pop() else {
+            return false;
+        };
+        let is_caller = |(session, locked): &(Session, Bean<Outbox>)| {
+            session.is_same(&caller.session) && std::ptr::eq(&**locked, outbox)
+        };
+        if SQLITE_WRITERS.lock().iter().any(is_caller) {
+            return true;
+        }
+        let responders = RESPONDERS.lock();
+        id = responders
+            .iter()
+            .find(|(session, _)| session.is_same(&caller.session))
+            .map(|(_, id)| Arc::clone(id));
+    }
+    false
 }
 
 impl<DB: Driver> FromDelivery for Inbox<DB> {
@@ -97,21 +148,14 @@ impl Invocation {
             let reason = "a listener with an `Inbox` argument must have the same `connection_factory` as its data source";
             return Err(ListenerError::new(WAIT_FOR_DATABASE, reason));
         }
-        if outbox.dialect() != Dialect::Sqlite || !requests::is_request(self.message()) {
-            return Ok(());
-        }
-        let id = self.message().headers().correlation_id.as_ref();
-        let Some(caller) = requests::awaited(|request| Some(&request.correlation_id) == id).pop() else {
-            return Ok(());
-        };
-        let is_caller = |(session, locked): &(Session, Bean<Outbox>)| {
-            session.is_same(&caller.session) && std::ptr::eq(&**locked, outbox)
-        };
-        if !SQLITE_WRITERS.lock().iter().any(is_caller) {
+        if outbox.dialect() != Dialect::Sqlite
+            || !requests::is_request(self.message())
+            || !is_awaited_by_writer(self.message(), outbox)
+        {
             return Ok(());
         }
         Err(ListenerError::reject(format!(
-            "listener `{}` needs the write lock of the SQLite database, which its caller's `Inbox` transaction holds \
+            "listener `{}` needs the write lock of the SQLite database, which a caller's `Inbox` transaction holds \
              while it waits for the reply; send a message instead of a request, or use PostgreSQL or MariaDB",
             self.listener()
         )))

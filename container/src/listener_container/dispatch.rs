@@ -160,6 +160,8 @@ async fn call_and_settle(
     for delivery in deliveries {
         delivery.attempt_recorded().await;
     }
+    #[cfg(feature = "sql")]
+    let _responder = crate::listener::inbox::Responder::register(invocation);
     let mut result = match Next::new(&chain.layers, &shared.listener).run(invocation).await {
         Outcome::Handled { reply: Some(reply) } => prepare_reply(shared, invocation.delivery(), *reply),
         Outcome::Handled { reply: None } => Ok(None),
