@@ -98,9 +98,7 @@ pub(super) async fn measure(steps: &Steps, directory: &Path) -> Result<Value> {
         (fill, "SELECT SUM((convert_from(state, 'UTF8')::JSON->>'deposits')::INT) FROM corriere_saga")
     };
     pool.execute(AssertSqlSafe(fill)).await?;
-    // Statistics of the empty inbox would make PostgreSQL scan it for each message of the plain listener.
-    let filled = if inbox { "accounts" } else { "corriere_saga, corriere_saga_held" };
-    database.execute("corriere", &format!("VACUUM ANALYZE {filled}"));
+    database.execute("corriere", "VACUUM ANALYZE");
     database.execute("corriere", "CHECKPOINT");
     // The factor is a prime, so consecutive messages reach distant instances.
     let deposits: Vec<_> =

@@ -14,6 +14,7 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use super::begin::BeginWrite;
 use super::driver::Driver;
 use super::{keys, send};
+use crate::dialect::Dialect;
 
 /// A handler argument that applies the handler's database changes exactly once per message.
 ///
@@ -126,7 +127,16 @@ pub(crate) async fn insert_key<DB: Driver>(
     listener: &str,
     key: &str,
 ) -> Result<(), InboxError> {
-    let insert = "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)";
+    let insert = match DB::dialect(connection) {
+        // `verify_open` reads this setting, which lasts until the transaction ends.
+        Dialect::Postgres => {
+            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?) \
+             RETURNING set_config('corriere.inbox_key', message_key, true)"
+        }
+        Dialect::MySql | Dialect::Sqlite => {
+            "INSERT INTO corriere_inbox (processed_at, listener, message_key) VALUES ({now}, ?, ?)"
+        }
+    };
     match DB::execute(connection, insert, &[listener, key], None).await {
         Ok(_) => Ok(()),
         Err(sqlx::Error::Database(error)) if error.is_unique_violation() => Err(InboxError::Duplicate),
@@ -140,6 +150,14 @@ pub(crate) async fn verify_open<DB: Driver>(
     listener: &str,
     key: &str,
 ) -> Result<(), InboxError> {
+    // PostgreSQL caches a sequential scan as the plan for a table that it has analysed while empty, so the table is
+    // only consulted if the transaction has ended. The key still exists if the handler has committed by itself.
+    if DB::dialect(connection) == Dialect::Postgres {
+        let is_open = "SELECT 1 WHERE current_setting('corriere.inbox_key', true) = ?";
+        if DB::execute(connection, is_open, &[key], None).await? > 0 {
+            return Ok(());
+        }
+    }
     let verify =
         "UPDATE corriere_inbox SET processed_at = processed_at WHERE listener = ? AND message_key = ?";
     match DB::execute(connection, verify, &[listener, key], None).await? {

@@ -97,3 +97,25 @@ pub(crate) async fn batch_skips_only_its_duplicates(url: &str) {
     assert_eq!(fixture.effects().await, [1, 2, 3, 4]);
     fixture.app.stop().await;
 }
+
+/// Needs PostgreSQL. The handler records the connection's sequential scans of the inbox, and a trigger that runs
+/// during the commit records how many have been added.
+pub(crate) async fn commit_does_not_scan_an_inbox_that_was_analysed_while_empty(url: &str) {
+    async fn record_scans(mut inbox: Inbox) -> sqlx::Result<()> {
+        let insert = "INSERT INTO effects VALUES (pg_stat_get_xact_numscans('corriere_inbox'::regclass))";
+        inbox.execute(insert).await.map(drop)
+    }
+    let listener = ListenerDef::new("scans", record_scans).queue("orders");
+    let fixture = Fixture::start_with(url, |builder| builder.add_listener(listener)).await;
+    let setup = "ANALYZE corriere_inbox; \
+        CREATE FUNCTION added_scans() RETURNS trigger LANGUAGE plpgsql AS $$ BEGIN \
+            UPDATE effects SET id = pg_stat_get_xact_numscans('corriere_inbox'::regclass) - id; RETURN NULL; \
+        END $$; \
+        CREATE CONSTRAINT TRIGGER added_scans AFTER INSERT ON effects INITIALLY DEFERRED \
+            FOR EACH ROW EXECUTE FUNCTION added_scans()";
+    fixture.pool.execute(setup).await.unwrap();
+    fixture.template.convert_and_send_to("orders", &0).await.unwrap();
+    fixture.wait_for_count("effects", 1).await;
+    assert_eq!(fixture.effects().await, [0]);
+    fixture.app.stop().await;
+}

@@ -53,6 +53,7 @@ async fn outbox_and_inbox_scenarios_pass_on_mariadb() {
 async fn outbox_and_inbox_scenarios_pass_on_postgres() {
     let mut database = Database::postgres();
     run_scenarios::<Postgres>(|name| database.create(&format!("db_{name}"))).await;
+    inbox::commit_does_not_scan_an_inbox_that_was_analysed_while_empty(&database.create("db_scans")).await;
     relay::open_transaction_does_not_block_the_relay(&database.create("db_open")).await;
     outage_dead_letters_nothing(&mut database).await;
 
