@@ -41,7 +41,7 @@ pub mod __private {
     pub use crate::middleware::{ErrorHandler, KeyStore, Middleware};
     #[cfg(feature = "sql")]
     pub use crate::saga::{
-        SagaCall, SagaMethod, SagaRole, SagaState, SagaTimeout, StartOutput, upgrade_state,
+        SagaCall, SagaMethod, SagaRole, SagaState, SagaTimeout, StartOutput, current_state, upgrade_state,
     };
     #[cfg(feature = "testing")]
     pub use crate::testing::run_test;

@@ -117,7 +117,7 @@ pub fn jms_listeners(arguments: TokenStream, item: TokenStream) -> TokenStream {
 /// The constant `DEFS` lists the saga's listeners.
 #[proc_macro_attribute]
 pub fn saga(arguments: TokenStream, item: TokenStream) -> TokenStream {
-    listener::saga::expand(arguments.into(), &item.into()).into()
+    listener::saga::expand(arguments.into(), &item.into(), cfg!(feature = "sql")).into()
 }
 
 /// Registers a bean type for use in the configuration: `[beans.NAME] type = "…"`.

@@ -23,7 +23,7 @@ pub use self::call::{SagaCall, SagaMethod, SagaRole};
 pub(crate) use self::managed::managed_sagas;
 #[cfg(feature = "testing")]
 pub(crate) use self::state::read_state;
-pub use self::state::{SagaState, StartOutput, upgrade_state};
+pub use self::state::{JsonState, SagaState, StartOutput, current_state, upgrade_state};
 
 /// The actions of a saga's method. They take effect together with the new state when the method
 /// succeeds, and not at all if it fails.

@@ -7,8 +7,8 @@ use serde::{Deserializer, Serialize};
 
 use crate::listener::{IntoListenerError, ListenerError, returned};
 
-/// The state of a saga. `#[corriere::saga]` implements this trait.
-pub trait SagaState: Serialize + DeserializeOwned + Send + 'static {
+/// The state of a saga. `#[corriere::saga]` implements this trait for a type that has `Serialize` and `Deserialize`.
+pub trait SagaState: JsonState + Send + 'static {
     /// The name under which the instances are stored.
     const NAME: &'static str;
 
@@ -20,7 +20,44 @@ pub trait SagaState: Serialize + DeserializeOwned + Send + 'static {
     fn read(version: u32, json: &[u8]) -> Result<Self, ListenerError>;
 }
 
-/// Reads JSON as `Stored`, which is the saga's type or one of its former types.
+/// A type that implements `Serialize` and `Deserialize`. They are not supertraits, because the compiler would then
+/// report each missing one separately.
+#[doc(hidden)]
+#[diagnostic::on_unimplemented(
+    message = "`{Self}` cannot be stored as the state of a saga",
+    label = "add `#[derive(Serialize, Deserialize)]` to this type"
+)]
+pub trait JsonState: Sized {
+    /// Serializes the state.
+    fn state_to_json(&self) -> serde_json::Result<Vec<u8>>;
+
+    /// Deserializes the state.
+    fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error>;
+}
+
+#[diagnostic::do_not_recommend]
+impl<S: Serialize + DeserializeOwned> JsonState for S {
+    fn state_to_json(&self) -> serde_json::Result<Vec<u8>> {
+        serde_json::to_vec(self)
+    }
+
+    fn deserialize_state<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
+        S::deserialize(deserializer)
+    }
+}
+
+/// Reads JSON as the saga's type.
+///
+/// # Errors
+/// Fails if the JSON is not an `S`.
+pub fn current_state<S: SagaState>(json: &[u8]) -> Result<S, ListenerError> {
+    let mut deserializer = serde_json::Deserializer::from_slice(json);
+    let state = S::deserialize_state(&mut deserializer)?;
+    deserializer.end()?;
+    Ok(state)
+}
+
+/// Reads JSON as `Stored`, which is one of the saga's former types.
 ///
 /// # Errors
 /// Fails if the JSON is not a `Stored`.
@@ -70,7 +107,7 @@ pub(crate) fn read_state<S: SagaState>(instance: &Instance) -> Result<S, Listene
 }
 
 pub(super) fn write_state<S: SagaState>(instance: &mut Instance, state: &S) -> Result<(), ListenerError> {
-    let json = serde_json::to_vec(state).map_err(|error| {
+    let json = state.state_to_json().map_err(|error| {
         ListenerError::dead_letter(format!("cannot store the state of saga `{}`: {error}", S::NAME))
     })?;
     // JSON has `null` for a NaN, for example. Storing that would make every later message of the instance fail.
@@ -86,9 +123,9 @@ pub(super) fn write_state<S: SagaState>(instance: &mut Instance, state: &S) -> R
 
 /// Returns the variant that `json` holds if `S` is an enum in serde's default representation, and otherwise an empty
 /// string.
-fn variant_name<S: DeserializeOwned>(json: &[u8]) -> String {
+fn variant_name<S: JsonState>(json: &[u8]) -> String {
     let mut is_enum = false;
-    _ = S::deserialize(EnumProbe(&mut is_enum));
+    _ = S::deserialize_state(EnumProbe(&mut is_enum));
     match json.split(|&byte| byte == b'"').nth(1) {
         Some(first_string) if is_enum => String::from_utf8_lossy(first_string).into_owned(),
         _ => String::new(),

@@ -26,12 +26,4 @@ impl Order {
     }
 }
 
-#[corriere::saga(header = "id")]
-impl Order {
-    #[start(queue = "orders")]
-    async fn without_database() -> Self {
-        Self
-    }
-}
-
 fn main() {}

@@ -73,7 +73,7 @@ pub(super) fn saga(owner: &Type, options: &Options, methods: &[Method], sent: &[
 /// Generates the timeout constants of a saga that has errors.
 pub(super) fn placeholder_timeouts(block: &ItemImpl) -> TokenStream {
     let mut constants = TokenStream::new();
-    if !cfg!(feature = "sql") || !block.generics.params.is_empty() {
+    if !block.generics.params.is_empty() {
         return constants;
     }
     let private = quote!(::corriere::__private);
@@ -117,7 +117,7 @@ fn state_impl(owner: &Type, options: &Options) -> TokenStream {
 
             fn read(#version: u32, #json: &[u8]) -> ::core::result::Result<Self, #private::ListenerError> {
                 #(#former)*
-                #private::upgrade_state::<Self, Self>(#json)
+                #private::current_state::<Self>(#json)
             }
         }
     }
@@ -155,15 +155,29 @@ fn call(
     let mut arguments = invoke::extract_arguments(function, &invocation, &values);
     let fail = quote!(::core::result::Result::Err(#error) => return #private::Outcome::Failed(#error));
 
+    let check = if method.role == Role::Timeout { check_not_payload } else { check_not_batch };
+    let mut checks: Vec<_> = function.extractors().map(check).collect();
+
     // The other arguments are extracted once the instance is locked, because an `Inbox` shares that transaction.
     let find_key = match method.correlation(options) {
         Some(Correlation::Field(field)) if method.role != Role::Timeout => {
-            let (extract, check) = (arguments.remove(0), check_payload(&function.arguments[0].0.ty));
-            let (payload, span) = (&values[0], function.arguments[0].0.ty.span());
+            let (ty, value, payload) = (&function.arguments[0].0.ty, &values[0], local("payload"));
+            let (extract, first_check, payload_check) =
+                (arguments.remove(0), checks.remove(0), check_payload(ty));
+            // This type is `&#ty`, unless a check fails. The compiler then does not also report a missing field.
+            let checked =
+                quote!(<[&#ty; { #first_check; #payload_check; 1 }] as ::core::iter::IntoIterator>::Item);
             // An error about a missing field points at the payload that lacks it.
-            let field = field.clone().into_iter().map(|token| at(token, span));
-            let key_value = quote_spanned!(span=> ::std::string::ToString::to_string(&#payload.#(#field)*));
-            quote!(#check #extract let #key = #key_value;)
+            let field = field.clone().into_iter().map(|token| at(token, ty.span()));
+            let key_value =
+                quote_spanned!(ty.span()=> ::std::string::ToString::to_string(&#payload.#(#field)*));
+            quote! {
+                #extract
+                let #key = {
+                    let #payload: #checked = &#value;
+                    #key_value
+                };
+            }
         }
         Some(Correlation::Header(name)) if method.role != Role::Timeout => quote! {
             let #key = match #private::FromHeader::from_header(#invocation.message(), #name) {
@@ -201,10 +215,8 @@ fn call(
             }
         }
     };
-    let check = if method.role == Role::Timeout { check_not_payload } else { check_not_batch };
-    let checks = function.extractors().map(check);
     let body = quote! {
-        #(#checks)*
+        #(const _: () = #checks;)*
         #find_key
         let (#call, mut #saga, #state) =
             match #private::SagaCall::begin::<#owner>(#invocation.for_argument(&#beans), #descriptor, #key).await {
@@ -225,18 +237,19 @@ fn at(mut token: TokenTree, span: Span) -> TokenTree {
 
 fn check_payload(ty: &Type) -> TokenStream {
     let message = "the key is a field of the payload; make the payload the first argument after `self`";
-    let is_payload = is_payload(ty);
-    quote_spanned!(ty.span()=> const _: () = ::core::assert!(#is_payload, #message);)
+    // A type that cannot be an argument at all has its own error.
+    let probe = quote!(::corriere::__private::Probe::<#ty>);
+    quote_spanned!(ty.span()=> ::core::assert!(#probe::IS_PAYLOAD || #probe::IS_BODY || !#probe::IS_CONTEXT, #message))
 }
 
 fn check_not_payload(ty: &Type) -> TokenStream {
     let message = "a timeout has no payload; remove this argument, and keep the data in the state";
     let is_payload = is_payload(ty);
-    quote_spanned!(ty.span()=> const _: () = ::core::assert!(!#is_payload, #message);)
+    quote_spanned!(ty.span()=> ::core::assert!(!#is_payload, #message))
 }
 
 fn check_not_batch(ty: &Type) -> TokenStream {
     let message =
         "a saga's method cannot take a `Batch`, whose messages belong to several instances; take one payload";
-    quote_spanned!(ty.span()=> const _: () = ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message);)
+    quote_spanned!(ty.span()=> ::core::assert!(!::corriere::__private::Probe::<#ty>::IS_BATCH, #message))
 }

@@ -15,27 +15,27 @@ use self::options::Options;
 use super::methods::check_block;
 use crate::argument::both;
 
-/// Emits the `impl` block and the definitions of its listeners.
-pub(crate) fn expand(arguments: TokenStream, item: &TokenStream) -> TokenStream {
+/// Emits the `impl` block and the definitions of its listeners. Without `has_sql`, the saga types do not exist.
+pub(crate) fn expand(arguments: TokenStream, item: &TokenStream, has_sql: bool) -> TokenStream {
     let Ok(mut block) = syn::parse2::<ItemImpl>(item.clone()) else {
         let text = "`#[corriere::saga]` can only be applied to an `impl` block; move it to the `impl` of the state type";
         let error = Error::custom(text).write_errors();
         return quote!(#error #item);
     };
     // The method bodies refer to these constants, so leaving them out would cause further errors.
-    let placeholders = emit::placeholder_timeouts(&block);
-    let expanded = expand_block(arguments, &mut block).unwrap_or_else(|error| {
+    let placeholders = if has_sql { emit::placeholder_timeouts(&block) } else { TokenStream::new() };
+    let expanded = expand_block(arguments, &mut block, has_sql).unwrap_or_else(|error| {
         let error = error.write_errors();
         quote!(#error #placeholders)
     });
     quote!(#block #expanded)
 }
 
-fn expand_block(arguments: TokenStream, block: &mut ItemImpl) -> Result<TokenStream> {
+fn expand_block(arguments: TokenStream, block: &mut ItemImpl, has_sql: bool) -> Result<TokenStream> {
     let options = Options::parse(arguments, &block.self_ty);
     let (options, ((), methods)) = both(options, both(check_block(block), parse_methods(block)))?;
     check_methods(&options, &methods)?;
-    if !cfg!(feature = "sql") {
+    if !has_sql {
         return Err(Error::custom(
             "a saga needs a database; enable the Cargo feature `sqlite`, `postgres` or `mysql` of `corriere`",
         ));
@@ -80,4 +80,29 @@ fn check_methods(options: &Options, methods: &[Method]) -> Result<()> {
         return Err(Error::custom(text).with_span(&method.function.name));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// The `ui` tests cannot check this, because they are built with a database.
+    #[test]
+    fn missing_database_feature_is_the_only_error() {
+        let item = quote! {
+            impl Order {
+                #[start(queue = "orders")]
+                async fn placed() -> Self {
+                    Self
+                }
+
+                #[timeout]
+                async fn overdue(&mut self) {}
+            }
+        };
+        let expanded = expand(quote!(header = "id"), &item, false).to_string();
+        assert_eq!(expanded.matches("compile_error").count(), 1, "{expanded}");
+        assert!(expanded.contains("a saga needs a database; enable the Cargo feature"), "{expanded}");
+        assert!(!expanded.contains("__private"), "{expanded}");
+    }
 }
