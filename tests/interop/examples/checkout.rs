@@ -9,11 +9,10 @@ use corriere::prelude::*;
 use corriere::sql::MESSAGE_KEY;
 use corriere_tests::databases::Database;
 use corriere_tests::random::{Random, env_u64};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
-use prost::Message as _;
 use serde_json::json;
 use sqlx::PgPool;
 
+use crate::examples::collector::Collector;
 use crate::examples::expected::{external_orders_dir, rows, sample_dir, valid_orders};
 use crate::examples::program::Program;
 
@@ -111,16 +110,7 @@ fn start_checkout_with(config: &str, environment: &[(&str, &str)]) -> Program {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn instance_has_one_trace_and_its_steps_are_counted() {
-    let (sender, exports) = std::sync::mpsc::channel();
-    let collect = move |body: bytes::Bytes| async move {
-        sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
-    };
-    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", socket.local_addr().unwrap());
-    tokio::spawn(
-        axum::serve(socket, axum::Router::new().route("/v1/traces", axum::routing::post(collect)))
-            .into_future(),
-    );
+    let collector = Collector::start().await;
     let broker = Application::builder().listeners([]).set("broker.name", "checkout-trace");
     let broker = broker.set("broker.listen", vec!["tcp://127.0.0.1:0"]).start().await.unwrap();
     // Without a warehouse, the order waits for the cancellation. Without a data source, it is stored in `sagas.db`.
@@ -130,7 +120,7 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
     );
     let mut program = start_checkout_with(
         &config,
-        &[("OTEL_EXPORTER_OTLP_ENDPOINT", &endpoint), ("NO_PROXY", "127.0.0.1")],
+        &[("OTEL_EXPORTER_OTLP_ENDPOINT", &collector.endpoint), ("NO_PROXY", "127.0.0.1")],
     );
 
     let order = Order { order_id: 1, email: String::new(), cents: 0, products: BTreeMap::new() };
@@ -161,8 +151,7 @@ async fn instance_has_one_trace_and_its_steps_are_counted() {
     program.signal("TERM");
     assert!(program.wait().directory.path().join("sagas.db").exists());
 
-    let scopes =
-        exports.try_iter().flat_map(|request| request.resource_spans).flat_map(|export| export.scope_spans);
+    let scopes = collector.exports().flat_map(|export| export.scope_spans);
     let spans: Vec<_> = scopes.flat_map(|scope| scope.spans).collect();
     let span = |name| spans.iter().find(|span| span.name == name).expect(name);
     for name in ["checkout placed", "send reservations", "checkout withdrawn", "send emails"] {

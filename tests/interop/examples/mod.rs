@@ -1,5 +1,6 @@
 //! End-to-end tests that run the examples, mainly `order_pipeline`, as child processes.
 
+mod collector;
 mod dead_letters;
 mod distributed;
 mod expected;

@@ -2,18 +2,15 @@
 
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpStream;
-use std::sync::mpsc;
 
-use bytes::Bytes;
 use corriere_tests::http_client::{agent, get};
-use opentelemetry_proto::tonic::collector::trace::v1::ExportTraceServiceRequest;
 use opentelemetry_proto::tonic::common::v1::{KeyValue, any_value};
 use opentelemetry_proto::tonic::trace::v1::span::SpanKind;
 use opentelemetry_proto::tonic::trace::v1::status::StatusCode;
-use prost::Message as _;
 use serde_json::json;
 use tempfile::{TempDir, tempdir};
 
+use crate::examples::collector::Collector;
 use crate::examples::program::{Output, Program};
 
 struct Shop {
@@ -64,19 +61,9 @@ fn attribute<'a>(attributes: &'a [KeyValue], key: &str) -> &'a str {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
-    let (sender, exports) = mpsc::channel();
-    let collect = move |body: Bytes| async move {
-        sender.send(ExportTraceServiceRequest::decode(body).unwrap()).unwrap();
-    };
-    let socket = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let endpoint = format!("http://{}", socket.local_addr().unwrap());
-    tokio::spawn(
-        axum::serve(socket, axum::Router::new().route("/v1/traces", axum::routing::post(collect)))
-            .into_future(),
-    );
-
+    let collector = Collector::start().await;
     let environment = [
-        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*endpoint),
+        ("OTEL_EXPORTER_OTLP_ENDPOINT", &*collector.endpoint),
         ("OTEL_SERVICE_NAME", "shop"),
         ("NO_PROXY", "127.0.0.1"),
         // The log filter must not affect the export.
@@ -92,7 +79,7 @@ async fn order_produces_a_single_trace_from_the_http_request_to_the_email() {
     shop.stop();
 
     let mut spans = Vec::new();
-    for export in exports.try_iter().flat_map(|request| request.resource_spans) {
+    for export in collector.exports() {
         assert_eq!(attribute(&export.resource.unwrap().attributes, "service.name"), "shop");
         spans.extend(export.scope_spans.into_iter().flat_map(|scope| scope.spans));
     }
