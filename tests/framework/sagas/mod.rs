@@ -2,7 +2,9 @@
 
 mod guide_example;
 mod hard_cases;
+mod middleware;
 mod operations;
+mod remote_broker;
 mod tally;
 
 use corriere::prelude::*;

@@ -39,7 +39,7 @@ pub(super) fn action(id: &str, action: Action) -> Entry {
 }
 
 #[derive(Default)]
-pub(super) struct Fault(AtomicBool);
+pub(super) struct Fault(pub(super) AtomicBool);
 
 pub(super) fn set_fault(app: &RunningTestApp, is_set: bool) {
     app.bean_by_type::<Bean<Fault>>().0.store(is_set, Ordering::SeqCst);
