@@ -36,6 +36,21 @@ async fn permanent_failure_reaches_the_caller_without_details(app: TestApp) {
     }
 }
 
+async fn flaky(failures: u32, delivery: Delivery) -> anyhow::Result<u32> {
+    anyhow::ensure!(delivery.delivery_count() > failures, "not yet");
+    Ok(delivery.delivery_count())
+}
+
+#[corriere::test]
+async fn call_fails_when_the_brokers_redelivery_limit_is_reached_and_not_before(app: TestApp) {
+    let app = app.config("[broker.redelivery]\nmaximum_redeliveries = 1\ninitial_delay = '0s'");
+    let app = app.listeners([ListenerDef::new("flaky", flaky).queue("calls")]).start().await;
+    let retried = or_timeout(app.template().to("calls").convert_send_and_receive::<_, u32>(&1)).await;
+    assert_eq!(retried.unwrap(), 2);
+    let exhausted = or_timeout(app.template().to("calls").convert_send_and_receive::<_, u32>(&2)).await;
+    assert!(matches!(exhausted, Err(TemplateError::ResponderFailed { .. })), "{exhausted:?}");
+}
+
 async fn refuse(reason: String) -> Result<(), ListenerError> {
     Err(ListenerError::reject(reason))
 }
@@ -66,6 +81,26 @@ async fn request_that_needs_its_callers_sqlite_lock_fails_at_once(app: TestApp) 
     assert!(error.contains("listener `responder` needs the write lock of the SQLite database"), "{error}");
 
     let answer = or_timeout(app.template().to("questions").convert_send_and_receive::<_, String>(&0)).await;
+    assert_eq!(answer.unwrap(), "answer");
+}
+
+async fn ask_through_relay(_: Inbox, template: Bean<JmsTemplate>) -> Result<String, TemplateError> {
+    template.to("relayed").convert_send_and_receive::<_, String>(&0).await
+}
+
+#[corriere::test]
+async fn request_that_needs_the_sqlite_lock_of_an_indirect_caller_fails_at_once(app: TestApp) {
+    let listeners = [
+        ListenerDef::new("caller", ask_through_relay).queue("calls").set("send_to", "results"),
+        ListenerDef::new("relay", ask).queue("relayed"),
+        ListenerDef::new("responder", async |_: Inbox| "answer".to_owned()).queue("questions"),
+    ];
+    let app = app.config(DATABASE).listeners(listeners).start().await;
+    app.send("calls", &0).await;
+    let error: String = app.take_one("results").await;
+    assert!(error.contains("listener `responder` needs the write lock of the SQLite database"), "{error}");
+
+    let answer = or_timeout(app.template().to("relayed").convert_send_and_receive::<_, String>(&0)).await;
     assert_eq!(answer.unwrap(), "answer");
 }
 

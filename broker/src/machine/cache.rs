@@ -111,10 +111,19 @@ pub(crate) struct RoutedMessage {
     pub(crate) forwards: Vec<RoutedMessage>,
     /// The quota charge of a scheduled message, which its queue takes over.
     pub(crate) charge: Option<Box<Charge>>,
+    /// The charge to the sender's share of a nearly full store. Each queue that stores the message keeps a reference.
+    pub(crate) store_charge: Option<Arc<Charge>>,
     pub(crate) _usage: UsageToken,
 }
 
 impl RoutedMessage {
+    pub(crate) fn set_store_charge(&mut self, charge: Option<&Arc<Charge>>) {
+        self.store_charge = charge.cloned();
+        for forward in &mut self.forwards {
+            forward.store_charge = charge.cloned();
+        }
+    }
+
     /// Splits the message into one `RoutedMessage` per destination.
     pub(crate) fn split(mut self) -> impl Iterator<Item = Self> {
         let forwards = std::mem::take(&mut self.forwards);
@@ -290,6 +299,11 @@ impl MessageCache {
         if let Some(body) = &message.body {
             self.allowances.charge(user, Arc::as_ptr(body).addr(), bytes);
         }
+    }
+
+    /// Returns the number of destinations that [`Self::largest_users`] visits.
+    pub(crate) fn target_count(&self) -> u64 {
+        self.used_by_target.len() as u64
     }
 
     /// Returns the `count` destinations that use the most bytes, largest first.

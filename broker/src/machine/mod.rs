@@ -27,11 +27,13 @@ mod queue;
 mod scheduler;
 mod sequence_map;
 mod state;
+mod store_shares;
 mod store_writes;
 mod timers;
 mod transactions;
 mod transfers;
 mod uncommitted;
+mod unsettled;
 mod usage;
 mod warnings;
 

@@ -15,6 +15,7 @@ use crate::machine::errors::Expected;
 use crate::machine::ids::{EntryKey, NO_CONNECTION, QueueKey, RequestId, Target};
 use crate::machine::queue::{Entry, EntryState};
 use crate::machine::state::Machine;
+use crate::machine::timers::Timer;
 use crate::machine::transfers::{Deferred, RemovedEntry, to_dead_letter};
 use crate::store::{EnqueueReason, RemoveReason};
 
@@ -90,6 +91,7 @@ impl Machine {
         message.headers_mut().expiration =
             queue.policy().dead_letter_expiration.map(|time| self.context.now().saturating_add(time));
         let is_stored = queue.stores(entry.message());
+        let store_charge = queue.store_charge(at.position).cloned();
         let Some(target) = self.destinations.find_or_create(&dlq).expected() else { return };
         message.headers_mut().destination = Some(dlq);
         let reason = if failure.is_some() { RemoveReason::DeadLettered } else { RemoveReason::Expired };
@@ -104,7 +106,7 @@ impl Machine {
         if failure.is_some() {
             self.context.effects().dead_letters.push(Arc::clone(&message));
         }
-        let routed = self.route(message, target, NO_CONNECTION);
+        let routed = RoutedMessage { store_charge, ..self.route(message, target, NO_CONNECTION) };
         self.store_dead_letter(routed, source);
     }
 
@@ -169,11 +171,28 @@ impl Machine {
     }
 
     pub(super) fn retry_dead_letters(&mut self) {
-        for deferred in self.transfers.take_deferred() {
+        self.transfers.begin_retry();
+        self.resume_dead_letters();
+    }
+
+    /// Retries deferred moves to dead-letter queues until the step's budget is spent.
+    pub(super) fn resume_dead_letters(&mut self) {
+        while !self.context.budget().is_spent()
+            && let Some(deferred) = self.transfers.next_retry()
+        {
+            self.context.budget().charge(TIMER_COST + COPY_COST);
             match deferred {
                 Deferred::Copy(routed) => self.store_dead_letter(routed, None),
-                Deferred::Source(at) => _ = self.resume_dead_letter(at),
+                Deferred::Source(at) => {
+                    // Dead-lettering copies the headers.
+                    let body = self.destinations.entry(at).and_then(Entry::body);
+                    self.context.budget().charge(body.map_or(0, |it| it.header_size()) as u64);
+                    self.resume_dead_letter(at);
+                }
             }
+        }
+        if self.transfers.is_retrying() {
+            self.timers.postpone(Timer::ResumeDeadLetters);
         }
     }
 

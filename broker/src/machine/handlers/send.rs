@@ -12,6 +12,7 @@
 use std::sync::Arc;
 
 use corriere_core::provider::{Confirmation, ProviderError, SendMessage};
+use corriere_core::quota::Charge;
 use corriere_core::{DiscardReason, Message, MessageId};
 
 use super::routing::check_sendable;
@@ -73,10 +74,12 @@ impl Machine {
     }
 
     fn validate_send(&mut self, connection: ConnectionKey, send: &SendMessage) -> Result<(), ProviderError> {
-        if let Some(id) = &send.transaction
-            && let Some(reason) = self.transactions.active(connection, id)?.failure()
-        {
-            return Err(rolled_back(&transaction_key(connection, id), &reason));
+        if let Some(id) = &send.transaction {
+            let transaction = self.transactions.active(connection, id)?;
+            if let Some(reason) = transaction.failure() {
+                return Err(rolled_back(&transaction_key(connection, id), &reason));
+            }
+            transaction.check_room()?;
         }
         if !self.clients.has_producer((connection, send.producer)) {
             return Err(not_found("producer", send.producer));
@@ -168,6 +171,7 @@ impl Machine {
         };
         routed.charge = self.charge_job(request.connection, &message);
         self.charge_allowance(request.connection, &routed);
+        self.charge_store_share(request.connection, &mut routed);
         if let Some(transaction) = &send.transaction {
             let key = transaction_key(request.connection, transaction);
             return self.accept_transacted_send(request, &key, routed, &message, id, used_before);
@@ -192,6 +196,7 @@ impl Machine {
         id: &MessageId,
         used_before: u64,
     ) {
+        let messages = self.counted_messages(request.connection, &routed, message);
         let Some(transaction) = self.transactions.get_mut(key).expected() else {
             self.cache.release_routed(routed);
             return self.confirm(request.id, Err(not_found("transaction", &key.1)));
@@ -209,8 +214,30 @@ impl Machine {
             self.writes.on_complete(OnStored::TransactedSend { transaction: key.clone(), stored });
             (routed, Some(qualify(sender(message), id)))
         });
-        self.transactions.add_send(key, self.cache.used() - used_before, parts);
+        self.transactions.add_send(key, self.cache.used() - used_before, messages, parts);
         self.confirm(request.id, Ok(Confirmation::Done));
+    }
+
+    /// Returns how many times a transacted send counts: the destinations that it names, or the sender's own queues
+    /// and durable subscriptions that it reaches. Other users' subscriptions must not be able to make a send fail.
+    fn counted_messages(&self, sender: ConnectionKey, routed: &RoutedMessage, message: &Message) -> u64 {
+        if routed.copies.is_empty() && routed.forwards.is_empty() {
+            return 1;
+        }
+        let Some(account) = self.clients.account(sender).filter(|it| it.user().is_some()) else { return 1 };
+        let is_own = |key: QueueKey| {
+            let charge = self.destinations.queue(key).and_then(|it| it.usage().charge());
+            charge.is_some_and(|it| it.account() == account)
+        };
+        let mut own = 0;
+        for part in std::iter::once(routed).chain(&routed.forwards) {
+            own += match part.target {
+                Target::Queue(queue) => usize::from(is_own(queue)),
+                Target::Topic(_) => part.copies.iter().filter(|(queue, _)| is_own(*queue)).count(),
+            };
+        }
+        let named = message.headers().destination.as_ref().map_or(1, |to| to.members().count());
+        named.max(own) as u64
     }
 
     /// Determines the recipients of a message and adds the message to the cache. Each matching durable
@@ -229,7 +256,15 @@ impl Machine {
 
     pub(super) fn routed_to(&self, target: Target, message: Arc<MessageRef>) -> RoutedMessage {
         let _usage = self.destinations.add_incoming(target);
-        RoutedMessage { target, message, copies: Vec::new(), forwards: Vec::new(), charge: None, _usage }
+        RoutedMessage {
+            target,
+            message,
+            copies: Vec::new(),
+            forwards: Vec::new(),
+            charge: None,
+            store_charge: None,
+            _usage,
+        }
     }
 
     pub(super) fn add_durable_copies(&mut self, routed: &mut RoutedMessage, sender: ConnectionKey) {
@@ -294,11 +329,11 @@ impl Machine {
         let has_recipient =
             !copies.is_empty() || forwards.iter().any(|it| matches!(it.target, Target::Queue(_)));
         for (queue, copy) in copies {
-            self.enqueue(queue, copy, reason);
+            self.enqueue_charged(queue, copy, reason, routed.store_charge.as_ref());
         }
         match routed.target {
             Target::Queue(queue) => {
-                self.enqueue(queue, routed.message, reason);
+                self.enqueue_charged(queue, routed.message, reason, routed.store_charge.as_ref());
                 if let Some(charge) = routed.charge
                     && let Some(jobs) = self.destinations.queue_mut(queue).and_then(Queue::job_ids_mut)
                 {
@@ -320,6 +355,17 @@ impl Machine {
     /// Adds a message to the queue `key` and schedules dispatch. If the queue has been deleted since the
     /// message was routed, discards the message.
     pub(super) fn enqueue(&mut self, key: QueueKey, message: Arc<MessageRef>, reason: EnqueueReason) {
+        self.enqueue_charged(key, message, reason, None);
+    }
+
+    /// Like [`Self::enqueue`], but the queue keeps `store_charge` for as long as it stores the message.
+    pub(super) fn enqueue_charged(
+        &mut self,
+        key: QueueKey,
+        message: Arc<MessageRef>,
+        reason: EnqueueReason,
+        store_charge: Option<&Arc<Charge>>,
+    ) {
         let is_expired = message.is_expired(self.context.now()) && !self.destinations.is_being_replaced(key);
         let Some(queue) = self.destinations.queue_mut(key) else {
             // A destination that awaits a message can be deleted only if it is temporary.
@@ -333,6 +379,9 @@ impl Machine {
         let (expiration, is_paged_out) = (message.expiration(), message.body().is_none());
         let (id, spill_state) = (message.id(), message.spill_state());
         let at = key.at(queue.push(message, reason));
+        if let Some(charge) = store_charge {
+            queue.keep_store_charge(at.position, charge);
+        }
         if spill_state == SpillState::Writing
             && let Some(spills) = self.pager.spills_mut().expected()
         {

@@ -157,6 +157,7 @@ impl Machine {
             Timer::Expiry(at) => self.on_expiry(at),
             Timer::Redelivery(at) => self.on_redelivery_due(at),
             Timer::RetryDeadLetters => self.retry_dead_letters(),
+            Timer::ResumeDeadLetters => self.resume_dead_letters(),
             Timer::ResumeDispatch(queue) | Timer::PageExpiry(queue) => self.schedule_queue(queue),
             Timer::ResumeBrowse(browser) => self.context.schedule_consumer(browser),
             Timer::ResumePublish(topic) => self.resume_publications(topic),
@@ -200,6 +201,7 @@ impl Machine {
             Input::Spilled { written, error } => self.on_spilled(written, error),
             Input::StoreFull { reason } => self.on_store_full(&reason),
             Input::StoreSpaceAvailable => self.on_store_space(),
+            Input::StoreReserve { bytes } => self.store_shares.set_reserve(bytes),
             Input::Admin { request_id, request } => self.handle_admin_request(request_id, request),
             Input::SetPrefetch { queue, prefetch } => self.set_default_prefetch(&queue, prefetch),
             Input::DeleteDestination { request_id, destination } => {
@@ -253,7 +255,9 @@ impl Machine {
             }
             Command::Begin { transaction } => {
                 let charge = self.clients.charge(connection, Resource::Sessions, 0)?;
-                self.transactions.begin(connection, store_id, transaction, charge)?;
+                let store_id = store_id.clone();
+                let share = self.clients.uncommitted_share(connection);
+                self.transactions.begin(connection, store_id, transaction, charge, share)?;
             }
             Command::End { transaction } => self.transactions.end(connection, &transaction)?,
             Command::Prepare { transaction } => {
