@@ -96,13 +96,15 @@ async fn recover(context: &Context, running: &Running, leader: LeaderId) -> Resu
 ///
 /// Only one entry is outstanding, and it takes all batches that arrived during the previous one. With several, Raft
 /// could reject one while its majority is in doubt and accept the next, which would leave a gap.
-async fn propose_all(running: &Running, leader: LeaderId, session: &Session) -> bool {
+async fn propose_all(running: &Running, leader: LeaderId, session: &Arc<Session>) -> bool {
     while let Some(mut proposal) = session.next_proposal().await {
         proposal.registers.extend(acknowledgements(running));
         if !propose(running, leader, proposal).await {
             return false;
         }
-        session.confirm();
+        // The completions run the broker, which can take longer than an election timeout, as for a huge transaction.
+        let session = Arc::clone(session);
+        blocking(move || session.confirm()).await;
     }
     true
 }

@@ -372,6 +372,21 @@ fn operation_that_no_replica_could_store_fails_only_its_transaction() {
 }
 
 #[test]
+fn leader_answers_while_its_broker_is_busy_with_a_confirmation() {
+    let cluster = Cluster::new("busy", 1);
+    let (_node, store) = lead(&cluster);
+    let ((enter, entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let completion = Completion::new(move |_| {
+        enter.send(()).unwrap();
+        _ = released.recv();
+    });
+    store.write(vec![append(1, Message::text("order"), None)].into(), completion);
+    entered.recv_timeout(DEADLINE).unwrap();
+    wait_until("the leader answers", || RUNTIME.block_on(cluster.operator().status()).is_ok());
+    drop(release);
+}
+
+#[test]
 fn leader_reports_a_full_store_until_the_messages_are_removed() {
     let mut cluster = Cluster::new("limited", 1);
     cluster.journal.store_limit = Some(512 << 10);
