@@ -51,6 +51,8 @@ struct State {
     proposed: Vec<(Completion, Result<(), StoreError>)>,
     /// The transactions that must roll back because one of their operations could not be encoded.
     failed_transactions: HashMap<StoreTransaction, StoreError>,
+    /// Whether [`MessageStore::report_reserve`] was called.
+    reports_reserve: bool,
     is_closing: bool,
     /// The result of every request from now on, once the session has ended.
     end: Option<StoreError>,
@@ -102,6 +104,10 @@ impl Session {
     pub(crate) fn confirm(&self) {
         let proposed = std::mem::take(&mut self.state.lock().proposed);
         Completion::complete_all(proposed);
+    }
+
+    pub(crate) fn reports_reserve(&self) -> bool {
+        self.state.lock().reports_reserve
     }
 
     pub(crate) fn notify(&self, event: StoreEvent) {
@@ -292,6 +298,10 @@ impl MessageStore for ReplicatedStore {
             completion(messages);
         };
         self.0.journal.scan(range, Box::new(checked));
+    }
+
+    fn report_reserve(&self) {
+        self.0.state.lock().reports_reserve = true;
     }
 
     fn close(&self) -> Result<(), StoreError> {

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use corriere_broker::journal::JournalStore;
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::store::StoreEvent;
 use openraft::impls::ProgressResponder;
@@ -19,7 +20,7 @@ use crate::store::Session;
 use crate::types::{LeaderId, Proposal};
 use crate::{Error, ReplicatedStore};
 
-/// How often a full store looks for files to reclaim.
+/// How often a nearly full store looks for files to reclaim.
 const RECLAIM_INTERVAL: Duration = Duration::from_secs(1);
 /// The number of election timeouts for which a leader's disk may hold up a committed entry.
 const STALL_TIMEOUTS: u32 = 4;
@@ -158,27 +159,50 @@ pub(super) async fn watch_disk(running: &Running, is_silent: &AtomicBool) -> Inf
     }
 }
 
-/// Makes the broker block new messages while the journal exceeds `store_limit`. The batches that the broker has
-/// already submitted are still accepted.
+/// Makes the broker block new messages while the journal exceeds `store_limit`, and share the reserve before that.
+/// The batches that the broker has already submitted are still accepted.
 async fn enforce_limit(running: &Running, session: &Session) -> Infallible {
     let machine = &running.storage.machine;
     let (Some(limit), journal) = (machine.options().store_limit, machine.journal()) else {
         return pending().await;
     };
+    // The active segment is never reclaimed, so sends that are consumed need two segments to alternate between.
+    let reserve = (limit / 8).max(2 * machine.options().max_file_length);
+    tokio::select! {
+        never = report_usage(&journal, session, limit, reserve) => match never {},
+        never = reclaim_above(&journal, limit - reserve) => match never {},
+    }
+}
+
+async fn report_usage(journal: &JournalStore, session: &Session, limit: u64, reserve: u64) -> Infallible {
+    let (mut used_reserve, mut was_full) = (false, false);
     loop {
-        while journal.used_bytes() < limit {
-            sleep(TICK).await;
+        let used = journal.used_bytes();
+        let (uses_reserve, is_full) = (session.reports_reserve() && used > limit - reserve, used >= limit);
+        if uses_reserve != used_reserve {
+            session.notify(StoreEvent::Reserve { bytes: uses_reserve.then_some(reserve) });
         }
-        let reason = format!("the messages have reached `store_limit` ({limit} bytes)");
-        tracing::warn!(reason, "store is full; sends are blocked until space is available");
-        session.notify(StoreEvent::Full { reason: reason.into() });
-        while journal.used_bytes() >= limit {
-            sleep(RECLAIM_INTERVAL).await;
-            let journal = Arc::clone(&journal);
+        if is_full && !was_full {
+            let reason = format!("the messages have reached `store_limit` ({limit} bytes)");
+            tracing::warn!(reason, "store is full; sends are blocked until space is available");
+            session.notify(StoreEvent::Full { reason: reason.into() });
+        } else if was_full && !is_full {
+            tracing::info!("store has free space again");
+            session.notify(StoreEvent::SpaceAvailable);
+        }
+        (used_reserve, was_full) = (uses_reserve, is_full);
+        sleep(TICK).await;
+    }
+}
+
+/// Frees the files of consumed messages early while the journal is larger than `bytes`.
+async fn reclaim_above(journal: &Arc<JournalStore>, bytes: u64) -> Infallible {
+    loop {
+        sleep(RECLAIM_INTERVAL).await;
+        if journal.used_bytes() > bytes {
+            let journal = Arc::clone(journal);
             // A failed checkpoint is retried, or stops the node.
             _ = blocking(move || journal.checkpoint()).await;
         }
-        tracing::info!("store has free space again");
-        session.notify(StoreEvent::SpaceAvailable);
     }
 }

@@ -15,7 +15,7 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use corriere_broker::fs::FileSystem;
-use corriere_broker::journal::JournalOptions;
+use corriere_broker::journal::{JournalOptions, OpenError};
 use openraft::async_runtime::WatchReceiver;
 use openraft::{Config, SnapshotPolicy};
 use parking_lot::Mutex;
@@ -30,6 +30,8 @@ use crate::{ClusterStatus, Options, ReplicatedStore};
 
 /// How often a node checks its leadership, its log and the membership.
 const TICK: Duration = Duration::from_millis(50);
+/// The smallest `store_limit`, in segments. Two of them are the reserve.
+const MIN_LIMIT_SEGMENTS: u64 = 4;
 
 type StoreRequest = oneshot::Sender<ReplicatedStore>;
 
@@ -87,6 +89,12 @@ impl Node {
         options: Options,
     ) -> Result<Self, Error> {
         options.validate()?;
+        let minimum = MIN_LIMIT_SEGMENTS.saturating_mul(journal.max_file_length);
+        if let Some(limit) = journal.store_limit
+            && limit < minimum
+        {
+            return Err(Error::Options(OpenError::LimitTooSmall { limit, minimum }.to_string()));
+        }
         let service = service::Service::bind(&options)?;
         let runtime =
             tokio::runtime::Builder::new_current_thread().enable_all().build().map_err(Error::io)?;

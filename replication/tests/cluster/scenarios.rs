@@ -399,3 +399,33 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
     assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
     assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
 }
+
+#[test]
+fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
+    let mut cluster = Cluster::new("reserve", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    let watcher = move |event| {
+        if let StoreEvent::Reserve { bytes } = event {
+            _ = sender.send(bytes);
+        }
+    };
+    store.open(Box::new(watcher)).unwrap();
+    store.report_reserve();
+    for stored in 1..=45 {
+        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+    }
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(Some(128 << 10)));
+    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(None));
+}
+
+#[test]
+fn store_limit_that_the_active_segment_would_fill_is_refused() {
+    let cluster = Cluster::new("tiny", 1);
+    let (mut journal, mut options) = (cluster.journal.clone(), cluster.options.clone());
+    journal.store_limit = Some(journal.max_file_length);
+    options.name.clone_from(&cluster.machines[0].member.name);
+    let error = Node::start(Arc::new(SimFileSystem::new()), journal, options).unwrap_err();
+    assert!(error.to_string().contains("must be at least 262144"), "{error}");
+}
