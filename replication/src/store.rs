@@ -8,8 +8,8 @@ use std::{fmt, slice};
 use corriere_broker::journal::replica::encode_operations;
 use corriere_broker::journal::{JournalOptions, JournalStore};
 use corriere_broker::store::{
-    Completion, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange, StoreError,
-    StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
+    Completion, EnqueueReason, LoadCallback, MessageStore, OpenedStore, Recovered, ScanCallback, ScanRange,
+    StoreError, StoreEvent, StoreOperation, StoreTransaction, StoreWatcher, StoredId, WriteBatch,
 };
 use parking_lot::{Condvar, Mutex};
 use tokio::sync::Notify;
@@ -46,6 +46,8 @@ struct State {
     watcher: Option<Arc<StoreWatcher>>,
     /// The last event, for a watcher that registers later.
     event: Option<StoreEvent>,
+    /// The reason why the store is full, while it is.
+    full: Option<Arc<str>>,
     queue: VecDeque<Submission>,
     /// The completions of the entry that has been proposed.
     proposed: Vec<(Completion, Result<(), StoreError>)>,
@@ -113,6 +115,11 @@ impl Session {
     pub(crate) fn notify(&self, event: StoreEvent) {
         let watcher = {
             let mut state = self.state.lock();
+            match &event {
+                StoreEvent::Full { reason } => state.full = Some(Arc::clone(reason)),
+                StoreEvent::SpaceAvailable => state.full = None,
+                _ => {}
+            }
             state.event = Some(event.clone());
             state.watcher.clone()
         };
@@ -156,6 +163,17 @@ impl Session {
         let completion = Completion::new(move |_| _ = sender.send(()));
         self.submit(Submission { operations: Vec::new(), registers, outcome: Ok(()), completion });
         _ = done.recv();
+    }
+
+    /// Rejects copies while the store is full. The broker holds back sends by itself, but a repeating schedule or an
+    /// import continues until it is rejected, and would fill the disks of all members.
+    fn check_space(&self, operations: &[StoreOperation]) -> Result<(), StoreError> {
+        if operations.iter().any(|it| it.enqueue_reason() == Some(EnqueueReason::Copied))
+            && let Some(reason) = self.state.lock().full.clone()
+        {
+            return Err(StoreError::Full { reason });
+        }
+        Ok(())
     }
 
     /// Encodes a batch. If the batch must be rejected, encodes only the rollbacks that the rejection causes.
@@ -270,7 +288,10 @@ impl MessageStore for ReplicatedStore {
 
     fn write(&self, batch: WriteBatch, completion: Completion) {
         let mut operations = Vec::new();
-        let outcome = self.0.encode(&mut operations, &batch.operations);
+        let outcome = self
+            .0
+            .check_space(&batch.operations)
+            .and_then(|()| self.0.encode(&mut operations, &batch.operations));
         self.0.submit(Submission { operations, registers: Vec::new(), outcome, completion });
     }
 

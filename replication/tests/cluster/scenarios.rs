@@ -401,6 +401,29 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
 }
 
 #[test]
+fn full_store_rejects_the_copies_of_a_repeating_schedule() {
+    let mut cluster = Cluster::new("copies", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    let copy = |stored| {
+        let mut operation = append(stored, Message::text("tick"), None);
+        if let StoreOperation::Append { reason, .. } = &mut operation {
+            *reason = EnqueueReason::Copied;
+        }
+        write(&store, operation)
+    };
+    for stored in 1..=60 {
+        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+    }
+    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    assert!(!copy(61));
+    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+    assert!(copy(62));
+}
+
+#[test]
 fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
     let mut cluster = Cluster::new("reserve", 1);
     cluster.journal.store_limit = Some(512 << 10);
