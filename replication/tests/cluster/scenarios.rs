@@ -372,6 +372,21 @@ fn operation_that_no_replica_could_store_fails_only_its_transaction() {
 }
 
 #[test]
+fn leader_answers_while_its_broker_is_busy_with_a_confirmation() {
+    let cluster = Cluster::new("busy", 1);
+    let (_node, store) = lead(&cluster);
+    let ((enter, entered), (release, released)) = (mpsc::channel(), mpsc::channel::<()>());
+    let completion = Completion::new(move |_| {
+        enter.send(()).unwrap();
+        _ = released.recv();
+    });
+    store.write(vec![append(1, Message::text("order"), None)].into(), completion);
+    entered.recv_timeout(DEADLINE).unwrap();
+    wait_until("the leader answers", || RUNTIME.block_on(cluster.operator().status()).is_ok());
+    drop(release);
+}
+
+#[test]
 fn leader_reports_a_full_store_until_the_messages_are_removed() {
     let mut cluster = Cluster::new("limited", 1);
     cluster.journal.store_limit = Some(512 << 10);
@@ -383,4 +398,57 @@ fn leader_reports_a_full_store_until_the_messages_are_removed() {
     assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
     assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
     assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+}
+
+#[test]
+fn full_store_rejects_the_copies_of_a_repeating_schedule() {
+    let mut cluster = Cluster::new("copies", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    store.open(Box::new(move |event| _ = sender.send(event))).unwrap();
+    let copy = |stored| {
+        let mut operation = append(stored, Message::text("tick"), None);
+        if let StoreOperation::Append { reason, .. } = &mut operation {
+            *reason = EnqueueReason::Copied;
+        }
+        write(&store, operation)
+    };
+    for stored in 1..=60 {
+        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+    }
+    assert!(matches!(events.recv_timeout(DEADLINE), Ok(StoreEvent::Full { .. })));
+    assert!(!copy(61));
+    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(StoreEvent::SpaceAvailable));
+    assert!(copy(62));
+}
+
+#[test]
+fn leader_reports_when_it_starts_and_stops_using_its_reserve() {
+    let mut cluster = Cluster::new("reserve", 1);
+    cluster.journal.store_limit = Some(512 << 10);
+    let ((_node, store), (sender, events)) = (lead(&cluster), mpsc::channel());
+    let watcher = move |event| {
+        if let StoreEvent::Reserve { bytes } = event {
+            _ = sender.send(bytes);
+        }
+    };
+    store.open(Box::new(watcher)).unwrap();
+    store.report_reserve();
+    for stored in 1..=45 {
+        assert!(write(&store, append(stored, Message::bytes(vec![1; 10_000]), None)));
+    }
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(Some(128 << 10)));
+    assert!(write(&store, StoreOperation::RemoveQueue(Destination::queue("old").unwrap())));
+    assert_eq!(events.recv_timeout(DEADLINE), Ok(None));
+}
+
+#[test]
+fn store_limit_that_the_active_segment_would_fill_is_refused() {
+    let cluster = Cluster::new("tiny", 1);
+    let (mut journal, mut options) = (cluster.journal.clone(), cluster.options.clone());
+    journal.store_limit = Some(journal.max_file_length);
+    options.name.clone_from(&cluster.machines[0].member.name);
+    let error = Node::start(Arc::new(SimFileSystem::new()), journal, options).unwrap_err();
+    assert!(error.to_string().contains("must be at least 262144"), "{error}");
 }
