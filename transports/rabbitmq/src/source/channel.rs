@@ -68,6 +68,8 @@ pub(super) struct QueueChannel {
     unacked: BTreeSet<u64>,
     last_tag: u64,
     consumers_started: u64,
+    /// The consumers that have not been cancelled. They can have messages that have not arrived yet.
+    active_consumers: usize,
     backlog: AckBacklog,
     /// The consumer that [`Self::flush_acks`] has started. It is never read, and dropping it would cancel it.
     flusher: Option<Consumer>,
@@ -83,6 +85,7 @@ impl QueueChannel {
             unacked: BTreeSet::new(),
             last_tag: 0,
             consumers_started: 0,
+            active_consumers: 0,
             backlog: AckBacklog::default(),
             flusher: None,
         }
@@ -135,6 +138,7 @@ impl QueueChannel {
         let consumer = channel.basic_consume(queue, tag.into(), options, arguments).await?;
         self.backlog.record_answer();
         self.backlog.consumers += 1;
+        self.active_consumers += 1;
         Ok(consumer)
     }
 
@@ -142,6 +146,7 @@ impl QueueChannel {
     pub(super) async fn cancel(&mut self, consumer: Consumer) -> Result<Vec<Delivery>> {
         self.open().await?.basic_cancel(consumer.tag(), BasicCancelOptions::default()).await?;
         self.backlog.record_answer();
+        self.active_consumers = self.active_consumers.saturating_sub(1);
         let unread: Vec<_> = consumer.try_collect().await?;
         for delivery in &unread {
             self.record(delivery);
@@ -233,8 +238,9 @@ impl QueueChannel {
     /// opens a new channel.
     pub(super) async fn close(&mut self) -> Result<()> {
         self.flush_acks().await;
-        let flusher = self.flusher.take();
-        let has_messages = !self.unacked.is_empty() || flusher.is_some();
+        let _flusher = self.flusher.take();
+        let may_have_messages = !self.unacked.is_empty() || self.active_consumers > 0;
+        self.active_consumers = 0;
         self.backlog = AckBacklog::default();
         self.unacked.clear();
         self.last_tag = 0;
@@ -242,7 +248,7 @@ impl QueueChannel {
         if !channel.status().connected() {
             return Ok(());
         }
-        if !has_messages || self.consumers_started == 0 {
+        if !may_have_messages || self.consumers_started == 0 || self.is_exclusive {
             return channel.close(REPLY_SUCCESS, "OK".into()).await;
         }
         // A quorum queue requeues the messages only after RabbitMQ has confirmed the close, at the moment when it

@@ -201,7 +201,7 @@ impl QueueReader {
         }
     }
 
-    /// Acknowledges `tags`. If that empties a window whose size is not `prefetch`, ends the window instead of
+    /// Acknowledges `tags`. If that empties a full window whose size is not `prefetch`, ends the window instead of
     /// letting RabbitMQ refill it.
     pub(super) async fn ack(&mut self, tags: &[Tag], prefetch: u16) -> Result<()> {
         let (pulled, prefetched) = split(tags);
@@ -212,7 +212,8 @@ impl QueueReader {
         }
         // A waiting consumer would compete with the window, and their deliveries could be out of order.
         self.stop_waiting().await?;
-        let is_obsolete = prefetch == 0 || (prefetch != self.window.prefetch && self.is_full());
+        // A window with room can have messages in transit, which a cancel would requeue ahead of the unread ones.
+        let is_obsolete = prefetch != self.window.prefetch && self.is_full();
         if is_obsolete && prefetched.len() == self.window_channel.unacked() {
             for consumer in take(&mut self.window).consumers {
                 cancel_and_requeue_unread(&mut self.window_channel, consumer).await?;
