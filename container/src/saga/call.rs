@@ -9,7 +9,7 @@ use corriere_sql::saga::{
     EARLY_MESSAGE_LIMIT, EventKind, Instance, MAX_DEFERRED_MESSAGES, SagaStore, Status, Step, has_waited,
     timeout_key,
 };
-use corriere_sql::{Inbox, Outbox};
+use corriere_sql::{Inbox, InboxError, InboxTransaction, Outbox};
 use corriere_templates::DestinationResolver;
 #[cfg(feature = "opentelemetry")]
 use corriere_templates::telemetry::propagation;
@@ -21,7 +21,7 @@ use super::state::{read_state, write_state};
 use super::{Saga, SagaState};
 use crate::beans::{Bean, BeanRequest};
 use crate::listener::inbox::begin_error;
-use crate::listener::{Disposition, Invocation, ListenerError, Outcome};
+use crate::listener::{BoxFuture, Disposition, Invocation, ListenerError, Outcome};
 use crate::listener_container::ContainerSettings;
 
 /// The time after which a message that reached an outdated program is delivered again.
@@ -361,9 +361,25 @@ fn commit(
     detail: &str,
 ) {
     step.instance.log(method.name, kind, detail);
-    invocation.set_transaction(Box::new(step));
-    if cfg!(feature = "metrics") {
-        invocation.on_success(async move { count(saga, kind) });
+    invocation.set_transaction(Box::new(CountedStep { step: Box::new(step), saga, kind }));
+}
+
+/// A step that is counted when it commits. Middleware can still roll it back, and call the method again.
+#[derive(Debug)]
+struct CountedStep {
+    step: Box<Step>,
+    saga: &'static str,
+    kind: EventKind,
+}
+
+impl InboxTransaction for CountedStep {
+    fn commit(self: Box<Self>, sends: Vec<Arc<Message>>) -> BoxFuture<'static, Result<(), InboxError>> {
+        let Self { step, saga, kind } = *self;
+        Box::pin(async move {
+            step.commit(sends).await?;
+            count(saga, kind);
+            Ok(())
+        })
     }
 }
 

@@ -3,6 +3,8 @@
 use corriere::listener::Outcome;
 use corriere::middleware::{Middleware, Next, async_trait};
 use corriere::prelude::*;
+use corriere_tests::admin_client::admin_application;
+use corriere_tests::client_helpers::wait_until;
 
 const DEPOSITS: Queue<u32> = Queue::new("deposits");
 const BALANCES: Queue<u32> = Queue::new("balances");
@@ -71,4 +73,36 @@ async fn step_commits_once_and_only_if_the_middleware_succeeds(app: TestApp) {
     app.advance(secs(60));
     assert_eq!(app.saga_state("a").await, Some(Savings(11)));
     app.settled(Savings::MATURED_DEF).await.dead_lettered().times(1);
+}
+
+/// Only one test uses this saga, because metrics are global.
+#[derive(Serialize, Deserialize)]
+struct Visit {}
+
+#[corriere::saga(header = "visitor")]
+impl Visit {
+    #[start(queue = "visits", middleware = ["auditor"])]
+    async fn entered() -> Self {
+        Self {}
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn repeated_step_is_counted_once() {
+    let directory = tempfile::tempdir().unwrap();
+    let builder = admin_application("")
+        .set("management.listen", "127.0.0.1:0")
+        .set("data_sources.db.url", format!("sqlite:{}/sagas.db", directory.path().display()));
+    let app = builder.named_middleware("auditor", Auditor).listeners(Visit::DEFS).start().await.unwrap();
+    let template = app.template().unwrap();
+    template.to("visits").property("visitor", "a").convert_and_send(&1).await.unwrap();
+    wait_until("the step has committed", || app.container("visit_entered").unwrap().status().handled == 1)
+        .await;
+
+    let agent = ureq::Agent::config_builder().proxy(None).build().new_agent();
+    let url = format!("{}/metrics", app.management_url().unwrap());
+    let metrics = agent.get(&url).call().unwrap().body_mut().read_to_string().unwrap();
+    let expected = r#"corriere_saga_steps_total{saga="visit",outcome="started"} 1"#;
+    assert!(metrics.lines().any(|line| line == expected), "{metrics}");
+    app.stop().await;
 }
